@@ -59,6 +59,18 @@ impl Startup {
         self.until_closed("the watch over storage", async move {
             failure.set(NodeError::Storage(directory.failed().await));
         });
+        if let Some(quic) = self.quic.clone() {
+            let directory = self.directory.clone();
+            self.until_closed("the watch for an older copy", async move {
+                quic.refused_as_older_copy().await;
+                // A storage error ends the node by the watch above.
+                let _ = directory.uncount_start().await;
+                tracing::error!(
+                    "the data directory is an older copy, and a restart does not change that: stop the node, and start it with \
+                     its newest directory, or with an empty one, which the other nodes fill"
+                );
+            });
+        }
         let (vital, failure) = (self.env.clone(), self.failure.clone());
         self.until_closed("the watch over replication", async move {
             failure.set(NodeError::Threads(vital.failed().await));

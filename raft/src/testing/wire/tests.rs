@@ -268,7 +268,7 @@ fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
 }
 
 #[test]
-fn each_address_of_a_name_is_tried_in_turn() {
+fn the_addresses_of_a_name_are_tried_side_by_side() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::CALM);
@@ -281,8 +281,8 @@ fn each_address_of_a_name_is_tried_in_turn() {
         network.set_peers(vec![Peer { node: NodeId(1), address, control_address }]);
         let began = Instant::now();
         until(|| network.send(NodeId(1), Lane::Control, 0, message(0)).is_ok()).await;
-        // Two who do not answer, three seconds each.
-        assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
+        // Waiting for one silent address would take three seconds.
+        assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
         a.crash();
     });
 }

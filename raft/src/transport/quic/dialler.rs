@@ -9,13 +9,13 @@ use super::{
 };
 use crate::clock;
 use crate::transport::{Lane, tls::dns_name};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use quinn::{Connection, Endpoint, VarInt};
 use std::{
     net::{IpAddr, SocketAddr},
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -29,6 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// An attempt that takes longer goes nowhere, perhaps.
 const SLOW: Duration = Duration::from_millis(250);
+/// Head start of each address of a name over the next one (RFC 8305, 5).
+const HEAD_START: Duration = Duration::from_millis(100);
 
 /// Dials, says HELLO, writes; begins anew until the link is stopped.
 pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint, profile: Arc<Profile>, link: Arc<Link>, lane: Lane) {
@@ -97,17 +99,16 @@ impl Dialler {
         };
         let connection = tokio::select! {
             biased;
-            connection = timeout(PATIENCE, self.connect()) => match connection {
-                Ok(Ok(connection)) => connection,
-                Ok(Err(why)) => return Some(why),
-                Err(_) => return Some(format!("no answer from {}", self.link.address(self.lane))),
+            connection = self.connect() => match connection {
+                Ok(connection) => connection,
+                Err(why) => return Some(why),
             },
             // The peer dialled us just now: an attempt that went nowhere so far may be at the end of its retransmissions.
             () = kicked => return None,
         };
         let talk = self.talk(&connection);
         let mut talk = pin!(talk);
-        Some(tokio::select! {
+        let why = tokio::select! {
             biased;
             // A lost connection's own reason is the one worth knowing.
             error = connection.closed() => explain(&error),
@@ -118,25 +119,49 @@ impl Dialler {
                     Some(error) => explain(&error),
                 }
             }
-        })
+        };
+        if connection.close_reason().is_some_and(|error| hello::is_older_copy(&error)) {
+            self.shared.older_copy.notify_one();
+        }
+        Some(why)
     }
 
+    /// Dials the addresses of the peer's name side by side, a moment apart: UDP has no refusal, so a wrong one is only silent.
+    /// The first handshake wins.
     async fn connect(&self) -> Result<Connection, String> {
-        let address = self.link.address(self.lane);
-        let found = self.resolve(&address).await?;
-        let remote = found[self.tries.fetch_add(1, Relaxed) % found.len()];
+        let address = &self.link.address(self.lane);
+        let mut found = self.resolve(address).await?;
+        let count = found.len();
+        found.rotate_left(self.tries.fetch_add(1, Relaxed) % count);
+        // A refusal says more than the silence of the other addresses.
+        let refusal = &OnceLock::new();
+        let dials = (0_u32..).zip(found).map(|(place, remote)| {
+            Box::pin(async move {
+                if place > 0 {
+                    sleep(HEAD_START * place).await;
+                }
+                self.handshake(remote).await.map_err(|why| {
+                    refusal.get_or_init(|| match count {
+                        1 => format!("{address}: {why}"),
+                        _ => format!("{address} ({remote}): {why}"),
+                    });
+                })
+            })
+        });
+        let Ok(Ok((connection, _))) = timeout(PATIENCE, select_ok(dials)).await else {
+            return Err(refusal.get().cloned().unwrap_or_else(|| format!("no answer from {address}")));
+        };
+        self.tries.fetch_sub(1, Relaxed);
+        Ok(connection)
+    }
+
+    async fn handshake(&self, remote: SocketAddr) -> Result<Connection, String> {
         let mut config =
             self.profile.client(&self.shared.credentials(), self.lane, remote).map_err(|error| error.to_string())?;
         self.shared.env.seed_dialling(&mut config);
         let name = dns_name(&self.shared.options.identity.cluster_name, self.link.node);
-        let connecting =
-            self.endpoint.connect_with(config, remote, &name).map_err(|error| format!("{address}: {error}"))?;
-        let connection = connecting.await.map_err(|error| match found.len() {
-            1 => format!("{address}: {}", explain(&error)),
-            _ => format!("{address} ({remote}): {}", explain(&error)),
-        })?;
-        self.tries.fetch_sub(1, Relaxed);
-        Ok(connection)
+        let connecting = self.endpoint.connect_with(config, remote, &name).map_err(|error| error.to_string())?;
+        connecting.await.map_err(|error| explain(&error))
     }
 
     /// The addresses that the endpoint's socket can reach, at least one.
@@ -145,7 +170,9 @@ impl Dialler {
             return Ok(vec![address]);
         }
         let local = self.endpoint.local_addr().map_err(|error| error.to_string())?;
-        let found = self.shared.env.look_up(address).await.map_err(|error| format!("{address}: {error}"))?;
+        let found = timeout(PATIENCE, self.shared.env.look_up(address)).await;
+        let found = found.map_err(|_| format!("{address}: the look-up of the name got no answer"))?;
+        let found = found.map_err(|error| format!("{address}: {error}"))?;
         match reachable(local.ip(), found) {
             found if found.is_empty() => Err(format!("{address} has no address that this node's socket can reach")),
             found => Ok(found),

@@ -11,6 +11,8 @@ pub(super) const VERSION: u16 = 1;
 const HELLO_BYTES_MAX: usize = 4096;
 /// Maps and lists within each other in one.
 const NESTED_MAX: usize = 32;
+/// Code of [`Close::OlderCopy`].
+const OLDER_COPY: u32 = 11;
 
 /// The dialler's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,7 +115,7 @@ impl Close {
             Close::Suspected => 8,
             Close::Broken { .. } => 9,
             Close::Double { .. } => 10,
-            Close::OlderCopy { .. } => 11,
+            Close::OlderCopy { .. } => OLDER_COPY,
         })
     }
 
@@ -136,6 +138,11 @@ pub(super) fn explain(error: &ConnectionError) -> String {
         ConnectionError::TimedOut => "no answer".into(),
         other => other.to_string(),
     }
+}
+
+/// Checks whether the peer closed the connection because it knows a newer state of this node's data directory.
+pub(super) fn is_older_copy(error: &ConnectionError) -> bool {
+    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(OLDER_COPY))
 }
 
 pub(super) async fn write<T: Serialize>(stream: &mut SendStream, message: &T) -> Result<(), Close> {

@@ -47,7 +47,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     time::timeout,
 };
 
@@ -169,6 +169,8 @@ struct Shared {
     /// What this node shows and trusts; the endpoints are told of new ones.
     credentials: watch::Sender<Credentials>,
     refusals: acceptor::Refusals,
+    /// Signal that a peer refused this node for an older copy of its data directory.
+    older_copy: Notify,
     env: Env,
     advertised: Peer,
     cluster_id: OnceLock<[u8; 16]>,
@@ -204,6 +206,7 @@ impl QuicNetwork {
             options,
             credentials: watch::Sender::new(credentials),
             refusals: acceptor::Refusals::default(),
+            older_copy: Notify::new(),
             env: env.clone(),
             advertised,
             cluster_id,
@@ -270,6 +273,11 @@ impl QuicNetwork {
     /// config, and in a rush. The log says why, now and then.
     pub fn refused(&self) -> u64 {
         self.shared.refusals.count()
+    }
+
+    /// Resolves when a peer has refused this node because its data directory is an older copy. One task may wait for it.
+    pub async fn refused_as_older_copy(&self) {
+        self.shared.older_copy.notified().await;
     }
 
     /// Which lanes are not connected, and why.

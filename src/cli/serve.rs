@@ -7,7 +7,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use std::{
-    os::fd::AsFd as _,
+    os::{fd::AsFd as _, unix::fs::PermissionsExt as _},
     path::{Path, PathBuf},
     pin::pin,
     process::ExitCode,
@@ -54,6 +54,11 @@ fn start(config: &Path, supervised: bool) -> anyhow::Result<ExitCode> {
             "private keys of others lie beside this node's own: whoever reads this disk can be any of them; leave here only what \
              `highwater cert node` names for this node, when the nodes are on machines of their own"
         );
+    }
+    // The file's group is left alone: keys are commonly shared with a service's account by it.
+    if std::fs::metadata(&config.tls.key).is_ok_and(|key| key.permissions().mode() & 0o004 != 0) {
+        let path = config.tls.key.display();
+        tracing::warn!(%path, "every account of this machine may read the private key: chmod 600 keeps them out");
     }
     highwater_raft::disk::raise_files_limit();
     // The node has threads of its own; this one waits for signals.

@@ -49,24 +49,33 @@ pub struct Builder {
     boot: Option<BootId>,
 }
 
+impl std::fmt::Debug for Builder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Builder").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
 impl Builder {
     pub(super) fn new(config: Config) -> Self {
         Self { config, env: None, disk: None, network: None, native_address: None, certificates: None, boot: None }
     }
 
     /// Time, randomness and tasks; simulated ones put the whole node on the current thread's `LocalSet`.
+    #[doc(hidden)]
     pub fn env(mut self, env: Env) -> Self {
         self.env = Some(env);
         self
     }
 
     /// Another disk than the config's directory.
+    #[doc(hidden)]
     pub fn disk(mut self, disk: Arc<dyn Disk>) -> Self {
         self.disk = Some(disk);
         self
     }
 
     /// Another network to its peers than QUIC.
+    #[doc(hidden)]
     pub fn network(mut self, network: Arc<dyn Network>) -> Self {
         self.network = Some(network);
         self
@@ -85,6 +94,7 @@ impl Builder {
     }
 
     /// This life's id, for a network that was told it before. Default: random.
+    #[doc(hidden)]
     pub fn boot(mut self, boot: BootId) -> Self {
         self.boot = Some(boot);
         self
@@ -126,6 +136,9 @@ impl Builder {
             }
         };
         let directory = Directory::open(disk, log_options(&config), env.clone()).await.map_err(NodeError::Log)?;
+        if directory.groups().is_empty() {
+            tracing::info!(path = %config.node.data_dir.display(), "the data directory is empty: the node begins without records");
+        }
         let (network, quic) = match network {
             Some(network) => (network, None),
             None if config.listeners.0.is_empty() && config.cluster.is_only(node) => {
@@ -177,6 +190,7 @@ impl Builder {
         let answer = seeds.clone();
         host.serve(Arc::new(peer::PeerServer::new(
             controller.clone(),
+            partitions.clone(),
             Arc::new(move |asked| answer.answer(asked)),
             segment_repair::serve(manager.clone()),
             burials::serve(partitions.clone()),
@@ -198,6 +212,7 @@ impl Builder {
             directory: directory.clone(),
             host: host.clone(),
             manager: manager.clone(),
+            quic: quic.clone(),
             ages,
             arbiter_age_max,
             gateway: gateway.clone(),
@@ -238,7 +253,7 @@ impl Builder {
             controller: controller.clone(),
             manager,
             partitions: partitions.clone(),
-            peer_client,
+            peer_client: peer_client.clone(),
             seeds,
             addresses,
             phases,
@@ -256,7 +271,7 @@ impl Builder {
             });
         }
         life.keep("the measure of lag", move || {
-            lag::run(groups.clone(), partitions.clone(), controller.clone(), metrics.clone())
+            lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
         life.begin(failures);
         Ok(Node(Arc::new(inner)))

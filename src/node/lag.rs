@@ -1,5 +1,5 @@
-//! How far consumer groups are behind, for metrics: the coordinator of a group compares what is committed with its replicas of the
-//! partitions. Of a partition without a replica here nothing is known.
+//! Lag of consumer groups, for metrics: the coordinator of a group compares its committed offsets with the partitions' marks.
+//! Records that retention removed are no lag.
 
 use crate::{
     clock,
@@ -8,11 +8,14 @@ use crate::{
     limits,
     metrics::{Metrics, OfGroup},
     partition::Partitions,
+    peer::marks::{self, Span},
+    runtime::PeerClient,
     types::TopicPartition,
 };
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
     time::Duration,
 };
 use tokio::time::Instant;
@@ -46,11 +49,20 @@ impl Course {
 }
 
 /// Measures for as long as the node lives.
-pub(super) async fn run(groups: Groups, partitions: Partitions, controller: Controller, metrics: Metrics) {
+pub(super) async fn run(
+    groups: Groups,
+    partitions: Partitions,
+    controller: Controller,
+    peer_client: Arc<dyn PeerClient>,
+    metrics: Metrics,
+) {
     let mut courses = BTreeMap::<TopicPartition, Course>::new();
     loop {
         let committed = groups.positions().await;
-        measure(&committed, &mut courses, &partitions, &controller, &metrics);
+        let read: BTreeSet<_> = committed.iter().map(|one| one.at).collect();
+        courses.retain(|at, _| read.contains(at));
+        let spans = marks::find(read, &partitions, &controller, &*peer_client).await;
+        measure(&committed, &mut courses, &spans, &controller, &metrics);
         tokio::time::sleep(LOOK_AGAIN).await;
     }
 }
@@ -58,23 +70,20 @@ pub(super) async fn run(groups: Groups, partitions: Partitions, controller: Cont
 fn measure(
     committed: &[Committed],
     courses: &mut BTreeMap<TopicPartition, Course>,
-    partitions: &Partitions,
+    spans: &BTreeMap<TopicPartition, Span>,
     controller: &Controller,
     metrics: &Metrics,
 ) {
     let (now, metadata) = (clock::now(), controller.metadata());
-    let read: BTreeMap<_, _> = committed.iter().map(|one| (one.at, ())).collect();
-    courses.retain(|at, _| read.contains_key(at));
-    for at in read.into_keys() {
-        if let Some(handle) = partitions.find(at) {
-            courses.entry(at).or_default().note(now, handle.marks().high_watermark);
-        }
+    for (at, span) in spans {
+        courses.entry(*at).or_default().note(now, span.high_watermark);
     }
     let mut lags = BTreeMap::<_, (u64, Duration)>::new();
     for Committed { group, at, offset } in committed {
         let (Some(course), Some(topic)) = (courses.get(at), metadata.name_of(at.topic)) else { continue };
-        let behind = course.0.back().map_or(0, |(_, high_watermark)| high_watermark.saturating_sub(*offset));
-        let age = if behind > 0 { course.age(now, *offset) } else { Duration::ZERO };
+        let offset = spans.get(at).map_or(*offset, |span| span.log_start.max(*offset));
+        let behind = course.0.back().map_or(0, |(_, high_watermark)| high_watermark.saturating_sub(offset));
+        let age = if behind > 0 { course.age(now, offset) } else { Duration::ZERO };
         let lag = lags.entry((group, topic)).or_default();
         *lag = (lag.0 + behind, lag.1.max(age));
     }

@@ -10,6 +10,8 @@
 //! - A panic in one replica's turn ends that replica alone.
 //! - Several nodes live in one process without sharing anything; in simulation all of a node runs on the current thread.
 
+#![deny(missing_debug_implementations)]
+
 mod bootstrap;
 mod builder;
 mod burials;
@@ -121,6 +123,12 @@ impl Failure {
     }
 }
 
+impl std::fmt::Debug for Node {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Node").field("id", &self.id()).field("phase", &self.0.phases.now()).finish_non_exhaustive()
+    }
+}
+
 impl Drop for Inner {
     fn drop(&mut self) {
         self.phases.enter(Phase::Stopped);
@@ -131,7 +139,7 @@ impl Drop for Inner {
 
 impl Node {
     /// A node of this config: see [`Builder`]. It opens the config's listeners, of which [`Config::default`] has none, and
-    /// the ports for its peers when the config names some; clients of this process need none ([`Node::local`]).
+    /// the ports for its peers when the config names some; clients of this process need none (`Client::in_process`).
     pub fn builder(config: Config) -> Builder {
         Builder::new(config)
     }
@@ -142,6 +150,7 @@ impl Node {
     }
 
     /// What it does now.
+    #[doc(hidden)]
     pub fn phases(&self) -> &Phases {
         &self.0.phases
     }
@@ -163,21 +172,25 @@ impl Node {
     }
 
     /// A connection for a client in this process.
+    #[doc(hidden)]
     pub fn local(&self) -> MemoryConnection {
         self.0.gateway.connect()
     }
 
     /// The node's view of the controller.
+    #[doc(hidden)]
     pub fn controller(&self) -> &Controller {
         &self.0.controller
     }
 
     /// The coordinators of consumer groups here.
+    #[doc(hidden)]
     pub fn groups(&self) -> &Groups {
         &self.0.groups
     }
 
     /// The partitions with a replica here.
+    #[doc(hidden)]
     pub fn partitions(&self) -> &Partitions {
         &self.0.partitions
     }
@@ -188,11 +201,13 @@ impl Node {
     }
 
     /// Bytes in flight.
+    #[doc(hidden)]
     pub fn pools(&self) -> &Pools {
         self.0.gateway.pools()
     }
 
     /// The log's directory.
+    #[doc(hidden)]
     pub fn directory(&self) -> &Directory {
         &self.0.directory
     }

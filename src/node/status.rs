@@ -5,7 +5,7 @@ use crate::{
     advice::Advice as _,
     controller::Controller,
     gateway::{Gateway, http::Health},
-    metrics::{Metrics, PeerState, Pool},
+    metrics::{Metrics, PeerState, Pool, Reason},
     partition::{Role, TailBudget},
     runtime::{Phase, Phases},
     types::TopicName,
@@ -14,15 +14,19 @@ use futures_util::FutureExt as _;
 use highwater_raft::{
     group::{self, Host},
     log::Directory,
-    transport::detector::State,
+    transport::{detector::State, quic::QuicNetwork},
 };
-use std::time::Duration;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 pub(super) struct NodeHealth {
     pub(super) controller: Controller,
     pub(super) directory: Directory,
     pub(super) host: Host,
     pub(super) manager: ReplicaManager,
+    pub(super) quic: Option<Arc<QuicNetwork>>,
     /// Since when each arbiter has not turned, and how long it may.
     pub(super) ages: group::Arbiters,
     pub(super) arbiter_age_max: Duration,
@@ -47,6 +51,10 @@ impl NodeHealth {
         metrics.replicas_unwell.set(gauge(unwell as u64));
         metrics.partitions_led.set(gauge(led as u64));
         metrics.connections.set(self.gateway.connections().into());
+        if let Some(refused @ 1..) = self.quic.as_ref().map(|quic| quic.refused()) {
+            let counter = metrics.connections_refused.get_or_create(&Reason { reason: "peer_port" });
+            counter.inner().fetch_max(refused, Ordering::Relaxed);
+        }
         let stats = self.directory.stats();
         metrics.wal_files.set(gauge(stats.wal_files as u64));
         metrics.wal_bytes.set(gauge(stats.wal_bytes));
@@ -152,6 +160,7 @@ mod tests {
                 directory: of.directory.clone(),
                 host: of.host.clone(),
                 manager: of.manager.clone(),
+                quic: None,
                 ages: std::sync::Arc::new(move || vec![Duration::ZERO, *age.lock().unwrap()]),
                 arbiter_age_max: of.arbiter_age_max,
                 gateway: of.gateway.clone(),
@@ -198,6 +207,7 @@ mod tests {
             timeout(SOON, facts.directory.failed()).await.unwrap();
             let why = facts.live().unwrap_err();
             assert!(why.starts_with("storage failed: ") && why.contains("check the disk"), "{why}");
+            assert!(!why.contains(&facts.directory.failed().await.to_string()), "paths are in the log alone: {why}");
             assert_eq!(facts.ready(), Err(why));
             node.stop().await.unwrap_err();
             assert_eq!(facts.live(), Err("the node has stopped".into()));

@@ -8,9 +8,11 @@
 
 pub mod clocks;
 pub mod gossip;
+pub mod marks;
 
 use crate::{
     controller::Controller,
+    partition::Partitions,
     runtime::{Env, PeerClient, PeerClientError, Service},
     types::NodeId,
 };
@@ -68,6 +70,7 @@ pub type Answer = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 /// Answers other nodes.
 pub struct PeerServer {
     controller: Controller,
+    partitions: Partitions,
     seed: Arc<dyn Fn(&Bytes) -> Bytes + Send + Sync>,
     entries: Answer,
     append: Answer,
@@ -78,12 +81,13 @@ impl PeerServer {
     /// `seed` answers [`Service::Seed`], `entries` [`Service::Entries`], `append` [`Service::Append`].
     pub fn new(
         controller: Controller,
+        partitions: Partitions,
         seed: Arc<dyn Fn(&Bytes) -> Bytes + Send + Sync>,
         entries: Answer,
         append: Answer,
         env: Env,
     ) -> Self {
-        Self { controller, seed, entries, append, env }
+        Self { controller, partitions, seed, entries, append, env }
     }
 }
 
@@ -99,6 +103,7 @@ impl Server for PeerServer {
             Some(Service::Leaders) => gossip::exchange(&self.controller, from.into(), &request),
             Some(Service::Seed) => (self.seed)(&request),
             Some(Service::Clock) => clocks::tell(self.env.now_ms()),
+            Some(Service::Marks) => marks::tell(&self.partitions, &request),
             Some(Service::Entries) => {
                 let answer = (self.entries)(request);
                 return Box::pin(async move { answer.await.into() });

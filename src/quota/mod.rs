@@ -93,4 +93,11 @@ mod tests {
         drop(held);
         assert!(pools.admit(Kind::Produce, 8_100, 8_100).is_ok());
     }
+
+    #[test]
+    fn a_control_request_counts_as_large_as_it_is_decoded() {
+        let pools = Pools::new(&config::Pools::default());
+        let _held = [Kind::Metadata, Kind::Produce].map(|kind| pools.admit(kind, 10_000, 10_000).unwrap());
+        assert_eq!((pools.control.taken(), pools.produce.taken()), (40_000, 10_000));
+    }
 }

@@ -24,12 +24,14 @@ pub enum Service {
     Clock = 5,
     /// Append a batch to a partition that you lead.
     Append = 6,
+    /// Give log start and high watermark of partitions.
+    Marks = 7,
 }
 
 impl Service {
     /// The service of this number.
     pub fn from_u8(n: u8) -> Option<Self> {
-        let all = [Self::Execute, Self::Leaders, Self::Seed, Self::Entries, Self::Clock, Self::Append];
+        let all = [Self::Execute, Self::Leaders, Self::Seed, Self::Entries, Self::Clock, Self::Append, Self::Marks];
         all.into_iter().find(|service| *service as u8 == n)
     }
 }
@@ -99,9 +101,18 @@ mod tests {
             Service::Entries => (n, "entries-page"),
             Service::Clock => (n, "clock"),
             Service::Append => (n, "append"),
+            Service::Marks => (n, "marks"),
         });
         let files: Vec<_> = files.collect();
-        let known = [(1, "executed"), (2, "gossip"), (3, "seeding"), (4, "entries-page"), (5, "clock"), (6, "append")];
+        let known = [
+            (1, "executed"),
+            (2, "gossip"),
+            (3, "seeding"),
+            (4, "entries-page"),
+            (5, "clock"),
+            (6, "append"),
+            (7, "marks"),
+        ];
         assert_eq!(files, known);
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/peers");
         assert!(files.iter().all(|(_, name)| folder.join(format!("{name}.hex")).exists()));

@@ -108,8 +108,7 @@ impl Gateway {
         let address = incoming.remote_address().to_string();
         match handshake(incoming, config).await {
             Ok(connection) => {
-                let share = limits::CONNECTION_WINDOWS_BYTES / self.connections().max(1);
-                let window = share.clamp(limits::CONNECTION_WINDOW_BYTES_MIN, limits::CONNECTION_WINDOW_BYTES_MAX);
+                let window = window_bytes(self.connections());
                 connection.set_send_window(window.into());
                 connection.set_receive_window(VarInt::from_u32(window));
                 let certificate = certificate_of(&connection);
@@ -120,6 +119,12 @@ impl Gateway {
             Err(NoHandshake::GivenUp(why)) => tracing::debug!(address, why, "no handshake"),
         }
     }
+}
+
+/// Computes the flow-control window of a new connection, in each direction, when so many are open.
+fn window_bytes(connections: u32) -> u32 {
+    let share = limits::CONNECTION_WINDOWS_BYTES / connections.max(1);
+    share.clamp(limits::CONNECTION_WINDOW_BYTES_MIN, limits::CONNECTION_WINDOW_BYTES_MAX)
 }
 
 /// The name in the certificate that a client showed.
@@ -149,6 +154,10 @@ enum NoHandshake {
 async fn handshake(incoming: Incoming, config: Option<Arc<ServerConfig>>) -> Result<quinn::Connection, NoHandshake> {
     use quinn::ConnectionError as E;
     let failed = |error: E| match &error {
+        // A client dials several addresses side by side, and closes those that were not the first to answer.
+        E::ConnectionClosed(close) if close.error_code == quinn::TransportErrorCode::APPLICATION_ERROR => {
+            NoHandshake::GivenUp(error.to_string())
+        }
         E::TransportError(_) | E::ConnectionClosed(_) | E::VersionMismatch => NoHandshake::Refused(error.to_string()),
         _ => NoHandshake::GivenUp(error.to_string()),
     };
@@ -173,5 +182,13 @@ impl Native {
     pub async fn close(&self) {
         self.endpoint.close(quinn::VarInt::from_u32(0), b"this node is shutting down");
         let _ = timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn windows_shrink_as_connections_become_many() {
+        assert_eq!([0, 16, 64, 256, 10_000].map(|open| super::window_bytes(open) >> 20), [16, 16, 4, 1, 1]);
     }
 }

@@ -217,3 +217,49 @@ async fn the_more_clients_wait_for_news_the_longer_they_are_gathered() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_refused_handshake_is_counted_and_one_that_the_client_drops_is_not() {
+    local(async {
+        let (world, authority) = real().await;
+        let native = world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates(&authority));
+        let dial = Dial::to(&native.unwrap());
+        let open = async |count| {
+            let reached = async {
+                while world.gateway.connections() != count {
+                    tokio::task::yield_now().await;
+                }
+            };
+            timeout(Duration::from_secs(60), reached).await.unwrap();
+        };
+        let reason = crate::metrics::Reason { reason: "handshake" };
+        let refused = || world.gateway.0.broker.metrics().connections_refused.get_or_create(&reason).get();
+
+        let tls = tls::client_config(&authority.roots().unwrap(), None).unwrap();
+        let config = quic::client_config(tls, quic::Way::Loopback).unwrap();
+        let begun = dial.endpoint.connect_with(config, dial.address, "localhost").unwrap();
+        open(1).await;
+        drop(begun);
+        open(0).await;
+        assert_eq!(refused(), 0);
+
+        let other = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
+        assert!(dial.connect(&other.roots().unwrap(), None).await.is_err());
+        open(0).await;
+        assert_eq!(refused(), 1);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_request_looks_up_a_bounded_number_of_offsets() {
+    local(async {
+        let world = world().await;
+        let query = |_| api::OffsetQuery { topic: world.topic, partition: 0, at: Position::Latest };
+        let partitions = (0..=crate::limits::PARTITIONS_PER_SESSION_MAX).map(query).collect();
+        let mut found = world.gateway.0.broker.list_offsets(api::ListOffsets { partitions }).await.partitions;
+        assert_eq!(found.pop().unwrap().refused.unwrap().code, Code::BadRequest);
+        assert!(found.iter().all(|found| found.refused.is_none()));
+    })
+    .await;
+}

@@ -97,3 +97,33 @@ async fn every_family_moves_under_load() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn lag_is_of_all_partitions_and_of_records_that_are_still_there() {
+    use super::groups::{Dialer, alpha, connect, open_doors, readers};
+    local(async {
+        let world = World::new(3, 32).await;
+        // One replica each: the group's coordinator has only one of the three partitions.
+        world.topic_with("alpha", 3, 1, &[("retention.ms", "40000")]).await;
+        open_doors(&world);
+        let client = connect(&Dialer::default(), 1).await;
+        client.consumer().subscribe(readers(), [alpha()]).await.unwrap().close().await.unwrap();
+        client.admin().reset_group(&readers(), &[alpha()], Position::Earliest).await.unwrap();
+        let producer = client.producer().build();
+        for n in 0..12 {
+            producer.send(crate::client::Record::new(alpha(), "x").partition(n % 3)).await.unwrap().await.unwrap();
+        }
+        let sum = |sample: &str| -> Option<u64> {
+            let pages: String = world.alive().map(Node::metrics).collect();
+            pages.lines().filter_map(|line| line.strip_prefix(sample)?.parse().ok()).reduce(|a, b| a + b)
+        };
+        let lag = |unit| sum(&format!("highwater_group_lag_{unit}{{group=\"readers\",topic=\"alpha\"}} "));
+        tokio::time::sleep(secs(20)).await;
+        assert_eq!(sum("highwater_topic_produce_records_total{topic=\"alpha\"} "), Some(12));
+        let (records, seconds) = (lag("records"), lag("seconds"));
+        tokio::time::sleep(secs(90)).await;
+        assert_eq!((records, lag("records"), lag("seconds")), (Some(12), Some(0), Some(0)));
+        assert!(matches!(seconds, Some(10..=25)), "{seconds:?}");
+    })
+    .await;
+}

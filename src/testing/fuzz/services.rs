@@ -16,6 +16,7 @@ use crate::{
         PeerServer,
         clocks::Told,
         gossip::{self, Led},
+        marks::Span,
     },
     replica::{Leader, Leaders},
     runtime::{Env, PeerClient, PeerClientError, Service},
@@ -80,13 +81,21 @@ fn decoded<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) ->
 fn request(data: &[u8]) {
     let (seed, answer) = (|asked: &Bytes| asked.clone(), |asked: Bytes| std::future::ready(asked).boxed());
     let parts = (Arc::new(seed), Arc::new(answer), Arc::new(answer));
-    let desk = PeerServer::new(controller(Bytes::new()), parts.0, parts.1, parts.2, Env::real());
+    let desk = PeerServer::new(
+        controller(Bytes::new()),
+        partition::Partitions::default(),
+        parts.0,
+        parts.1,
+        parts.2,
+        Env::real(),
+    );
     let answer = run(desk.request(PEER.into(), Bytes::copy_from_slice(data).into())).contiguous();
     let Some((service, body)) = data.split_first() else { return assert!(answer.is_empty()) };
     match Service::from_u8(*service) {
         None => assert!(answer.is_empty()),
         Some(Service::Seed | Service::Entries | Service::Append) => assert_eq!(answer, body),
         Some(Service::Clock) => assert!(decoded::<Told>(&answer).is_some()),
+        Some(Service::Marks) => assert!(decoded::<Vec<Option<Span>>>(&answer).is_some()),
         Some(Service::Leaders) => assert!(decoded::<Led>(&answer).is_some()),
         Some(Service::Execute) => {
             let nobody = Err(ExecuteError::NotLeader { leader: None });

@@ -25,6 +25,8 @@ pub(super) enum Command {
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
+    /// Print a config file that explains every key, with its default
+    Template,
 }
 
 /// Free bytes below which `dev` refuses to produce.
@@ -68,7 +70,15 @@ fn between(config: &Config, before: &[(PathBuf, Config)]) -> Vec<String> {
 }
 
 pub(super) fn run(output: Output, command: Command) -> anyhow::Result<ExitCode> {
-    let Command::Check { files } = command;
+    match command {
+        Command::Check { files } => check(output, files),
+        Command::Template => {
+            super::output::say(include_str!("../../config/highwater.toml").trim_end()).map(|()| ExitCode::SUCCESS)
+        }
+    }
+}
+
+fn check(output: Output, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
     let mut good = Vec::new();
     if output == Output::Json {
         let checked = files.into_iter().map(|file| match Config::load(&file) {

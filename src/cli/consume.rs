@@ -13,7 +13,7 @@ use super::{
     waiting::{told, told_beside},
 };
 use crate::{
-    client::{Admin, Client, ConsumeError, Consumer, Delivery},
+    client::{Admin, Client, ConsumeError, Consumer, Delivery, consumer::Notice},
     clock,
     types::{GroupName, Position, TopicName},
 };
@@ -165,6 +165,8 @@ struct Reader<'a> {
     bar: ProgressBar,
     /// Where the partitions ended when it began, as far as they are not read. Nothing, when it ends elsewhere.
     left: BTreeMap<u32, u64>,
+    /// Numbers of removed records that were reported when the group was joined, by topic and partition.
+    reported: BTreeMap<(String, u32), u64>,
     quiet: Rc<Quiet>,
     unseen: Unseen,
     output: output::Output,
@@ -183,7 +185,7 @@ impl<'a> Reader<'a> {
         if let Some(ahead) = args.from.and_then(time::ahead) {
             output::tell(ahead);
         }
-        let consumer = match &args.group {
+        let (consumer, reported) = match &args.group {
             Some(group) => member::join(client, args, group, &topic, &mut left).await?,
             None => {
                 let partitions: Vec<u32> = args.partition.map_or_else(|| (0..topic.partitions).collect(), |p| vec![p]);
@@ -198,7 +200,7 @@ impl<'a> Reader<'a> {
                         client.consumer().assign(all).await
                     }
                 };
-                consumer.map_err(super::advise)?
+                (consumer.map_err(super::advise)?, BTreeMap::new())
             }
         };
         left.retain(|_, end| *end > 0);
@@ -211,6 +213,7 @@ impl<'a> Reader<'a> {
             printer,
             bar: bar(args.count),
             left,
+            reported,
             quiet,
             unseen: Unseen::default(),
             output: context.output,
@@ -236,6 +239,7 @@ impl<'a> Reader<'a> {
                 () = &mut reached => return Ok(None),
                 records = consumer.poll(POLL) => records,
             };
+            report_removed(consumer, &mut self.reported);
             let mut records = match records {
                 Ok(records) if records.is_empty() => continue,
                 Ok(records) => records,
@@ -290,6 +294,17 @@ impl<'a> Reader<'a> {
                 (_, Some(code)) => return Ok(Some(code)),
                 _ => {}
             }
+        }
+    }
+}
+
+/// Reports records that retention removed before this reader got to them, except those that are `reported` already.
+fn report_removed(consumer: &Consumer, reported: &mut BTreeMap<(String, u32), u64>) {
+    for notice in consumer.notices() {
+        if let Notice::Removed { topic, partition, offsets } = &notice
+            && reported.remove(&(topic.to_string(), *partition)) != Some(offsets.end - offsets.start)
+        {
+            output::tell(&notice);
         }
     }
 }

@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal};
 use std::{
     io::ErrorKind,
     net::{TcpListener, UdpSocket},
-    os::unix::process::CommandExt,
+    os::unix::{fs::OpenOptionsExt as _, process::CommandExt},
     path::{Path, PathBuf},
     process::{Child, Command, ExitCode, Stdio},
     time::Duration,
@@ -207,7 +207,7 @@ fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
 /// What to do when others listen where the cluster's nodes would: another `dev` may run them, and nodes that are paused outlive
 /// one that was killed.
 fn in_use(before: &ClusterFile) -> String {
-    let running = before.nodes.iter().filter_map(|node| node.pid).filter(|pid| pid_of(*pid).is_some_and(is_there));
+    let running = before.nodes.iter().filter_map(|node| node.pid.filter(|pid| runs(*pid, node)));
     let running: Vec<_> = running.map(|pid| pid.to_string()).collect();
     let other = "make another cluster with --data-dir and --port";
     match running.is_empty() {
@@ -224,9 +224,14 @@ fn pid_of(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
-/// Somebody else's process is one, too.
-fn is_there(pid: Pid) -> bool {
-    !matches!(rustix::process::test_kill_process(pid), Err(rustix::io::Errno::SRCH))
+/// Checks that a process is this node, by its folder and arguments: the id of one that ended may be another program's by now.
+/// Without `/proc` no process is.
+fn runs(pid: u32, node: &ClusterNode) -> bool {
+    let Some(name) = node.config.file_name() else { return false };
+    let Ok(config) = Path::new(&format!("/proc/{pid}/cwd")).join(name).canonicalize() else { return false };
+    let words = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    node.config.canonicalize().is_ok_and(|own| own == config)
+        && words.ends_with(&format!("\0{}\0--supervised\0", name.display()))
 }
 
 /// Whether nobody listens where the nodes will.
@@ -250,7 +255,7 @@ fn are_free(configs: &[Config], advice: &str) -> anyhow::Result<()> {
 
 fn start(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
     let path = dir.join(format!("node-{}.log", node.id));
-    let log = std::fs::File::options().create(true).append(true).open(&path);
+    let log = std::fs::File::options().create(true).append(true).mode(0o600).open(&path);
     let log = log.with_context(|| format!("could not write {}", path.display()))?;
     let config = node.config.file_name().context("a config file has a name")?;
     // A process group of its own: Ctrl-C in the terminal reaches the supervisor alone. The pipe to its stdin ends with the
@@ -406,9 +411,11 @@ Try, in another terminal:
   highwater{flag} consume orders -g billing --count 1000
   highwater{flag} cluster status
 
+Programs in Rust connect with the CA {}.
 Ctrl-C stops it; the data stays in {}.",
         output::counted(cluster.nodes.len() as u64, "node"),
         took.as_secs_f64(),
+        args.data_dir.join(&cluster.ca).display(),
         args.data_dir.display()
     ))
 }
@@ -499,12 +506,12 @@ mod tests {
         assert_eq!(prepare(&args(folder.path(), Some(port))).unwrap(), prepare(&args(folder.path(), None)).unwrap());
         let _taken = TcpListener::bind(("127.0.0.1", port + 3)).unwrap();
         assert!(refused(&args(folder.path(), None)).contains("stop what uses it"));
-        // A supervisor that was killed left its node behind.
+        // A supervisor that was killed left a process id behind, which is of another program by now.
         let path = folder.path().join("dev/dev.toml");
         let mut left = ClusterFile::read(&path).unwrap();
         left.nodes[0].pid = Some(std::process::id());
         left.write(&path).unwrap();
         let said = refused(&args(folder.path(), None));
-        assert!(said.contains(&format!("or kill {};", std::process::id())), "{said}");
+        assert!(said.contains("stop what uses it") && !said.contains("kill"), "{said}");
     }
 }

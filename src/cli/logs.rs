@@ -18,11 +18,16 @@ static MISSING: AtomicU64 = AtomicU64::new(0);
 /// Logs go to stderr; `RUST_LOG` chooses which.
 pub(super) fn start(default: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
-    let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
+    let colour = has_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colour);
     // What cannot be written cannot be complained of there either: that would be a panic.
     let logs = logs.log_internal_errors(false);
     let _ = logs.with_writer(|| Lines { out: io::stderr().lock(), missing: &MISSING }).try_init();
+}
+
+/// Decides on colours: on a terminal, unless `NO_COLOR` has a value.
+fn has_colour(is_terminal: bool, no_color: Option<std::ffi::OsString>) -> bool {
+    is_terminal && no_color.is_none_or(|no| no.is_empty())
 }
 
 /// Takes a line with each write.
@@ -96,5 +101,11 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
         Lines { out: writer, missing: &AtomicU64::new(0) }.write_all(b"a node is suspected\n").unwrap();
+    }
+
+    #[test]
+    fn no_color_turns_colours_off() {
+        assert_eq!([None, Some(""), Some("1")].map(|no| has_colour(true, no.map(Into::into))), [true, true, false]);
+        assert!(!has_colour(false, None));
     }
 }

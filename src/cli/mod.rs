@@ -79,7 +79,7 @@ enum Command {
     Dev(dev::Args),
     /// Run one node from its config file
     Serve(serve::Args),
-    /// Check config files
+    /// Check config files, or print one to begin with
     #[command(subcommand)]
     Config(config::Command),
     /// Make a certificate authority, and certificates for nodes and clients
@@ -255,7 +255,8 @@ fn chaos(context: Context, args: &[std::ffi::OsString]) -> anyhow::Result<ExitCo
     let error = command.exec();
     if error.kind() == std::io::ErrorKind::NotFound {
         anyhow::bail!(
-            "{name} is neither beside this program nor on PATH; build it with `cargo build --release -p {name}` (or `cargo install --path chaos`)"
+            "{name} is neither beside this program nor on PATH; build it in a checkout with `cargo build --release -p {name}`, or \
+             install it from where this program came: `cargo install --git URL {name}`"
         );
     }
     Err(anyhow::Error::from(error).context(format!("could not start {}", program.display())))

@@ -57,7 +57,10 @@ impl Config {
         let name = path.display().to_string();
         let problem = |line, message| Problems(vec![Problem { file: name.clone(), line, message }]);
         let bytes = std::fs::read(path).map_err(|error| {
-            problem(None, format!("cannot be read: {error}; name an existing file, or copy one from config/"))
+            problem(
+                None,
+                format!("cannot be read: {error}; name an existing file, or make one with `highwater config template`"),
+            )
         })?;
         let text = text(&bytes).map_err(|(line, message)| problem(line, message))?;
         Self::parse(text, &name)

@@ -198,7 +198,7 @@ fn wrong_types_and_syntax_have_their_line() {
     x.toml:3: duplicate key
     x.toml:4: unclosed table, expected `]`
     x.toml:2: missing field `peer`
-    no/such/file.toml: cannot be read: No such file or directory (os error 2); name an existing file, or copy one from config/
+    no/such/file.toml: cannot be read: No such file or directory (os error 2); name an existing file, or make one with `highwater config template`
     "#);
 }
 

@@ -150,6 +150,8 @@ fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
     let (code, said) = run.ended("a writer without room");
     assert_eq!(code, Some(130), "{said}");
     assert!(said.contains("0 records acknowledged") && said.contains("2 records not waited for"), "{said}");
+    let status = cluster.try_run(&["cluster", "status"]);
+    assert!(!status.status.success() && String::from_utf8_lossy(&status.stdout).contains("full"), "{status:?}");
     // Nobody answers at all.
     cluster.node(1).signal(Signal::STOP);
     for words in [&["consume", "orders"][..], &["consume", "orders", "-g", "billing"], &["produce", "orders"]] {
@@ -296,6 +298,11 @@ fn dev_leaves_a_node_dead_when_it_is_told_to() {
     let said = |path: &Path| fs::read_to_string(path).unwrap();
     support::wait("dev is ready", || said(&out).contains("Ctrl-C stops it").then_some(()));
     let file = dir.path().join("highwater-dev/dev.toml");
+    assert!(said(&out).contains("the CA highwater-dev/certs/ca.pem"), "{}", said(&out));
+    assert_eq!(fs::metadata(file.with_file_name("node-1.log")).unwrap().permissions().mode() & 0o077, 0);
+    let second = Command::new(BINARY).args(["dev", "--nodes", "1"]).current_dir(dir.path()).output().unwrap();
+    let advice = String::from_utf8(second.stderr).unwrap();
+    assert!(advice.contains(&format!("or kill {};", support::pids(&file)[0])), "{advice}");
     support::kill(support::pids(&file)[0]);
     support::wait("dev notices", || said(&error).contains("node 1 died (signal: 9 (SIGKILL))").then_some(()));
     support::wait("dev.toml names no process", || support::pids(&file).is_empty().then_some(()));

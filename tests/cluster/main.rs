@@ -26,6 +26,8 @@ mod headline;
 mod idle;
 mod input;
 mod misconfigured;
+mod notices;
+mod operating;
 mod overload;
 mod parked;
 mod quick_start;

@@ -21,11 +21,11 @@ fn commands(page: &str, heading: &str) -> Vec<String> {
 }
 
 /// A folder with the binary on the path, where a shell can be told what a person types.
-struct PeerServer {
+struct Desk {
     dir: tempfile::TempDir,
 }
 
-impl PeerServer {
+impl Desk {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("bin")).unwrap();
@@ -58,7 +58,7 @@ impl PeerServer {
 #[test]
 fn the_start_of_the_readme_works() {
     let _turn = support::turn();
-    let desk = PeerServer::new();
+    let desk = Desk::new();
     let typed = commands("README.md", "Start");
     assert_eq!(typed[0], "cargo run --release -- dev");
     let begun = Instant::now();
@@ -124,7 +124,7 @@ fn the_start_of_the_readme_works() {
 #[test]
 fn no_node_outlives_a_dev_that_is_killed() {
     let _turn = support::turn();
-    let desk = PeerServer::new();
+    let desk = Desk::new();
     let port = support::free_ports(3).into_iter().min().unwrap();
     let file = desk.dir.path().join("highwater-dev/dev.toml");
     // By their ports: whoever reaps the processes may take its time.
@@ -152,7 +152,7 @@ fn no_node_outlives_a_dev_that_is_killed() {
 const PEER: &str = r#"{"peer":"another","inflight":8,"size":1024,"partitions":1,"replicas":3,"acks_per_s":1.0,"mb_per_s":1.0,"p50_ms":1.0,"p99_ms":1.0,"p999_ms":1.0,"max_ms":1.0,"errors":0,"gap_ms":1.0}"#;
 
 /// Each command that prints results prints JSON when it is asked to.
-fn everything_in_json(desk: &PeerServer) {
+fn everything_in_json(desk: &Desk) {
     let made = desk.json("topic create paid --partitions 2 --set retention.ms=86400000");
     assert_eq!((made["topic"].as_str(), made["partitions"].as_u64()), (Some("paid"), Some(2)), "{made}");
     let topics = desk.json("topic list");
@@ -212,7 +212,7 @@ fn everything_in_json(desk: &PeerServer) {
 }
 
 /// Where reading begins, and what counts as sent.
-fn places_and_levels(desk: &PeerServer) {
+fn places_and_levels(desk: &Desk) {
     desk.types("highwater topic create steps");
     let (_, error) = desk.types("seq 0 9 | highwater produce steps");
     assert!(error.contains("10 records acknowledged"), "{error}");
@@ -258,7 +258,7 @@ fn places_and_levels(desk: &PeerServer) {
 #[test]
 fn a_cluster_from_the_config_files_works_as_its_page_says() {
     let _turn = support::turn();
-    let desk = PeerServer::new();
+    let desk = Desk::new();
     let ports = support::free_ports(3);
     fs::create_dir(desk.dir.path().join("config")).unwrap();
     for id in 1..=3 {

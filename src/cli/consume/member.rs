@@ -8,23 +8,24 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Joins the group; takes out of `left` what it has read already.
+/// Joins the group; takes out of `left` what it has read already. Also returns the numbers of removed records that it reported.
 pub(super) async fn join(
     client: &Client,
     args: &Args,
     group: &GroupName,
     topic: &Topic,
     left: &mut BTreeMap<u32, u64>,
-) -> anyhow::Result<Consumer> {
+) -> anyhow::Result<(Consumer, BTreeMap<(String, u32), u64>)> {
     let admin = client.admin();
     let from = args.from.unwrap_or(Position::Earliest);
     let mut builder = client.consumer().process_time_max(READING_MAX);
+    let mut removed = BTreeMap::new();
     match known(&admin, group).await? {
         Some(mut details) => {
             if args.from.is_some() && begin_at(&admin, args, &details, topic, from).await? {
                 details = known(&admin, group).await?.unwrap_or(details);
             }
-            let removed = group::removed(&admin, &mut details).await;
+            removed = group::removed(&admin, &mut details).await;
             group::said_of_removed(&removed).into_iter().for_each(output::tell);
             let lag = details.lag().map_or_else(|| "unknown".into(), output::count);
             output::tell(format!("group {group} goes on where it stopped (lag {lag})"));
@@ -42,7 +43,7 @@ pub(super) async fn join(
             builder = builder.start(from);
         }
     }
-    builder.subscribe(group.clone(), [args.topic.clone()]).await.map_err(advise)
+    Ok((builder.subscribe(group.clone(), [args.topic.clone()]).await.map_err(advise)?, removed))
 }
 
 /// The group, if it is there.

@@ -1,0 +1,62 @@
+//! Mistakes of operators that a node has to notice: a restored disk, open files and keys, a low limit of file descriptors.
+
+use crate::support::{self, BINARY, Cluster};
+use rustix::process::Signal;
+use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
+
+#[test]
+fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in() {
+    let _turn = support::turn();
+    let mut cluster = Cluster::three("\n[log]\nwal_file_bytes = 8388608\n");
+    let data = cluster.data_of(2);
+    let (older, newest) = (data.with_extension("older"), data.with_extension("newest"));
+    cluster.stop(2, Signal::INT);
+    assert!(Command::new("cp").arg("-a").args([&data, &older]).status().unwrap().success());
+    // Gives whether both peers let node 2 in; its log is that of this start alone.
+    let is_let_in = |cluster: &mut Cluster| {
+        fs::remove_file(cluster.dir.path().join("node-2.log")).unwrap();
+        cluster.start(2);
+        let is_let_in = support::wait("the peers answer", || {
+            let log = cluster.log_of(2);
+            let is_connected = [1, 3].iter().all(|peer| log.contains(&format!("connected node={peer}")));
+            (is_connected || log.contains("a restart does not change that")).then_some(is_connected)
+        });
+        cluster.stop(2, Signal::INT);
+        is_let_in
+    };
+    assert!(is_let_in(&mut cluster));
+    fs::rename(&data, &newest).unwrap();
+    fs::rename(&older, &data).unwrap();
+    assert_eq!([(); 3].map(|()| is_let_in(&mut cluster)), [false; 3]);
+    let pages =
+        [1, 3].map(|id| support::wait("metrics", || support::http(cluster.node(id).http, "/metrics")).1).concat();
+    assert!(pages.contains("highwater_connections_refused_total{reason=\"peer_port\"}"), "{pages}");
+    fs::rename(&data, &older).unwrap();
+    fs::rename(&newest, &data).unwrap();
+    assert!(is_let_in(&mut cluster));
+}
+
+#[test]
+fn a_start_says_what_is_empty_or_open_and_raises_the_limit_of_files() {
+    let _turn = support::turn();
+    let mut cluster = Cluster::one("");
+    let said = |cluster: &Cluster| {
+        let texts = ["the data directory is empty", "chmod 600", "chmod 700"];
+        texts.map(|text| cluster.log_of(1).matches(text).count())
+    };
+    assert_eq!(said(&cluster), [1, 0, 0]);
+    assert!(cluster.log_of(1).contains("admits=\"everybody who reaches it\""), "{}", cluster.log_of(1));
+    cluster.stop(1, Signal::INT);
+    for (path, mode) in [(cluster.dir.path().join("highwater-certs/node-1.key"), 0o644), (cluster.data_of(1), 0o755)] {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let mut limited = Command::new("sh");
+    limited.args(["-c", "ulimit -Sn 200; exec \"$0\" \"$@\"", BINARY]);
+    cluster.start_by(limited, 1);
+    cluster.ready();
+    assert_eq!(said(&cluster), [1, 1, 1]);
+    let limits = fs::read_to_string(format!("/proc/{}/limits", cluster.node(1).pid())).unwrap();
+    let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    let mut soft_and_hard = files.split_whitespace();
+    assert_eq!(soft_and_hard.next(), soft_and_hard.next());
+}

@@ -1,7 +1,9 @@
 //! Ids and small values that every layer shares, checked where they enter: a value of these types is always valid.
 
+mod name;
 mod queue;
 
+pub use name::{GroupName, MemberId, NAME_BYTES_MAX, NameError, TopicName};
 pub use queue::{
     QUEUE_ATTEMPTS_MAX, QUEUE_BACKOFF_MS_MAX, QUEUE_LEASE_MS_MAX, QUEUE_LEASE_MS_MIN, QUEUE_SETTING, QueueMode,
     QueueSpec, SCHEDULE_HEADER,
@@ -132,123 +134,6 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// Longest name of a topic, group, member or client, in bytes (Kafka's limit for topics).
-pub const NAME_BYTES_MAX: usize = 249;
-
-/// Error of text that cannot be a name.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NameError {
-    /// The name has no character.
-    #[error("a {what} name needs at least one character")]
-    Empty {
-        /// Kind of the name: `topic`, `group` or `member`.
-        what: &'static str,
-    },
-    /// The name is longer than [`NAME_BYTES_MAX`].
-    #[error("the {what} name has {len} bytes, at most {NAME_BYTES_MAX} are allowed")]
-    TooLong {
-        /// Kind of the name: `topic`, `group` or `member`.
-        what: &'static str,
-        /// Length of the name in bytes.
-        len: usize,
-    },
-    /// The name has a character outside `A-Z a-z 0-9 . _ -`.
-    #[error("{found:?} is not allowed in a {what} name; use letters, digits, '.', '_' and '-'")]
-    Character {
-        /// Kind of the name: `topic`, `group` or `member`.
-        what: &'static str,
-        /// First character that is not allowed.
-        found: char,
-    },
-    /// The name is `.` or `..`.
-    #[error("{name:?} cannot be a {what} name")]
-    Reserved {
-        /// Kind of the name: `topic`, `group` or `member`.
-        what: &'static str,
-        /// Refused name.
-        name: String,
-    },
-}
-
-fn check_name(what: &'static str, name: &str) -> Result<(), NameError> {
-    if name.is_empty() {
-        return Err(NameError::Empty { what });
-    }
-    if name.len() > NAME_BYTES_MAX {
-        return Err(NameError::TooLong { what, len: name.len() });
-    }
-    if let Some(found) = name.chars().find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))) {
-        return Err(NameError::Character { what, found });
-    }
-    if name == "." || name == ".." {
-        return Err(NameError::Reserved { what, name: name.into() });
-    }
-    Ok(())
-}
-
-macro_rules! name {
-    ($(#[$doc:meta])* $name:ident, $what:literal) => {
-        $(#[$doc])*
-        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String", into = "String")]
-        pub struct $name(std::sync::Arc<str>);
-
-        impl $name {
-            /// The name as text.
-            pub fn as_str(&self) -> &str {
-                &self.0
-            }
-        }
-        /// Lets maps be searched by text that may not be a valid name.
-        impl std::borrow::Borrow<str> for $name {
-            fn borrow(&self) -> &str {
-                &self.0
-            }
-        }
-        impl FromStr for $name {
-            type Err = NameError;
-            fn from_str(name: &str) -> Result<Self, NameError> {
-                check_name($what, name)?;
-                Ok(Self(name.into()))
-            }
-        }
-        impl TryFrom<String> for $name {
-            type Error = NameError;
-            fn try_from(name: String) -> Result<Self, NameError> {
-                name.parse()
-            }
-        }
-        impl From<$name> for String {
-            fn from(name: $name) -> String {
-                name.0.as_ref().into()
-            }
-        }
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(&self.0)
-            }
-        }
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{:?}", self.as_str())
-            }
-        }
-    };
-}
-
-name!(
-    /// Name of a topic.
-    TopicName, "topic"
-);
-name!(
-    /// Name of a consumer group.
-    GroupName, "group"
-);
-name!(
-    /// Id of a member of a consumer group, given by the coordinator.
-    MemberId, "member"
-);
-
 /// Acknowledgement level: how safe a record is when its producer hears "yes".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum AckLevel {
@@ -317,14 +202,6 @@ pub const DELIVERED_UNKNOWN: u64 = u64::MAX;
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_are_checked_at_the_edge() {
-        assert!("orders.eu-1_x".parse::<TopicName>().is_ok());
-        for bad in ["", ".", "..", "a/b", "ä", "a b", &"x".repeat(250)] {
-            assert!(bad.parse::<TopicName>().is_err(), "{bad:?}");
-        }
-    }
 
     #[test]
     fn topic_ids_survive_encoding() {

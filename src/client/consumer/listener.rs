@@ -99,6 +99,7 @@ impl Listening {
     ///
     /// After an error that [`goes_on`](ConsumeError::goes_on) the listener does too: one partition cannot be read now, the others are,
     /// and this one as soon as it can. Call it again then. After any other error the listener has ended, and has left its group.
+    /// [`Closed`](ConsumeError::Closed) is also the error after the listener failed or panicked; its record is not committed.
     pub async fn failed(&mut self) -> ConsumeError {
         tokio::select! {
             biased;

@@ -263,6 +263,17 @@ async fn a_listener_that_fails_leaves_its_group() {
 /// A record whose handling fails is not done: the next member gets it.
 #[tokio::test(start_paused = true)]
 async fn a_listener_that_cannot_handle_a_record_ends_before_it() {
+    let handle = |delivery: Delivery| std::future::ready(if delivery.offset == 1 { Err("no ink") } else { Ok(()) });
+    ends_before_the_second_record(fallible(handle), Duration::ZERO).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listener_that_panics_leaves_its_group_before_that_record() {
+    let handle = |delivery: Delivery| async move { assert_ne!(delivery.offset, 1, "no ink") };
+    ends_before_the_second_record(handle, Duration::from_millis(100)).await;
+}
+
+async fn ends_before_the_second_record(listener: impl crate::client::consumer::Listener, leaves_within: Duration) {
     let world = World::new(1);
     let topic = world.topic("t", 1);
     world.with(|state| state.append(&topic, 0, &["a", "b", "c"]));
@@ -276,9 +287,9 @@ async fn a_listener_that_cannot_handle_a_record_ends_before_it() {
         let assignments = [(group.members[0].clone(), vec![at])].into();
         group.assign(assignments);
     });
-    let handle = |delivery: Delivery| std::future::ready(if delivery.offset == 1 { Err("no ink") } else { Ok(()) });
-    let mut listening = consumer.listen(Credit::default(), fallible(handle));
+    let mut listening = consumer.listen(Credit::default(), listener);
     assert_eq!(listening.failed().await, ConsumeError::Closed);
+    tokio::time::sleep(leaves_within).await;
     world.with(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [1]);

@@ -1,0 +1,218 @@
+//! Names of topics, groups and members: checked when they are parsed or decoded, or as constants by the compiler.
+
+use serde::{Deserialize, Serialize};
+use std::{
+    cmp::Ordering,
+    fmt,
+    hash::{Hash, Hasher},
+    str::FromStr,
+    sync::Arc,
+};
+
+/// Longest name of a topic, group, member or client, in bytes (Kafka's limit for topics).
+pub const NAME_BYTES_MAX: usize = 249;
+
+/// Error of text that cannot be a name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameError {
+    /// The name has no character.
+    #[error("a {what} name needs at least one character")]
+    Empty {
+        /// Kind of the name: `topic`, `group` or `member`.
+        what: &'static str,
+    },
+    /// The name is longer than [`NAME_BYTES_MAX`].
+    #[error("the {what} name has {len} bytes, at most {NAME_BYTES_MAX} are allowed")]
+    TooLong {
+        /// Kind of the name: `topic`, `group` or `member`.
+        what: &'static str,
+        /// Length of the name in bytes.
+        len: usize,
+    },
+    /// The name has a character outside `A-Z a-z 0-9 . _ -`.
+    #[error("{found:?} is not allowed in a {what} name; use letters, digits, '.', '_' and '-'")]
+    Character {
+        /// Kind of the name: `topic`, `group` or `member`.
+        what: &'static str,
+        /// First character that is not allowed.
+        found: char,
+    },
+    /// The name is `.` or `..`.
+    #[error("{name:?} cannot be a {what} name")]
+    Reserved {
+        /// Kind of the name: `topic`, `group` or `member`.
+        what: &'static str,
+        /// Refused name.
+        name: String,
+    },
+}
+
+const fn is_allowed(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
+}
+
+/// Checks like [`check_name`], without the reason: a constant cannot make a [`NameError`].
+const fn is_name(name: &str) -> bool {
+    let mut rest = name.as_bytes();
+    while let [first, others @ ..] = rest {
+        if !is_allowed(*first as char) {
+            return false;
+        }
+        rest = others;
+    }
+    name.len() <= NAME_BYTES_MAX && !matches!(name.as_bytes(), b"" | b"." | b"..")
+}
+
+fn check_name(what: &'static str, name: &str) -> Result<(), NameError> {
+    if name.is_empty() {
+        return Err(NameError::Empty { what });
+    }
+    if name.len() > NAME_BYTES_MAX {
+        return Err(NameError::TooLong { what, len: name.len() });
+    }
+    if let Some(found) = name.chars().find(|c| !is_allowed(*c)) {
+        return Err(NameError::Character { what, found });
+    }
+    if name == "." || name == ".." {
+        return Err(NameError::Reserved { what, name: name.into() });
+    }
+    Ok(())
+}
+
+/// Text of a name. It compares and hashes as a `str`, whichever variant holds it.
+#[derive(Clone, Eq)]
+enum Text {
+    Constant(&'static str),
+    /// A thin pointer keeps a name at two words: each record has one.
+    Shared(Arc<String>),
+}
+
+impl Text {
+    fn as_str(&self) -> &str {
+        match self {
+            Self::Constant(text) => text,
+            Self::Shared(text) => text,
+        }
+    }
+}
+
+impl PartialEq for Text {
+    fn eq(&self, other: &Self) -> bool {
+        self.as_str() == other.as_str()
+    }
+}
+
+impl Ord for Text {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.as_str().cmp(other.as_str())
+    }
+}
+
+impl PartialOrd for Text {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Hash for Text {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.as_str().hash(state);
+    }
+}
+
+macro_rules! name {
+    ($(#[$doc:meta])* $name:ident, $what:literal) => {
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[serde(try_from = "String", into = "String")]
+        pub struct $name(Text);
+
+        impl $name {
+            /// Makes a name of a literal, for use in a `const`.
+            ///
+            /// # Panics
+            /// When the text is no name. In a `const` that is an error of the compiler.
+            pub const fn from_static(name: &'static str) -> Self {
+                assert!(is_name(name), "a name has 1 to 249 letters, digits, '.', '_' and '-', and is neither . nor ..");
+                Self(Text::Constant(name))
+            }
+
+            /// The name as text.
+            pub fn as_str(&self) -> &str {
+                self.0.as_str()
+            }
+        }
+        /// Lets maps be searched by text that may not be a valid name.
+        impl std::borrow::Borrow<str> for $name {
+            fn borrow(&self) -> &str {
+                self.as_str()
+            }
+        }
+        impl FromStr for $name {
+            type Err = NameError;
+            fn from_str(name: &str) -> Result<Self, NameError> {
+                check_name($what, name)?;
+                Ok(Self(Text::Shared(Arc::new(name.into()))))
+            }
+        }
+        impl TryFrom<String> for $name {
+            type Error = NameError;
+            fn try_from(name: String) -> Result<Self, NameError> {
+                name.parse()
+            }
+        }
+        impl From<$name> for String {
+            fn from(name: $name) -> String {
+                name.as_str().into()
+            }
+        }
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(self.as_str())
+            }
+        }
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{:?}", self.as_str())
+            }
+        }
+    };
+}
+
+name!(
+    /// Name of a topic.
+    TopicName, "topic"
+);
+name!(
+    /// Name of a consumer group.
+    GroupName, "group"
+);
+name!(
+    /// Id of a member of a consumer group, given by the coordinator.
+    MemberId, "member"
+);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::{BTreeSet, HashSet};
+
+    #[test]
+    fn names_are_checked_at_the_edge() {
+        assert!("orders.eu-1_x".parse::<TopicName>().is_ok());
+        for bad in ["", ".", "..", "a/b", "ä", "a b", &"x".repeat(250)] {
+            assert!(bad.parse::<TopicName>().is_err() && !is_name(bad), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn a_constant_name_is_the_same_as_a_parsed_one() {
+        const B: TopicName = TopicName::from_static("b");
+        let names = ["c".parse().unwrap(), B, "b".parse().unwrap(), "a".parse().unwrap()];
+        assert_eq!(format!("{:?}", BTreeSet::from(names.clone())), r#"{"a", "b", "c"}"#);
+        assert_eq!(HashSet::from(names).len(), 3);
+        assert!(HashSet::from([B]).contains("b"));
+        assert_eq!(rmp_serde::to_vec(&B).unwrap(), rmp_serde::to_vec("b").unwrap());
+        assert_eq!(size_of::<TopicName>(), size_of::<&str>());
+    }
+}

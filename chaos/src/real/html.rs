@@ -14,6 +14,9 @@ const LEFT: f64 = 64.0;
 const BELOW: f64 = 24.0;
 const ABOVE: f64 = 14.0;
 
+/// Last words of the storm's notes that say that a fault is over.
+const ENDS: [&str; 4] = ["goes on", "is whole", "is started again", "has room again"];
+
 const STYLE: &str = "\
 :root{color-scheme:light dark;--ink:#1c2430;--soft:#68727f;--line:#d9dee5;--paper:#fff;--sea:#1769aa;--foam:#8cc4ee;--bad:#c2321f;--good:#1c7c4a}\
 @media(prefers-color-scheme:dark){:root{--ink:#e4e9f0;--soft:#97a3b2;--line:#323b47;--paper:#12171e;--sea:#62b0ec;--foam:#2c5f89;--bad:#ff7b66;--good:#5fd39a}}\
@@ -21,7 +24,7 @@ body{font:15px/1.5 system-ui,sans-serif;color:var(--ink);background:var(--paper)
 h1{font-size:1.4rem;margin:0}h2{font-size:1rem;margin:1.6rem 0 .3rem}\
 .line{font:14px/1.6 ui-monospace,monospace;border-left:4px solid;padding:.4rem .8rem;margin:1rem 0}\
 .good{border-color:var(--good)}.bad{border-color:var(--bad)}\
-p,td{color:var(--soft)}svg{width:100%;height:auto}text{font:11px system-ui,sans-serif;fill:var(--soft)}\
+p,td{color:var(--soft)}figure{margin:0;overflow-x:auto}svg{width:100%;min-width:900px;height:auto}text{font:11px system-ui,sans-serif;fill:var(--soft)}\
 table{border-collapse:collapse}td{padding:.1rem 1rem .1rem 0}td:first-child{text-align:right;font-variant-numeric:tabular-nums}";
 
 /// What happened when.
@@ -46,9 +49,10 @@ impl Course {
 pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
     let Course { acked, faults } = course;
     let second = |at: &Duration| usize::try_from(at.as_secs()).unwrap_or(0);
-    let seconds = acked.iter().map(|(at, _)| second(at)).max().unwrap_or(0) + 1;
+    // The second in which the load ends is left out: as a whole one it would look like an outage.
+    let seconds = acked.iter().map(|(at, _)| second(at)).max().unwrap_or(0).max(1);
     let mut buckets: Vec<Vec<f64>> = vec![Vec::new(); seconds];
-    for (at, took) in acked {
+    for (at, took) in acked.iter().filter(|(at, _)| second(at) < seconds) {
         buckets[second(at)].push(took.as_secs_f64() * 1_000.0);
     }
     buckets.iter_mut().for_each(|bucket| bucket.sort_by(f64::total_cmp));
@@ -78,8 +82,10 @@ pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
         let _ = write!(page, "<p>Not done on this machine: {}</p>", escaped(text));
     }
     page += "<h2>Records acknowledged per second</h2>";
+    page += "<p><b style='color:var(--bad)'>┆</b> a fault begins &emsp;<b style='color:var(--good)'>│</b> it ends</p>";
     page += &chart(&[(&rate, "var(--sea)")], faults);
-    page += "<h2>Milliseconds to the acknowledgement: median, and 99 of 100</h2>";
+    page += "<h2>Milliseconds to the acknowledgement</h2>";
+    page += "<p><b style='color:var(--sea)'>━</b> median &emsp;<b style='color:var(--foam)'>━</b> 99th percentile</p>";
     page += &chart(&[(&quantile(99), "var(--foam)"), (&quantile(50), "var(--sea)")], faults);
     page += "<h2>What was done</h2><table>";
     for (at, text) in faults {
@@ -96,11 +102,11 @@ fn seconds_of(micros: u64) -> f64 {
 /// Lines over seconds, broken where there is no value; a fault is an upright line that says what it is.
 #[allow(clippy::cast_precision_loss, reason = "a plot")]
 fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> String {
-    let seconds = lines.iter().map(|(values, _)| values.len()).max().unwrap_or(1).max(2) as f64 - 1.0;
+    let seconds = lines.iter().map(|(values, _)| values.len()).max().unwrap_or(1) as f64;
     let top = round_up(lines.iter().flat_map(|(values, _)| values.iter().copied().flatten()).fold(1.0, f64::max));
     let x = |second: f64| LEFT + (WIDTH - LEFT) * (second / seconds).min(1.0);
     let y = |value: f64| ABOVE + (HEIGHT - ABOVE - BELOW) * (1.0 - value / top);
-    let mut svg = format!("<svg viewBox='0 0 {WIDTH} {HEIGHT}' role=img>");
+    let mut svg = format!("<figure><svg viewBox='0 0 {WIDTH} {HEIGHT}' role=img>");
     for part in 0..=4 {
         let value = top * f64::from(part) / 4.0;
         let at = y(value);
@@ -119,23 +125,28 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
     }
     for (at, text) in faults {
         let at = x(seconds_of(*at));
+        let stroke = match ENDS.iter().any(|end| text.ends_with(end)) && !text.contains("ended by itself") {
+            true => "stroke='var(--good)'",
+            false => "stroke='var(--bad)' stroke-width=1.4 stroke-dasharray='3 3'",
+        };
         let _ = write!(
             svg,
-            "<path d='M{at:.1} {ABOVE}V{:.0}' stroke='var(--bad)' stroke-width=1.4 stroke-dasharray='3 3'><title>{}</title></path>",
+            "<path d='M{at:.1} {ABOVE}V{:.0}' {stroke}><title>{}</title></path>",
             HEIGHT - BELOW,
             escaped(text)
         );
     }
     for (values, colour) in lines {
+        // A value stands at the end of its second, so never before the fault that caused it.
         let points =
-            (0u32..).zip(values.iter()).map(|(second, value)| value.map(|value| (x(f64::from(second)), y(value))));
+            (1u32..).zip(values.iter()).map(|(second, value)| value.map(|value| (x(f64::from(second)), y(value))));
         let _ = write!(
             svg,
             "<path d='{}' fill=none stroke='{colour}' stroke-width=1.8 stroke-linejoin=round stroke-linecap=round />",
             path(points)
         );
     }
-    svg + "</svg>"
+    svg + "</svg></figure>"
 }
 
 /// A piece for each run of points; one that stands alone is a dot.
@@ -208,6 +219,17 @@ mod tests {
         let ways: Vec<&str> = ways.filter_map(|way| way.split('\'').next()).collect();
         assert_eq!(ways.iter().map(|way| way.matches('M').count()).collect::<Vec<_>>(), [1, 2, 2]);
         assert_eq!(ways.iter().map(|way| way.contains(" 196.0")).collect::<Vec<_>>(), [true, false, false]);
+    }
+
+    #[test]
+    fn a_steady_load_is_a_level_line_and_the_end_of_a_fault_is_no_fault() {
+        // 50 a second, for 2.1 s.
+        let acked = (0..105).map(|n| (Duration::from_millis(n * 20), Duration::from_millis(1))).collect();
+        let faults = vec![(500_000, "node 1 is killed".into()), (900_000, "node 1 is started again".into())];
+        let page = page("kills", &Report::default(), &Course { acked, faults });
+        assert_eq!(page.matches("d='M562.0 14.0h0L1060.0 14.0'").count(), 3, "{page}");
+        assert!(page.contains("'3 3'><title>node 1 is killed"));
+        assert!(page.contains("'var(--good)'><title>node 1 is started again"));
     }
 
     #[test]

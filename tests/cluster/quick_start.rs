@@ -3,6 +3,7 @@
 use crate::support::{self, BINARY, Program, seconds};
 use rustix::process::Signal;
 use std::{
+    collections::BTreeSet,
     fs,
     io::{BufRead as _, BufReader},
     net::{TcpListener, UdpSocket},
@@ -72,7 +73,8 @@ fn the_start_of_the_readme_works() {
         assert_ne!(out.read_line(&mut said).unwrap(), 0, "dev ended: {said}");
     }
     eprintln!("dev is ready after {}", seconds(begun.elapsed()));
-    for line in &typed[1..] {
+    let (of_stream, of_queue) = typed.split_at(typed.iter().position(|line| line.contains("--queue")).unwrap());
+    for line in &of_stream[1..] {
         if line.starts_with("alias ") {
             continue;
         }
@@ -95,6 +97,10 @@ fn the_start_of_the_readme_works() {
     assert_eq!(out, "", "{error}");
     everything_in_json(&desk);
     places_and_levels(&desk);
+    // A person ends the worker by Ctrl-C.
+    let worked: String = of_queue.iter().map(|line| desk.types(&line.replace(" -- ", " --drain -- ")).0).collect();
+    let done: BTreeSet<u32> = worked.lines().filter_map(|line| line.strip_prefix("did ")?.parse().ok()).collect();
+    assert_eq!(done, (1..=100).collect(), "{worked}");
     let file = desk.dir.path().join("highwater-dev/dev.toml");
     let before = support::pids(&file);
     support::kill(before[1]);

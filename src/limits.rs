@@ -95,7 +95,7 @@ pub const HOME_METADATA_BYTES_MAX: u64 = 64 * MIB as u64;
 
 /// Queues of a topic: each has a cursor in each of its partitions.
 pub const QUEUES_PER_TOPIC_MAX: usize = 32;
-/// Runs of records that a queue keeps apart in a partition, about 100 bytes each: those settled out of order, and those that failed. Above
+/// Runs of records that a queue keeps apart in a partition, up to about 150 bytes each: those settled out of order, and those that failed. Above
 /// it new records wait.
 pub const QUEUE_RUNS_MAX: usize = 100_000;
 /// Records that the workers of a queue may have from a partition at a time.
@@ -106,8 +106,12 @@ pub const QUEUE_SETTLED_MAX: usize = 10_000;
 pub const QUEUE_PAUSE_MS_MAX: u64 = 600_000;
 /// Dead records of a partition that wait to be copied to the dead-letter topic: above it the queue gives no others.
 pub const QUEUE_DYING_MAX: u64 = 1_000;
-/// Records of a partition that wait behind others of their key, about 10 bytes each: above it the records behind them are not looked at.
+/// Records of a partition that wait behind others of their key, at most 16 bytes each: above it the records behind them are not looked at.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
+/// Bytes of decoded batches that a node keeps for its queues: two of the largest, or a usual one for each of a hundred partitions.
+pub const QUEUE_TABLES_BYTES_MAX: usize = 32 << 20;
+/// Longest time for which a record is scheduled ahead, in milliseconds: ten years. A time beyond it is in the wrong unit.
+pub const SCHEDULE_AHEAD_MS_MAX: u64 = 3_653 * 86_400_000;
 /// Bytes that are kept of the reason why a record failed.
 pub const QUEUE_REASON_BYTES_MAX: usize = 500;
 

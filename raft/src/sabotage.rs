@@ -76,14 +76,28 @@ bugs! {
     LateLeaderGivesUp = "late-leader-gives-up",
     /// Replication sleeps on behind a suspicion that nobody saw.
     SuspicionUnseen = "suspicion-unseen",
+    /// Leases of a queue that keeps an order are known to their leader alone.
+    LeasesNotLogged = "leases-not-logged",
+    /// A settle is answered when it is proposed.
+    SettleNotAwaited = "settle-not-awaited",
+    /// A release with a delay of its own does not count as an attempt.
+    AttemptNotCounted = "attempt-not-counted",
+    /// A record counts as dead-lettered though its copy failed.
+    BuriedWithoutCopy = "buried-without-copy",
+    /// Dead letters are appended without a sequence.
+    BurialNotIdempotent = "burial-not-idempotent",
+    /// Scheduled records are appended without a sequence.
+    ReleaseNotIdempotent = "release-not-idempotent",
+    /// A job that is handed out takes none of its worker's credit.
+    JobsTakeNoCredit = "jobs-take-no-credit",
 }
 
 #[cfg(feature = "sabotage")]
 mod switches {
     use super::Bug;
-    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-    static PLANTED: AtomicU32 = AtomicU32::new(0);
+    static PLANTED: AtomicU64 = AtomicU64::new(0);
 
     /// Plants a bug, for the rest of the process.
     pub fn plant(bug: Bug) {

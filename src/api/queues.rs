@@ -7,19 +7,22 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
+/// Header with the time from which on queues give a record to no worker, in milliseconds since 1970.
+pub const EXPIRY_HEADER: &str = "expires-at-ms";
+
 /// Asks for records of a queue, in partitions that the asked node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// Whose queue.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Partitions that records may come from.
+    /// Partitions that records may come from, in the order in which they are tried.
     #[serde(rename = "p", default)]
     pub partitions: Vec<(TopicId, u32)>,
     /// Records at most, of all partitions together; 0 asks only whether there are some.
     #[serde(rename = "r", default)]
     pub records_max: u32,
-    /// Bytes of the answer; the first record comes even above it. 0: the node's limit.
+    /// Bytes of the records, uncompressed; one record may go beyond it. 0: the node's limit.
     #[serde(rename = "m", default)]
     pub bytes_max: u32,
     /// How long to wait for the first record, milliseconds.
@@ -127,6 +130,9 @@ pub enum Verdict {
     /// Nobody has worked on it: it goes to another worker as if it had not been given.
     #[serde(rename = "b")]
     Return,
+    /// Its time to live is over.
+    #[serde(rename = "t")]
+    Expire,
 }
 
 impl Verdict {
@@ -294,6 +300,9 @@ pub struct QueuePartition {
     /// Settled so far: removed by a person.
     #[serde(rename = "p", default)]
     pub purged: u64,
+    /// Keys whose first record has failed and holds up others, where there are any.
+    #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
+    pub blocked: Option<Blocked>,
     /// Why dead records are not in their topic yet.
     #[serde(rename = "z", default)]
     pub stuck: String,
@@ -303,6 +312,20 @@ pub struct QueuePartition {
     /// Settled records between others, each `first .. end`, where they were asked for.
     #[serde(rename = "b", default, skip_serializing_if = "Vec::is_empty")]
     pub settled: Vec<(u64, u64)>,
+}
+
+/// Keys of a partition that wait for a record that failed, as far as its leader has read ahead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Blocked {
+    /// Number of keys.
+    #[serde(rename = "k", default)]
+    pub keys: u64,
+    /// Number of records that wait behind the failed ones.
+    #[serde(rename = "r", default)]
+    pub records: u64,
+    /// Offset of the failed record that holds up most.
+    #[serde(rename = "w", default)]
+    pub worst: u64,
 }
 
 /// What happened to one record in a queue.
@@ -326,6 +349,9 @@ pub struct RecordState {
     /// It is given again from then on.
     #[serde(rename = "n", default)]
     pub not_before_ms: u64,
+    /// Offset of the record of its key that it waits for.
+    #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
+    pub behind: Option<u64>,
 }
 
 /// Where a record is in its life in a queue.

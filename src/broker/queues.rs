@@ -3,12 +3,12 @@
 use super::Broker;
 use crate::{
     api::{self, AcquiredPartition, Code, Lease, Refused, SettledPartition, Verdict},
-    batch::{self, Batch, Compression},
+    batch::Batch,
     clock, limits,
-    partition::{Handle, Read, Role, Served, Unavailable},
+    partition::{Handle, Packed, Role, Unavailable, time_in},
     quota,
     runtime::BytePermit,
-    types::{GroupName, TopicPartition},
+    types::{GroupName, QueueMode, SCHEDULE_HEADER, TopicId, TopicPartition},
 };
 use bytes::Bytes;
 use futures_util::{
@@ -17,17 +17,14 @@ use futures_util::{
     stream::{FuturesUnordered, StreamExt},
 };
 use std::{
-    collections::{BTreeMap, VecDeque},
-    hash::{DefaultHasher, Hash, Hasher},
+    collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::time::Instant;
 
-/// Bytes that are read at a time to learn the keys of records.
-const KEYS_BYTES: usize = 256 << 10;
-/// So often keys are learnt for one request before it looks for records of other partitions.
-const KEYS_READS_MAX: usize = 32;
+/// Most rounds of learning keys or passing expired records, before a request looks at other partitions.
+const ROUNDS_MAX: usize = 32;
 
 /// A connection's part in work queues: what it was given and has said nothing of goes to others when it ends. Clones share.
 #[derive(Clone)]
@@ -117,9 +114,6 @@ impl Broker {
                 Err(refused) => found.acquired.partitions.push(said_of(partition, Some(refused))),
             }
         }
-        // Another one first each time, so that none waits for ever behind a busy one.
-        let first = self.env.random_below(queues.len().max(1) as u64);
-        queues.rotate_left(usize::try_from(first).unwrap_or(0));
         let mut ready: Vec<usize> = (0..queues.len()).collect();
         loop {
             if acquire.records_max > 0 {
@@ -129,7 +123,7 @@ impl Broker {
                 return Ok(found);
             }
             ready.clear();
-            for (n, heard) in self.heard(&queues, deadline).await {
+            for (n, heard) in self.heard(&holder, &queues, deadline).await {
                 let partition = queues[n].handle.partition();
                 match heard {
                     Ok(true) if acquire.records_max == 0 => {
@@ -147,9 +141,14 @@ impl Broker {
     }
 
     /// Waits until one of the queues has something, and gives all that were heard by then.
-    async fn heard(&self, queues: &[Queue], deadline: Instant) -> Vec<(usize, Result<bool, Unavailable>)> {
+    async fn heard(
+        &self,
+        holder: &Leaseholder,
+        queues: &[Queue],
+        deadline: Instant,
+    ) -> Vec<(usize, Result<bool, Unavailable>)> {
         let rings = queues.iter().enumerate().map(|(n, queue)| {
-            let mut ring = queue.handle.ring(queue.id, self.tokens.fetch_add(1, Relaxed) + 1, deadline);
+            let mut ring = queue.handle.ring(queue.id, holder.0.owner, self.tokens.fetch_add(1, Relaxed) + 1, deadline);
             async move { (n, ring.heard().await) }
         });
         let mut rings: FuturesUnordered<_> = rings.collect();
@@ -171,11 +170,12 @@ impl Broker {
             0 => limits::FETCH_BYTES_MAX,
             most => most.min(limits::FETCH_BYTES_MAX),
         };
-        let (mut records, mut bytes) = (acquire.records_max as usize, bytes_max as usize);
+        let (mut records, mut bytes) =
+            ((acquire.records_max as usize).min(limits::QUEUE_SETTLED_MAX), bytes_max as usize);
         for queue in queues {
             let partition = queue.handle.partition();
             let taken = self.take(holder, queue, records, bytes).await;
-            let (said, body) = match taken {
+            let (said, body, credit) = match taken {
                 Ok(Some(taken)) => taken,
                 Ok(None) => continue,
                 Err(refused) => {
@@ -198,7 +198,7 @@ impl Broker {
             }
             let given = said.leased.iter().map(|it| it.end - it.first).sum::<u64>();
             records = records.saturating_sub(usize::try_from(given).unwrap_or(usize::MAX));
-            bytes = bytes.saturating_sub(said.bytes as usize);
+            bytes = bytes.saturating_sub(credit);
             let fetched = api::FetchedPartition {
                 topic: partition.topic,
                 partition: partition.partition,
@@ -217,20 +217,21 @@ impl Broker {
         Ok(())
     }
 
+    /// Leases and reads records of one partition; returns with them the bytes of credit that they take.
     async fn take(
         &self,
         holder: &Leaseholder,
         queue: &Queue,
         records_max: usize,
         bytes_max: usize,
-    ) -> Result<Option<(AcquiredPartition, Vec<Bytes>)>, Refused> {
+    ) -> Result<Option<(AcquiredPartition, Vec<Bytes>, usize)>, Refused> {
         let Queue { id, handle } = queue;
         holder.deal_with(handle);
-        for _ in 0..KEYS_READS_MAX {
-            let grant = handle.acquire(*id, holder.0.owner, records_max).await;
+        for round in 0..ROUNDS_MAX {
+            let grant = handle.acquire(*id, holder.0.owner, records_max, round > 0).await;
             let grant = grant.map_err(|error| self.unavailable(queue, &error))?;
             if let (true, Some(from)) = (grant.given.is_empty(), grant.keys_from) {
-                match keys(handle, from).await {
+                match self.partitions.tables().keys(handle, from).await {
                     Ok(keys) => handle.learn(*id, from, keys),
                     Err(refused) if refused.code == Code::OffsetOutOfRange => {}
                     Err(refused) => return Err(refused),
@@ -240,19 +241,23 @@ impl Broker {
             if grant.given.is_empty() {
                 return Ok(None);
             }
-            let (body, unread) = match records(handle, &grant.given, bytes_max).await {
-                Ok(read) => read,
+            let packed = match self.partitions.tables().pack(handle, &grant.given, bytes_max, self.env.now_ms()).await {
+                Ok(packed) => packed,
                 Err(refused) => {
                     give_back(holder, queue, grant.given);
                     // Retention was faster: they have left the queue.
                     return if refused.code == Code::OffsetOutOfRange { Ok(None) } else { Err(refused) };
                 }
             };
-            let (leased, back) = parted(grant.given, unread.unwrap_or(u64::MAX));
-            give_back(holder, queue, back);
+            let Packed { leased, body, bytes: credit, expired, surplus } = packed;
+            give_back(holder, queue, surplus);
+            withhold(holder, queue, expired, &Verdict::Expire);
+            if leased.is_empty() {
+                continue;
+            }
             let bytes = u32::try_from(body.iter().map(Bytes::len).sum::<usize>()).unwrap_or(u32::MAX);
             let said = said_of(handle.partition(), None);
-            return Ok(Some((AcquiredPartition { lease_ms: grant.lease_ms, leased, bytes, ..said }, body)));
+            return Ok(Some((AcquiredPartition { lease_ms: grant.lease_ms, leased, bytes, ..said }, body, credit)));
         }
         Ok(None)
     }
@@ -269,6 +274,7 @@ impl Broker {
             let partition = TopicPartition { topic: it.topic, partition: it.partition };
             let queue = self.queue(&settle.group, partition);
             let settled = it.settled.into_iter().map(|(lease, verdict)| (lease, verdict.brief())).collect();
+            let queue = queue.inspect(|queue| holder.deal_with(&queue.handle));
             let told = queue.map(|queue| (queue.handle.settle(queue.id, holder.0.owner, settled), queue));
             let broker = self.clone();
             async move {
@@ -319,9 +325,27 @@ impl Broker {
         });
         Ok(api::QueueDescription { partitions: told.collect() })
     }
-}
 
-impl Broker {
+    /// Refuses records for a schedule that would never come: those that cannot be read, and those whose time makes no sense.
+    pub fn check_schedule(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
+        let metadata = self.controller.metadata();
+        let mut queues = metadata.topic(topic).into_iter().flat_map(|topic| topic.settings.queues());
+        if !queues.any(|(_, queue)| queue.mode == QueueMode::Schedule) {
+            return Ok(());
+        }
+        let latest = self.env.now_ms().saturating_add(limits::SCHEDULE_AHEAD_MS_MAX);
+        for record in batches.iter().flat_map(Batch::records) {
+            let record = record.map_err(|error| Refused::new(Code::BadBatch, error.to_string()))?;
+            let time = record.headers.iter().rfind(|header| header.name == SCHEDULE_HEADER);
+            if time.is_some_and(|time| time_in(time).is_none_or(|at_ms| at_ms > latest)) {
+                let said =
+                    format!("a record's {SCHEDULE_HEADER} is no time within ten years; send milliseconds since 1970");
+                return Err(Refused::new(Code::BadBatch, said));
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn purge_queue(&self, purge: api::PurgeQueue) -> Result<api::Purged, Refused> {
         if let Some((first, end)) = purge.records.iter().find(|(first, end)| first >= end) {
             let said = format!("records {first}..{end} are none: a range ends behind its first record");
@@ -362,152 +386,21 @@ fn check_leases<'a>(leases: impl Iterator<Item = &'a Lease>) -> Result<(), Refus
     Ok(())
 }
 
-/// Those below an offset, and the others.
-fn parted(leases: Vec<Lease>, at: u64) -> (Vec<Lease>, Vec<Lease>) {
-    let below = leases.iter().map(|it| Lease { end: it.end.min(at), ..*it }).filter(|it| it.first < it.end).collect();
-    let above = leases.iter().map(|it| Lease { first: it.first.max(at), ..*it }).filter(|it| it.first < it.end);
-    (below, above.collect())
-}
-
-/// Nobody gets to see these records now.
 fn give_back(holder: &Leaseholder, queue: &Queue, leases: Vec<Lease>) {
+    withhold(holder, queue, leases, &Verdict::Return);
+}
+
+/// Settles leased records that their worker does not get to see.
+fn withhold(holder: &Leaseholder, queue: &Queue, leases: Vec<Lease>, verdict: &Verdict) {
     if !leases.is_empty() {
-        let back = leases.into_iter().map(|lease| (lease, Verdict::Return)).collect();
-        drop(queue.handle.settle(queue.id, holder.0.owner, back));
+        let settled = leases.into_iter().map(|lease| (lease, verdict.clone())).collect();
+        drop(queue.handle.settle(queue.id, holder.0.owner, settled));
     }
-}
-
-async fn read(handle: &Handle, offset: u64, bytes_max: usize) -> Result<Vec<Served>, Refused> {
-    match handle.read(offset, bytes_max) {
-        Read::Hot(served) => Ok(served),
-        Read::Cold(served) => served.await.map_err(|error| error.refused()),
-        Read::Empty => Ok(Vec::new()),
-        Read::Refused(error) => Err(error.refused()),
-    }
-}
-
-/// Hashes of the keys of some records from an offset on.
-async fn keys(handle: &Handle, from: u64) -> Result<Vec<Option<u64>>, Refused> {
-    let mut keys = Vec::new();
-    for served in read(handle, from, KEYS_BYTES).await? {
-        let hash = |key: Bytes| {
-            let mut hasher = DefaultHasher::new();
-            key.hash(&mut hasher);
-            hasher.finish()
-        };
-        let batch = Batch::trusted([&served.prefix[..], &served.rest[..]].concat().into());
-        let records = batch.ok().map(|batch| batch.records().collect::<Result<Vec<_>, _>>());
-        // What cannot be read has no key: it is given, and given up.
-        let all = match records {
-            Some(Ok(records)) => records.into_iter().map(|record| record.key.map(hash)).collect(),
-            _ => vec![None; usize::try_from(served.records()).unwrap_or(0)],
-        };
-        let known = from.saturating_sub(served.base_offset);
-        keys.extend(all.into_iter().skip(usize::try_from(known).unwrap_or(usize::MAX)));
-    }
-    Ok(keys)
-}
-
-/// Batches that hold these records, and the first offset that had no room.
-async fn records(handle: &Handle, given: &[Lease], bytes_max: usize) -> Result<(Vec<Bytes>, Option<u64>), Refused> {
-    let mut left: VecDeque<(u64, u64)> = VecDeque::new();
-    for Lease { first, end, .. } in given {
-        match left.back_mut() {
-            Some(last) if last.1 == *first => last.1 = *end,
-            _ => left.push_back((*first, *end)),
-        }
-    }
-    let (mut body, mut bytes) = (Vec::new(), 0);
-    while let Some((next, _)) = left.front().copied() {
-        let batches = read(handle, next, bytes_max.saturating_sub(bytes)).await?;
-        if batches.is_empty() {
-            return Err(Refused::new(Code::NotReady, "the partition is about to have these records: try again"));
-        }
-        for served in batches {
-            let mut wanted = Vec::new();
-            while let Some(first) = left.front_mut().filter(|(first, _)| *first < served.offset_end) {
-                let end = first.1.min(served.offset_end);
-                wanted.push((first.0, end));
-                first.0 = end;
-                if first.0 == first.1 {
-                    left.pop_front();
-                }
-            }
-            if wanted.is_empty() {
-                break;
-            }
-            let parts = cut(served, &wanted);
-            let more: usize = parts.iter().map(Bytes::len).sum();
-            if !body.is_empty() && bytes + more > bytes_max {
-                return Ok((body, Some(wanted[0].0)));
-            }
-            bytes += more;
-            body.extend(parts);
-        }
-    }
-    Ok((body, None))
-}
-
-/// The wanted records of a batch: all of it as it is, some as batches of their own. What cannot be cut goes whole: the client takes
-/// what it was given.
-fn cut(served: Served, wanted: &[(u64, u64)]) -> Vec<Bytes> {
-    if wanted == [(served.base_offset, served.offset_end)] {
-        return vec![served.prefix, served.rest];
-    }
-    cut_out(&served, wanted).unwrap_or_else(|| vec![served.prefix, served.rest])
-}
-
-fn cut_out(served: &Served, wanted: &[(u64, u64)]) -> Option<Vec<Bytes>> {
-    let whole = Batch::trusted([&served.prefix[..], &served.rest[..]].concat().into()).ok()?;
-    let epoch = u32::try_from(whole.header().partition_leader_epoch).ok()?;
-    let mut records = whole.records().peekable();
-    let mut parts = Vec::new();
-    for (first, end) in wanted {
-        let mut builder = batch::Builder::new(Compression::None);
-        while let Some(record) = records.next_if(|record| record.as_ref().is_ok_and(|record| record.offset < *end)) {
-            let record = record.ok()?;
-            if record.offset >= *first {
-                builder.push(record.timestamp, record.key.as_deref(), record.value.as_deref(), &record.headers).ok()?;
-            }
-        }
-        if u64::from(builder.count()) != end - first {
-            return None;
-        }
-        let (prefix, rest) = batch::place(builder.build().ok()?.bytes(), *first, epoch);
-        parts.extend([prefix, rest]);
-    }
-    Some(parts)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn served(records: u64, compression: Compression) -> Served {
-        let mut builder = batch::Builder::new(compression);
-        for n in 0..records {
-            builder.push(1_000, Some(b"key"), Some(format!("value {n}").as_bytes()), &[]).unwrap();
-        }
-        let (prefix, rest) = batch::place(builder.build().unwrap().bytes(), 100, 7);
-        Served { base_offset: 100, offset_end: 100 + records, max_timestamp: 1_000, prefix, rest }
-    }
-
-    #[test]
-    fn some_records_of_a_batch_go_without_the_others() {
-        for compression in Compression::ALL {
-            let whole = served(1_000, compression);
-            assert_eq!(cut(whole.clone(), &[(100, 1_100)]), [whole.prefix.clone(), whole.rest.clone()]);
-            let parts = cut(whole.clone(), &[(103, 105), (900, 901)]);
-            let bytes = parts.iter().map(Bytes::len).sum::<usize>();
-            assert!(bytes < 300, "{bytes} bytes");
-            let batches: Vec<_> = batch::split(parts.concat().into()).map(Result::unwrap).collect();
-            let records = batches.iter().flat_map(|batch| batch.records().map(Result::unwrap));
-            let found: Vec<_> = records.map(|record| (record.offset, record.value.unwrap())).collect();
-            let value = |n: u64| Bytes::from(format!("value {n}"));
-            assert_eq!(found, [(103, value(3)), (104, value(4)), (900, value(800))]);
-            assert_eq!(batches[0].header().partition_leader_epoch, 7);
-        }
-    }
 
     #[test]
     fn ranges_that_make_no_sense_are_refused_in_words() {

@@ -10,7 +10,7 @@
 
 use super::replicas::ReplicaManager;
 use crate::{
-    api::{Code, Refused},
+    api::{Code, EXPIRY_HEADER, Refused},
     batch::{self, Batch, Compression, Producer, Record, RecordHeader},
     clock,
     controller::{
@@ -23,6 +23,7 @@ use crate::{
         machine::{Burial, BuryBy, Change, Dying, Step, Steps},
     },
     runtime::{BytePermit, Env, PeerClient, ReplySlot, Service},
+    sabotage::{self, Bug},
     types::{AckLevel, GroupName, ProducerId, QueueMode, SCHEDULE_HEADER, TopicId, TopicName, TopicPartition, decode},
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -239,10 +240,13 @@ impl Undertaker {
         };
         let n = dying.n.wrapping_sub(burial.first);
         let producer = Producer { id: burial.producer, epoch: 0, sequence: u32::try_from(n % (1 << 31)).unwrap_or(0) };
+        let bug = if is_scheduled { Bug::ReleaseNotIdempotent } else { Bug::BurialNotIdempotent };
+        let producer = (!sabotage::on(bug)).then_some(producer);
         let about = (!is_scheduled).then_some((source, &group));
         let batch = letter(handle, about, dying, producer).await.map_err(Ok)?;
         let to = TopicPartition { topic: burial.topic, partition: burial.partition };
-        match self.append(&metadata, to, batch).await {
+        let appended = self.append(&metadata, to, batch).await;
+        match if sabotage::on(Bug::BuriedWithoutCopy) && !is_scheduled { Ok(()) } else { appended } {
             Ok(()) => {
                 let step = Step { first: dying.offset, end: dying.offset + 1, change: Change::Buried };
                 handle.enter(Steps { queue: *queue, steps: vec![step] }.command()).await.map(drop).map_err(Err)
@@ -357,7 +361,7 @@ async fn letter(
     handle: &Handle,
     about: Option<(&TopicName, &GroupName)>,
     dying: &Dying,
-    producer: Producer,
+    producer: Option<Producer>,
 ) -> Result<Batch, Stuck> {
     let Dying { offset, failures, .. } = dying;
     let served = match handle.read(*offset, 1) {
@@ -394,8 +398,8 @@ async fn letter(
     if !is_readable {
         facts.push(("lost", "the record cannot be read".into()));
     }
-    // Of a record that died before, what happened to it now counts.
-    record.headers.retain(|header| !header.name.starts_with(PREFIX));
+    // Of a record that died before, what happened to it now counts. Its expiry goes, or a replay would reach no worker.
+    record.headers.retain(|header| !header.name.starts_with(PREFIX) && header.name != EXPIRY_HEADER);
     record.headers.truncate(limits::RECORD_HEADERS_MAX as usize - facts.len() - 1);
     let fact = |(name, value): (&str, String)| RecordHeader::new(format!("{PREFIX}{name}"), value);
     record.headers.extend(facts.into_iter().map(fact));
@@ -414,11 +418,11 @@ async fn letter(
 /// Names of headers that say what happened to a dead record begin so.
 const PREFIX: &str = "dead-letter-";
 
-fn build(record: &Record, compression: Compression, producer: Producer) -> Option<Batch> {
+fn build(record: &Record, compression: Compression, producer: Option<Producer>) -> Option<Batch> {
     let mut builder = batch::Builder::new(compression);
     let (key, value) = (record.key.as_deref(), record.value.as_deref());
     builder.push(record.timestamp, key, value, &record.headers).ok()?;
-    builder.producer(Some(producer));
+    builder.producer(producer);
     builder.build().ok()
 }
 

@@ -1,27 +1,35 @@
 //! The partitions hosted on this node.
 
-use super::Handle;
+use super::{Handle, queue::Tables};
 use crate::types::TopicPartition;
 use arc_swap::ArcSwap;
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Looked up by every request, without a lock; one writer (the node's reconciler). Clones share.
 #[derive(Clone, Default)]
-pub struct Partitions(Arc<ArcSwap<BTreeMap<TopicPartition, Handle>>>);
+pub struct Partitions {
+    hosted: Arc<ArcSwap<BTreeMap<TopicPartition, Handle>>>,
+    tables: Tables,
+}
 
 impl Partitions {
     /// The replica hosted here.
     pub fn find(&self, partition: TopicPartition) -> Option<Handle> {
-        self.0.load().get(&partition).cloned()
+        self.hosted.load().get(&partition).cloned()
     }
 
     /// All of them, in order.
     pub fn all(&self) -> Arc<BTreeMap<TopicPartition, Handle>> {
-        self.0.load_full()
+        self.hosted.load_full()
+    }
+
+    /// Record tables that the queues of all partitions share.
+    pub(crate) fn tables(&self) -> &Tables {
+        &self.tables
     }
 
     pub(crate) fn insert(&self, handle: Handle) {
-        self.0.rcu(|map| {
+        self.hosted.rcu(|map| {
             let mut map = BTreeMap::clone(map);
             map.insert(handle.partition(), handle.clone());
             map
@@ -29,7 +37,7 @@ impl Partitions {
     }
 
     pub(crate) fn remove(&self, partition: TopicPartition) {
-        self.0.rcu(|map| {
+        self.hosted.rcu(|map| {
             let mut map = BTreeMap::clone(map);
             map.remove(&partition);
             map

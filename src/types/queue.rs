@@ -30,6 +30,10 @@ pub enum QueueMode {
     /// One record of each partition, in the partition's order.
     #[serde(rename = "e")]
     Exclusive,
+    /// As [`Exclusive`](Self::Exclusive), and all records of a partition go to the same client. Others stand by until it disconnects, is
+    /// silent for the lease, or leaves a record waiting for as long.
+    #[serde(rename = "f")]
+    Failover,
     /// None: each record is moved to another topic at the time that its header [`SCHEDULE_HEADER`] says.
     #[serde(rename = "s")]
     Schedule,
@@ -37,7 +41,7 @@ pub enum QueueMode {
 
 impl QueueMode {
     /// All modes.
-    pub const ALL: [Self; 4] = [Self::Any, Self::Keyed, Self::Exclusive, Self::Schedule];
+    pub const ALL: [Self; 5] = [Self::Any, Self::Keyed, Self::Exclusive, Self::Failover, Self::Schedule];
 
     /// Name of the mode in settings.
     pub const fn name(self) -> &'static str {
@@ -45,6 +49,7 @@ impl QueueMode {
             Self::Any => "any",
             Self::Keyed => "keyed",
             Self::Exclusive => "exclusive",
+            Self::Failover => "failover",
             Self::Schedule => "schedule",
         }
     }
@@ -61,7 +66,7 @@ impl FromStr for QueueMode {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|mode| mode.name() == text);
-        found.ok_or_else(|| format!("{text:?} is no mode of a queue: use any, keyed or exclusive"))
+        found.ok_or_else(|| format!("{text:?} is no mode of a queue: use any, keyed, exclusive or failover"))
     }
 }
 

@@ -232,6 +232,7 @@ pub(crate) fn samples() -> Vec<Message> {
                 dead: 4,
                 expired: 3,
                 purged: 2,
+                blocked: None,
                 stuck: "no leader".into(),
                 record: Some(RecordState {
                     stage: Stage::Failed,
@@ -240,6 +241,7 @@ pub(crate) fn samples() -> Vec<Message> {
                     last_ms: 5_000,
                     reason: "exit code 1".into(),
                     not_before_ms: 9_000,
+                    behind: None,
                 }),
                 settled: vec![(9, 12)],
             }],

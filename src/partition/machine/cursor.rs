@@ -12,7 +12,10 @@
 //!
 //! Who has a record in mode `any` is known to the partition's leader alone (`partition/queue/`): only how that ended is here.
 
-use super::command::{Attach, Change, Step};
+use super::{
+    command::{Attach, Change, Step},
+    runs::{Run, Runs},
+};
 use crate::{
     limits,
     types::{ProducerId, QueueMode, TopicId},
@@ -100,14 +103,6 @@ impl State {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Run {
-    #[serde(rename = "e")]
-    end: u64,
-    #[serde(rename = "s")]
-    state: State,
-}
-
 /// How records left the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
@@ -187,7 +182,7 @@ pub struct Cursor {
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     burial: Option<Burial>,
     #[serde(rename = "r", default)]
-    runs: BTreeMap<u64, Run>,
+    runs: Runs,
     /// Records in runs of settled ones: derived.
     #[serde(skip)]
     settled: u64,
@@ -209,7 +204,7 @@ impl Cursor {
             start: attach.start.clamp(log_start, next_offset),
             counts: Counts::default(),
             burial: None,
-            runs: BTreeMap::new(),
+            runs: Runs::default(),
             settled: 0,
             dying: 0,
             deaths: BTreeMap::new(),
@@ -285,8 +280,10 @@ impl Cursor {
         if offset < self.start {
             return Some(&State::Settled);
         }
-        let (_, run) = self.runs.range(..=offset).next_back()?;
-        (offset < run.end).then_some(&run.state)
+        match self.runs.open.range(..=offset).next_back() {
+            Some((_, run)) if offset < run.end => Some(&run.state),
+            _ => self.runs.settled.at_or_after(offset).filter(|(first, _)| *first <= offset).map(|_| &State::Settled),
+        }
     }
 
     /// What a record that may be given now or later is given as: the number of the attempt, and from when on.
@@ -303,25 +300,41 @@ impl Cursor {
     /// The first records at or above `offset` and below `end` that were not given yet: `first .. end`.
     pub fn fresh(&self, offset: u64, end: u64) -> Option<(u64, u64)> {
         let mut first = offset.max(self.start);
-        if let Some((_, run)) = self.runs.range(..=first).next_back() {
-            first = first.max(run.end);
-        }
-        while let Some(run) = self.runs.get(&first) {
-            first = run.end;
-        }
-        let until = self.runs.range(first..).next().map_or(end, |(next, _)| end.min(*next));
+        let until = loop {
+            match self.runs.at_or_after(first) {
+                Some((next, behind)) if next <= first => first = behind,
+                next => break next.map_or(end, |(next, _)| end.min(next)),
+            }
+        };
         (first < until).then_some((first, until))
     }
 
     /// Runs with their states, in order: `first .. end`.
     pub fn runs(&self) -> impl Iterator<Item = (u64, u64, &State)> {
-        self.runs.iter().map(|(first, run)| (*first, run.end, &run.state))
+        self.runs.iter()
+    }
+
+    /// Whether all records `first .. end` are settled.
+    pub fn is_settled(&self, first: u64, end: u64) -> bool {
+        let first = first.max(self.start);
+        first >= end || self.runs.settled.at_or_after(first).is_some_and(|range| range.0 <= first && end <= range.1)
+    }
+
+    /// Bytes of its runs on the heap, with trees counted as half filled.
+    #[cfg(test)]
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.runs.settled.heap_bytes() + 2 * self.runs.open.len() * size_of::<(u64, Run)>()
+    }
+
+    /// Runs that are not settled, in order: `first .. end`.
+    pub fn open_runs(&self) -> impl Iterator<Item = (u64, u64, &State)> {
+        self.runs.open.iter().map(|(first, run)| (*first, run.end, &run.state))
     }
 
     /// The record that was given up first and is not in the dead-letter topic yet.
     pub fn dying(&self) -> Option<Dying> {
         let (n, offset) = self.deaths.first_key_value()?;
-        match &self.runs.get(offset)?.state {
+        match &self.runs.open.get(offset)?.state {
             State::Dying { failures, .. } => Some(Dying { offset: *offset, n: *n, failures: failures.clone() }),
             _ => None,
         }
@@ -395,14 +408,13 @@ impl Cursor {
 
     /// Retention took what is below `log_start`.
     pub(super) fn trim(&mut self, log_start: u64) -> Vec<(u64, u64, Became)> {
-        self.change(self.start, log_start, |counts, records, old| {
-            if old != Some(State::Settled) {
-                counts.expired = counts.expired.saturating_add(records);
-            }
+        self.change(self.start, log_start, |counts, records, _| {
+            counts.expired = counts.expired.saturating_add(records);
             Some(State::Settled)
         })
     }
 
+    /// Changes the records of a range that are not settled.
     fn change(
         &mut self,
         first: u64,
@@ -418,19 +430,21 @@ impl Cursor {
         self.split(end);
         let mut at = first;
         while at < end {
-            let old = self.runs.remove(&at);
+            let old = self.runs.open.remove(&at);
             let until = match &old {
                 Some(run) => run.end,
-                None => self.runs.range(at..end).next().map_or(end, |(next, _)| *next),
+                None => match self.runs.at_or_after(at) {
+                    Some((settled, behind)) if settled <= at => {
+                        at = behind;
+                        continue;
+                    }
+                    next => next.map_or(end, |(next, _)| end.min(next)),
+                },
             };
             let old = old.map(|run| run.state);
-            match old {
-                Some(State::Settled) => self.settled -= until - at,
-                Some(State::Dying { n, .. }) => {
-                    self.dying -= until - at;
-                    self.deaths.remove(&n);
-                }
-                _ => {}
+            if let Some(State::Dying { n, .. }) = old {
+                self.dying -= until - at;
+                self.deaths.remove(&n);
             }
             let new = to(&mut counts, until - at, old.clone());
             if new != old {
@@ -443,52 +457,53 @@ impl Cursor {
         }
         self.join(end);
         self.counts = counts;
-        while let Some(first) = self.runs.first_entry()
-            && *first.key() == self.start
-            && first.get().state == State::Settled
-        {
-            let run = first.remove();
-            self.settled -= run.end - self.start;
-            self.start = run.end;
+        if let Some(end) = self.runs.settled.pop_at(self.start) {
+            self.settled -= end - self.start;
+            self.start = end;
         }
         became
     }
 
     /// Makes a run begin at `at` if one goes over it.
     fn split(&mut self, at: u64) {
-        let Some((first, run)) = self.runs.range_mut(..at).next_back().filter(|(_, run)| run.end > at) else { return };
+        let Some((first, run)) = self.runs.open.range_mut(..at).next_back().filter(|(_, run)| run.end > at) else {
+            return;
+        };
         let behind = Run { end: run.end, state: run.state.behind(at - first) };
         run.end = at;
         if let State::Dying { n, .. } = behind.state {
             self.deaths.insert(n, at);
         }
-        self.runs.insert(at, behind);
+        self.runs.open.insert(at, behind);
     }
 
     fn put(&mut self, first: u64, end: u64, state: State) {
         match state {
-            State::Settled => self.settled += end - first,
+            State::Settled => {
+                self.settled += end - first;
+                return self.runs.settled.insert(first, end);
+            }
             State::Dying { n, .. } => {
                 self.dying += end - first;
                 self.deaths.insert(n, first);
             }
             State::Waiting { .. } | State::Leased { .. } => {}
         }
-        self.runs.insert(first, Run { end, state });
+        self.runs.open.insert(first, Run { end, state });
         self.join(first);
     }
 
     /// Makes one run of two that meet at `at`, if they say the same.
     fn join(&mut self, at: u64) {
-        let Some(behind) = self.runs.get(&at) else { return };
-        let Some((first, before)) = self.runs.range(..at).next_back() else { return };
+        let Some(behind) = self.runs.open.get(&at) else { return };
+        let Some((first, before)) = self.runs.open.range(..at).next_back() else { return };
         if before.end == at && before.state.behind(at - first) == behind.state {
             let (first, end) = (*first, behind.end);
             if let State::Dying { n, .. } = behind.state {
                 self.deaths.remove(&n);
             }
-            self.runs.remove(&at);
-            self.runs.entry(first).and_modify(|run| run.end = end);
+            self.runs.open.remove(&at);
+            self.runs.open.entry(first).and_modify(|run| run.end = end);
         }
     }
 
@@ -498,14 +513,17 @@ impl Cursor {
             return Err(format!("a queue begins at {}, outside {log_start}..{next_offset}", self.start));
         }
         let mut end = self.start;
-        for (first, run) in &self.runs {
+        for (first, run) in &self.runs.open {
             let is_settled = run.state == State::Settled;
             if *first < end || run.end <= *first || run.end > next_offset || (is_settled && *first == self.start) {
                 return Err(format!("a queue has a run {first}..{} behind {end}", run.end));
             }
             end = run.end;
             match run.state {
-                State::Settled => self.settled += run.end - first,
+                State::Settled => {
+                    self.settled += run.end - first;
+                    self.runs.settled.insert(*first, run.end);
+                }
                 State::Dying { n, .. } => {
                     self.dying += run.end - first;
                     self.deaths.insert(n, *first);
@@ -513,6 +531,7 @@ impl Cursor {
                 State::Waiting { .. } | State::Leased { .. } => {}
             }
         }
+        self.runs.open.retain(|_, run| run.state != State::Settled);
         Ok(self)
     }
 }

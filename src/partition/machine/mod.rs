@@ -21,7 +21,9 @@ mod command;
 mod cursor;
 mod epochs;
 mod producers;
+mod ranges;
 mod reply;
+mod runs;
 #[cfg(test)]
 mod tests;
 

@@ -2,10 +2,11 @@
 
 use super::{
     Burying, Grant, Request, RingRequest, Slot,
-    leases::{Asked, Leases},
+    describe::describe,
+    leases::{Asked, Leases, are_logged},
 };
 use crate::{
-    api::{Lease, QueuePartition, RecordState, Stage, Standing, Verdict},
+    api::{Lease, QueuePartition, Standing, Verdict},
     clock, limits,
     partition::{
         Unavailable, actor,
@@ -13,6 +14,7 @@ use crate::{
     },
     replica::{Outbox, Outcome, Status},
     runtime::Env,
+    sabotage::{self, Bug},
     types::QueueMode,
 };
 use std::collections::BTreeMap;
@@ -159,7 +161,7 @@ impl Queues {
     }
 
     fn lease(&mut self) -> u64 {
-        self.leases += 1;
+        self.leases = self.leases.wrapping_add(1);
         (self.term << 32) | u64::from(self.leases)
     }
 
@@ -174,10 +176,18 @@ impl Queues {
         let at = self.moment(machine, env);
         match request {
             Request::Wanted { queues, version } => want(machine, &queues, version, out),
-            Request::Acquire { queue, owner, records_max, slot } => {
+            Request::Acquire { queue, owner, records_max, has_learnt, slot } => {
                 let asked = Asked { owner, records_max, lease: self.lease() };
                 match self.of(at, status, queue) {
-                    Some((leases, cursor)) => acquire(queue, leases, cursor, at, asked, slot, out),
+                    Some((leases, cursor)) => {
+                        // Keys are learnt before records run out: retries of a failing key alone could fill every request.
+                        let (end, plenty) = (machine.next_offset(), records_max.saturating_add(1));
+                        let keys_from = leases.wants_keys(cursor, end).filter(|_| !has_learnt);
+                        if keys_from.is_some() && leases.count(cursor, end, at.now_ms, plenty) < plenty {
+                            return slot.answer(Ok(Grant { keys_from, ..Grant::default() }));
+                        }
+                        acquire(queue, leases, cursor, at, asked, slot, out);
+                    }
                     None => slot.answer(Ok(Grant::default())),
                 }
             }
@@ -194,7 +204,7 @@ impl Queues {
             }
             Request::Settle { queue, owner, settled, slot } => {
                 let term = self.term;
-                let is_busy = |leases: &Leases| settled.iter().any(|(said, _)| leases.is_busy(said));
+                let is_busy = |leases: &Leases| settled.iter().any(|(said, _)| leases.is_busy(said, owner));
                 if self.of(at, status, queue).is_some_and(|(leases, _)| is_busy(leases)) {
                     // Said twice, or of a lease that just ends: what is answered is what the log says.
                     return self.early.push(Request::Settle { queue, owner, settled, slot });
@@ -215,6 +225,7 @@ impl Queues {
             }
             Request::Forsake { owner } => {
                 for (queue, leases) in &mut self.known {
+                    leases.deactivate(owner);
                     let cursor = machine.queues().get(queue).filter(|cursor| cursor.mode() == QueueMode::Any);
                     if let Some(cursor) = cursor {
                         let offsets = leases.forsaken(owner);
@@ -319,26 +330,30 @@ impl Queues {
         for (queue, rings) in std::mem::take(&mut self.rings) {
             let end = machine.next_offset();
             let of = self.of(at, status, queue);
-            let (there, later) = of.map_or((0, None), |(leases, cursor)| {
+            let (there, later, reserved) = of.map_or((0, None, None), |(leases, cursor)| {
                 let count = leases.count(cursor, end, at.now_ms, rings.len());
                 // One is enough to learn keys.
                 let there = count.max(usize::from(leases.wants_keys(cursor, end).is_some()));
-                (there, leases.next_ready_ms(at.now_ms))
+                let reserved = if count > 0 { leases.offer(cursor, at.now) } else { None };
+                (there, leases.next_ready_ms(at.now_ms), reserved)
             });
             // The oldest first, and not all for one record: a thousand idle workers would ask for it.
-            let mut waiting = Vec::new();
-            for (n, ring) in rings.into_iter().enumerate() {
-                match n < there || ring.until <= at.now {
-                    true => ring.slot.answer(Ok(n < there)),
+            let (mut waiting, mut rung) = (Vec::new(), 0);
+            for ring in rings {
+                let is_rung = rung < there && reserved.is_none_or(|(owner, _)| owner == ring.owner);
+                rung += usize::from(is_rung);
+                match is_rung || ring.until <= at.now {
+                    true => ring.slot.answer(Ok(is_rung)),
                     false => waiting.push(ring),
                 }
             }
             if waiting.is_empty() {
                 continue;
             }
-            look_at((there > 0).then(|| at.now + RING_AGAIN));
+            look_at((rung > 0).then(|| at.now + RING_AGAIN));
+            look_at(reserved.map(|(_, until)| until));
             look_at(waiting.iter().map(|ring| ring.until).min());
-            look_at(later.map(|later| at.now + Duration::from_millis(later.saturating_sub(at.now_ms))));
+            look_at(later.and_then(|later| at.now.checked_add(Duration::from_millis(later.saturating_sub(at.now_ms)))));
             self.rings.insert(queue, waiting);
         }
         next
@@ -378,7 +393,7 @@ fn acquire(
     let given = leases.take(cursor, end, asked, at.now, at.now_ms);
     let keys_from = if given.is_empty() { leases.wants_keys(cursor, end) } else { None };
     let grant = Grant { lease_ms: cursor.lease_ms(), given, keys_from };
-    if cursor.mode() == QueueMode::Any || grant.given.is_empty() {
+    if !are_logged(cursor) || grant.given.is_empty() {
         return slot.answer(Ok(grant));
     }
     let until_ms = at.now_ms.saturating_add(cursor.lease_ms());
@@ -415,6 +430,8 @@ fn settle(
             Verdict::Accept => Change::Accept,
             Verdict::Reject { reason } => Change::Reject { reason: reason.as_str().into() },
             Verdict::Return => Change::Return,
+            Verdict::Expire => Change::Expire,
+            Verdict::Release { delay_ms: Some(_), .. } if sabotage::on(Bug::AttemptNotCounted) => Change::Return,
             Verdict::Release { delay_ms, reason } => {
                 let after = |delay| at.now_ms.saturating_add(delay);
                 let not_before_ms = delay_ms.map_or_else(|| at.after(cursor, attempt), after);
@@ -431,6 +448,19 @@ fn settle(
     }
     if steps.is_empty() {
         return slot.answer(Ok(standing));
+    }
+    // Workers settle record by record; the log takes runs.
+    steps.sort_by_key(|step| step.first);
+    steps.dedup_by(|next, step| {
+        let goes_on = step.end == next.first && step.change == next.change;
+        if goes_on {
+            step.end = next.end;
+        }
+        goes_on
+    });
+    if sabotage::on(Bug::SettleNotAwaited) {
+        slot.answer(Ok(standing));
+        return propose(queue, steps, all, Then::Nothing, out);
     }
     propose(queue, steps, all, Then::Settled(slot, standing), out);
 }
@@ -462,7 +492,7 @@ fn renew(
         Err(standing) => standing,
     });
     let standing: Vec<_> = standing.collect();
-    if cursor.mode() == QueueMode::Any || steps.is_empty() {
+    if !are_logged(cursor) || steps.is_empty() {
         return slot.answer(Ok(standing));
     }
     propose(queue, steps, Vec::new(), Then::Settled(slot, standing), out);
@@ -476,211 +506,5 @@ fn fail(queue: u64, leases: &Leases, cursor: &Cursor, at: Moment<'_>, offsets: V
     }
 }
 
-fn describe(leases: &Leases, cursor: &Cursor, machine: &PartitionMachine, record: Option<u64>) -> QueuePartition {
-    let (end, counts) = (machine.next_offset(), cursor.counts());
-    let mut said = QueuePartition {
-        start: cursor.start(),
-        end,
-        unsettled: cursor.unsettled(end),
-        leased: leases.len() as u64,
-        accepted: counts.accepted,
-        dead: counts.dead,
-        expired: counts.expired,
-        purged: counts.purged,
-        record: record.map(|offset| record_state(leases, cursor, end, offset)),
-        ..QueuePartition::default()
-    };
-    for (first, end, state) in cursor.runs() {
-        let failures = match state {
-            State::Waiting { failures, .. } => {
-                said.failed += end - first;
-                failures
-            }
-            State::Dying { failures, .. } => {
-                said.dying += end - first;
-                failures
-            }
-            State::Leased { failures, .. } => failures,
-            State::Settled => continue,
-        };
-        said.attempts = said.attempts.max(failures.attempts);
-    }
-    said
-}
-
-fn record_state(leases: &Leases, cursor: &Cursor, end: u64, offset: u64) -> RecordState {
-    let of = |stage, failures: &crate::partition::machine::Failures, not_before_ms| RecordState {
-        stage: if leases.has(offset) { Stage::Leased } else { stage },
-        attempts: failures.attempts,
-        first_ms: failures.first_ms,
-        last_ms: failures.last_ms,
-        reason: failures.reason.to_string(),
-        not_before_ms,
-    };
-    match cursor.state(offset) {
-        _ if offset >= end => RecordState { stage: Stage::Unborn, ..RecordState::default() },
-        None => of(Stage::Fresh, &Default::default(), 0),
-        Some(State::Settled) => RecordState::default(),
-        Some(State::Waiting { failures, not_before_ms }) => of(Stage::Failed, failures, *not_before_ms),
-        Some(State::Leased { failures, .. }) => of(Stage::Leased, failures, 0),
-        Some(State::Dying { failures, .. }) => RecordState { stage: Stage::Dying, ..of(Stage::Dying, failures, 0) },
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        batch::{Builder, Compression},
-        partition::machine::produce,
-        runtime::ReplySlot,
-    };
-    use futures_util::FutureExt;
-    use highwater_raft::{
-        env::TaskSet,
-        machine::{At, Command, Machine},
-    };
-
-    const QUEUE: u64 = 64;
-
-    /// A leader whose log does what it is told.
-    struct Leader {
-        machine: PartitionMachine,
-        queues: Queues,
-        status: Status,
-        env: Env,
-    }
-
-    impl Leader {
-        fn new(queues: u64, records: u64) -> Self {
-            let env = Env::simulated(1, 1_000_000, TaskSet::default());
-            let status = Status { leading: true, ready: true, term: 1, ..Status::default() };
-            let mut leader = Self { machine: PartitionMachine::default(), queues: Queues::new(1), status, env };
-            let mut batch = Builder::new(Compression::None);
-            (0..records).for_each(|_| batch.push(0, None, None, &[]).unwrap());
-            leader.apply(&produce(batch.build().unwrap().into_bytes()));
-            for queue in QUEUE..QUEUE + queues {
-                let (mode, lease_ms) = (QueueMode::Any, 30_000);
-                let attach = Attach { queue, start: 0, mode, attempts_max: 5, backoff_ms: 1_000, lease_ms };
-                leader.apply(&attach.command());
-            }
-            leader
-        }
-
-        fn apply(&mut self, command: &Command) {
-            let mut effects = Vec::new();
-            self.machine.apply(At { index: 1, term: 1, stamp_ms: 0 }, command, &mut effects);
-            self.queues.became(&self.machine, effects);
-        }
-
-        fn step(&mut self, queue: u64, first: u64, change: Change) {
-            self.apply(&Steps { queue, steps: vec![Step { first, end: first + 1, change }] }.command());
-        }
-
-        fn serve(&mut self, request: Request) {
-            self.queues.serve(&self.machine, &self.status, &self.env, request, &mut Out::default());
-        }
-
-        /// The end of a turn.
-        fn turn(&mut self, undone: Vec<Undone>) -> Option<Instant> {
-            self.queues.settle(&self.machine, &self.status, &self.env, undone, &mut Out::default())
-        }
-
-        fn acquire(&mut self) -> Lease {
-            let (slot, grant) = ReplySlot::channel();
-            self.serve(Request::Acquire { queue: QUEUE, owner: 5, records_max: 1, slot });
-            grant.now_or_never().unwrap().unwrap().given[0]
-        }
-
-        fn accept(&mut self, said: Lease) -> impl Future<Output = Result<Vec<Standing>, Unavailable>> + use<> {
-            let (slot, standing) = ReplySlot::channel();
-            self.serve(Request::Settle { queue: QUEUE, owner: 5, settled: vec![(said, Verdict::Accept)], slot });
-            standing
-        }
-    }
-
-    #[tokio::test]
-    async fn what_is_said_twice_is_answered_when_the_log_has_it() {
-        let mut leader = Leader::new(1, 1);
-        let said = leader.acquire();
-        let (_first, mut again) = (leader.accept(said), Box::pin(leader.accept(said)));
-        leader.turn(Vec::new());
-        assert!((&mut again).now_or_never().is_none(), "no majority has it");
-        leader.step(QUEUE, 0, Change::Accept);
-        leader.turn(Vec::new());
-        assert_eq!(again.await, Ok(vec![Standing::Before]));
-    }
-
-    #[tokio::test]
-    async fn what_came_to_nothing_is_undone_also_while_no_majority_is_heard() {
-        let mut leader = Leader::new(1, 1);
-        let said = leader.acquire();
-        drop(leader.accept(said));
-        leader.status.ready = false;
-        leader.turn(vec![Undone { queue: QUEUE, offsets: vec![0], were_given: false }]);
-        assert!(!leader.queues.known[&QUEUE].is_busy(&said), "it can be settled again, and its lease ends");
-    }
-
-    #[tokio::test]
-    async fn what_an_entry_gave_an_entry_takes_back_also_in_another_mode() {
-        let mut leader = Leader::new(1, 1);
-        leader.step(QUEUE, 0, Change::Lease { lease: 7, until_ms: 0 });
-        leader.turn(Vec::new());
-        let said = Lease { first: 0, end: 1, lease: 7, attempt: 1 };
-        let (slot, _standing) = ReplySlot::channel();
-        leader.serve(Request::Settle { queue: QUEUE, owner: 5, settled: vec![(said, Verdict::Return)], slot });
-        assert!(leader.queues.known[&QUEUE].is_busy(&said), "the cursor says that a worker has it");
-    }
-
-    #[tokio::test]
-    async fn one_record_wakes_one_worker_and_the_next_one_soon() {
-        let mut leader = Leader::new(1, 1);
-        let mut rings: Vec<_> = (0..3)
-            .map(|token| {
-                let (slot, heard) = ReplySlot::channel();
-                let until = clock::now() + Duration::from_secs(30);
-                leader.serve(Request::Ring(RingRequest { queue: QUEUE, token, until, slot }));
-                Box::pin(heard)
-            })
-            .collect();
-        let next = leader.turn(Vec::new()).unwrap();
-        let mut heard = || rings.iter_mut().filter_map(|ring| ring.now_or_never()).count();
-        assert_eq!(heard(), 1);
-        assert!(next <= clock::now() + RING_AGAIN, "who heard it may not come");
-        // Nothing is there for the others: no turn is for them but at their own time.
-        leader.acquire();
-        let next = leader.turn(Vec::new()).unwrap();
-        assert!(next > clock::now() + Duration::from_secs(20));
-    }
-
-    #[tokio::test]
-    async fn a_queue_that_cannot_bury_its_dead_keeps_no_other_from_it() {
-        let mut leader = Leader::new(2, 1);
-        let mut buried = BTreeMap::new();
-        for queue in [QUEUE, QUEUE + 1] {
-            leader.step(queue, 0, Change::Reject { reason: "x".into() });
-            leader.serve(Request::Stuck { queue, why: "no leader".into() });
-        }
-        for _ in 0..6 {
-            let (slot, next) = ReplySlot::channel();
-            leader.serve(Request::NextDying(slot));
-            let queue = next.await.unwrap().unwrap().queue;
-            *buried.entry(queue).or_insert(0) += 1;
-            leader.serve(Request::Stuck { queue, why: "it is full".into() });
-        }
-        assert_eq!(buried, BTreeMap::from([(QUEUE, 3), (QUEUE + 1, 3)]));
-    }
-
-    #[test]
-    fn what_waits_for_its_time_does_not_wait_for_the_nodes_clock() {
-        let begun = clock::now();
-        let after = |ms| begun + Duration::from_millis(ms);
-        let mut time = Time { at: begun, ms: 0 };
-        assert_eq!(time.tell(begun, 5_000), 5_000);
-        // An earlier leader was ahead, or this clock was set back.
-        assert_eq!(time.tell(after(10), 5_000), 5_010);
-        assert_eq!(time.tell(after(20), 1_000), 5_020);
-        assert_eq!(time.tell(after(30), 9_000), 9_000);
-        assert_eq!(time.tell(after(31), 5_031), 9_001);
-    }
-}
+mod tests;

@@ -2,19 +2,21 @@
 //!
 //! **Invariants**
 //! - A record below `seen` that is neither settled nor given up is in exactly one place: with a worker (`leased`), waiting for its
-//!   time (`ready`), or behind another one of its key (`parked`).
+//!   time (`ready`), or behind another one of its key (`keys`).
 //! - A record with a worker that an entry on its way is about is `busy`: nothing else is done to it until that is applied.
-//! - Of a key, and in mode `exclusive` of the partition, one record at a time is in `ready` or `leased`: the first.
+//! - Of a key, and in modes `exclusive` and `failover` of the partition, one record at a time is in `ready` or `leased`: the first.
 //!
 //! What outlives the term is in the machine's cursor; this is made of it again.
 
+use super::keys::Keys;
 use crate::{
     api::{Lease, Standing},
     limits,
     partition::machine::{Became, Change, Cursor, State, Step},
+    sabotage::{self, Bug},
     types::QueueMode,
 };
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::{Duration, Instant};
 
 /// A record with a worker.
@@ -36,6 +38,19 @@ pub(super) struct Asked {
     pub(super) records_max: usize,
 }
 
+/// Connection that gets all records in mode `failover`.
+#[derive(Clone, Copy)]
+struct Active {
+    owner: u64,
+    /// Time by which it has to take the record that waits for it.
+    until: Option<Instant>,
+}
+
+/// Whether leases of a queue are entries, and so outlive their leader.
+pub(super) fn are_logged(cursor: &Cursor) -> bool {
+    cursor.mode() != QueueMode::Any && !sabotage::on(Bug::LeasesNotLogged)
+}
+
 /// See the top of this file.
 pub(super) struct Leases {
     /// By whose rules this was made.
@@ -46,11 +61,10 @@ pub(super) struct Leases {
     ready: BTreeSet<(u64, u64)>,
     leased: BTreeMap<u64, Held>,
     deadlines: BTreeSet<(Instant, u64)>,
-    /// The first unsettled record of each key, with the key's hash.
-    heads: BTreeMap<u64, u64>,
-    /// Those behind them.
-    parked: BTreeMap<u64, VecDeque<u64>>,
-    parked_len: usize,
+    keys: Keys,
+    active: Option<Active>,
+    /// Time of the last look, in milliseconds since 1970. Heads of keys are ready from it on, so that they and retries take turns.
+    looked_ms: u64,
 }
 
 impl Leases {
@@ -62,11 +76,11 @@ impl Leases {
             ready: BTreeSet::new(),
             leased: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            heads: BTreeMap::new(),
-            parked: BTreeMap::new(),
-            parked_len: 0,
+            keys: Keys::default(),
+            active: None,
+            looked_ms: 0,
         };
-        for (first, end, state) in cursor.runs() {
+        for (first, end, state) in cursor.open_runs() {
             match state {
                 State::Waiting { not_before_ms, .. } if cursor.mode() == QueueMode::Any => {
                     leases.ready.extend((first..end).map(|offset| (*not_before_ms, offset)));
@@ -98,6 +112,34 @@ impl Leases {
         self.leased.len()
     }
 
+    pub(super) fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// Bytes on the heap, with trees counted as half filled.
+    #[cfg(test)]
+    pub(super) fn heap_bytes(&self) -> usize {
+        let of_lease = size_of::<(u64, Held)>() + size_of::<(Instant, u64)>();
+        self.keys.heap_bytes() + 2 * (self.ready.len() * size_of::<(u64, u64)>() + self.leased.len() * of_lease)
+    }
+
+    /// Offers a record that is ready: returns the connection for which it is reserved, and until when.
+    pub(super) fn offer(&mut self, cursor: &Cursor, now: Instant) -> Option<(u64, Instant)> {
+        let active = self.active.as_mut()?;
+        let until = *active.until.get_or_insert(now + Duration::from_millis(cursor.lease_ms()));
+        (now < until).then_some((active.owner, until))
+    }
+
+    /// Notes that a connection works on a record.
+    fn activate(&mut self, owner: u64) {
+        self.active = (self.mode == QueueMode::Failover).then_some(Active { owner, until: None });
+    }
+
+    /// Reserves no more records for a connection.
+    pub(super) fn deactivate(&mut self, owner: u64) {
+        self.active.take_if(|active| active.owner == owner);
+    }
+
     /// Whether a worker has this record.
     pub(super) fn has(&self, offset: u64) -> bool {
         self.leased.contains_key(&offset)
@@ -119,8 +161,9 @@ impl Leases {
     }
 
     /// Looks at records that were not looked at, as far as the mode allows.
-    fn look(&mut self, cursor: &Cursor, end: u64) {
-        if cursor.mode() != QueueMode::Exclusive || !self.leased.is_empty() {
+    fn look(&mut self, cursor: &Cursor, end: u64, now_ms: u64) {
+        self.looked_ms = now_ms;
+        if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
             return;
         }
         // What waits for its time may have been purged, or have expired.
@@ -150,10 +193,14 @@ impl Leases {
         found
     }
 
+    fn is_paused(&self, cursor: &Cursor) -> bool {
+        self.leased.len() >= limits::QUEUE_LEASED_MAX || cursor.dying_len() >= limits::QUEUE_DYING_MAX
+    }
+
     /// How many records can be given now, as far as somebody wants to know.
     pub(super) fn count(&mut self, cursor: &Cursor, end: u64, now_ms: u64, most: usize) -> usize {
-        self.look(cursor, end);
-        if self.leased.len() >= limits::QUEUE_LEASED_MAX || cursor.dying_len() >= limits::QUEUE_DYING_MAX {
+        self.look(cursor, end, now_ms);
+        if self.is_paused(cursor) {
             return 0;
         }
         let ready = self.ready.range(..=(now_ms, u64::MAX)).take(most).count();
@@ -173,7 +220,9 @@ impl Leases {
 
     /// From which record on keys have to be known before there can be more.
     pub(super) fn wants_keys(&self, cursor: &Cursor, end: u64) -> Option<u64> {
-        let wants = cursor.mode() == QueueMode::Keyed && self.parked_len < limits::QUEUE_PARKED_MAX;
+        let wants = cursor.mode() == QueueMode::Keyed
+            && self.keys.parked_len() < limits::QUEUE_PARKED_MAX
+            && !self.is_paused(cursor);
         let from = self.seen.max(cursor.start());
         (wants && from < end).then_some(from)
     }
@@ -189,34 +238,25 @@ impl Leases {
             if cursor.next_attempt(offset).is_none() && !self.leased.contains_key(&offset) {
                 continue;
             }
-            match key {
-                None => self.be_ready(cursor, offset),
-                Some(key) if self.parked.contains_key(key) => {
-                    self.parked.entry(*key).or_default().push_back(offset);
-                    self.parked_len += 1;
-                }
-                Some(key) => {
-                    self.parked.insert(*key, VecDeque::new());
-                    self.heads.insert(offset, *key);
-                    self.be_ready(cursor, offset);
-                }
+            if key.is_none_or(|key| self.keys.push(key, offset)) {
+                self.be_ready(cursor, offset);
             }
         }
     }
 
     fn be_ready(&mut self, cursor: &Cursor, offset: u64) {
         if let Some((_, not_before_ms)) = cursor.next_attempt(offset).filter(|_| !self.leased.contains_key(&offset)) {
-            self.ready.insert((not_before_ms, offset));
+            self.ready.insert((not_before_ms.max(self.looked_ms), offset));
         }
     }
 
     /// Gives records: those that wait first, then new ones. Each is given with the number of its attempt.
     pub(super) fn take(&mut self, cursor: &Cursor, end: u64, asked: Asked, now: Instant, now_ms: u64) -> Vec<Lease> {
-        self.look(cursor, end);
-        let most = match cursor.dying_len() {
-            limits::QUEUE_DYING_MAX.. => 0,
-            _ => asked.records_max.min(limits::QUEUE_LEASED_MAX.saturating_sub(self.leased.len())),
-        };
+        if self.count(cursor, end, now_ms, 1) == 0 || self.offer(cursor, now).is_some_and(|(to, _)| to != asked.owner) {
+            return Vec::new();
+        }
+        self.activate(asked.owner);
+        let most = asked.records_max.min(limits::QUEUE_LEASED_MAX - self.leased.len());
         let mut taken: Vec<(u64, u32)> = Vec::new();
         while taken.len() < most
             && let Some((at, offset)) = self.ready.first().copied().filter(|(at, _)| *at <= now_ms)
@@ -239,7 +279,7 @@ impl Leases {
         // What a worker of an earlier term gave back may have been ready already, or not given yet.
         taken.dedup_by_key(|(offset, _)| *offset);
         let until = now + Duration::from_millis(cursor.lease_ms());
-        let busy = cursor.mode() != QueueMode::Any;
+        let busy = are_logged(cursor);
         let mut given: Vec<Lease> = Vec::new();
         for (offset, attempt) in taken {
             let Asked { owner, lease, .. } = asked;
@@ -254,9 +294,9 @@ impl Leases {
     }
 
     /// Whether an entry on its way is about records of this lease: until it is applied nobody knows what becomes of them.
-    pub(super) fn is_busy(&self, said: &Lease) -> bool {
+    pub(super) fn is_busy(&self, said: &Lease, owner: u64) -> bool {
         let mut held = self.leased.range(said.first..said.end.max(said.first)).map(|(_, held)| held);
-        said.lease != 0 && held.any(|held| held.busy && held.lease == said.lease)
+        held.any(|held| held.busy && if said.lease == 0 { held.owner == owner } else { held.lease == said.lease })
     }
 
     /// Whether what a worker says of a record counts. `term`: leases of an earlier one are known by the record's attempts.
@@ -299,7 +339,16 @@ impl Leases {
             (said.first..until).collect()
         };
         if offsets.is_empty() {
-            return Err(Standing::Before);
+            // The connection may have had them from an earlier leader, or its leases have ended.
+            return Err(if cursor.is_settled(said.first, said.end.min(end)) {
+                Standing::Before
+            } else {
+                Standing::Lost
+            });
+        }
+        // A lease of an earlier leader tells this one who is active.
+        if self.leased.get(&offsets[0]).is_some_and(|held| held.owner != owner) {
+            self.activate(owner);
         }
         for offset in &offsets {
             let (lease, attempt) = (said.lease, said.attempt);
@@ -337,6 +386,7 @@ impl Leases {
             (held.until, held.owner) = (until, owner);
             self.deadlines.insert((until, offset));
         }
+        self.activate(owner);
         Ok(())
     }
 
@@ -348,6 +398,7 @@ impl Leases {
             if let Some(held) = self.leased.get_mut(&offset).filter(|held| !held.busy) {
                 held.busy = true;
                 offsets.push(offset);
+                self.active = None;
             }
         }
         offsets.sort_unstable();
@@ -406,17 +457,9 @@ impl Leases {
 
     /// An entry says what became of records.
     pub(super) fn became(&mut self, cursor: &Cursor, first: u64, end: u64, became: Became) {
-        let touched: Vec<u64> = match became {
-            // Most of what an entry settles was never looked at by more than its lease.
-            _ if end - first < 64 => (first..end).collect(),
-            _ => {
-                let held = self.leased.range(first..end).map(|(offset, _)| *offset);
-                let waiting =
-                    self.ready.iter().map(|(_, offset)| *offset).filter(|offset| (first..end).contains(offset));
-                let heads = self.heads.range(first..end).map(|(offset, _)| *offset);
-                held.chain(waiting).chain(heads).collect::<BTreeSet<_>>().into_iter().collect()
-            }
-        };
+        let held = self.leased.range(first..end).map(|(offset, _)| *offset);
+        let heads = self.keys.heads(first, end).filter(|head| !self.leased.contains_key(head));
+        let touched: Vec<u64> = held.chain(heads).collect();
         for offset in touched {
             match became {
                 Became::Leased => {
@@ -433,23 +476,11 @@ impl Leases {
                 }
                 Became::Settled | Became::Dying => {
                     self.drop_lease(offset);
-                    self.next_of_key(cursor, offset);
+                    if let Some(next) = self.keys.advance(cursor, offset) {
+                        self.be_ready(cursor, next);
+                    }
                 }
             }
         }
-    }
-
-    /// The first record of a key is out of the way: the next one is ready.
-    fn next_of_key(&mut self, cursor: &Cursor, offset: u64) {
-        let Some(key) = self.heads.remove(&offset) else { return };
-        let Some(parked) = self.parked.get_mut(&key) else { return };
-        while let Some(next) = parked.pop_front() {
-            self.parked_len -= 1;
-            if cursor.next_attempt(next).is_some() {
-                self.heads.insert(next, key);
-                return self.be_ready(cursor, next);
-            }
-        }
-        self.parked.remove(&key);
     }
 }

@@ -2,18 +2,22 @@
 //!
 //! ```text
 //!  Acquire ─▶ leases (who has what, for one term) ─▶ records                    mode any: no entry
-//!                    │ keyed, exclusive: an entry first, so that the next leader knows it too
+//!                    │ other modes: an entry first, so that the next leader knows it too
 //!  Settle, expiry ───┴─▶ one entry with all else of the turn ─▶ cursor (what became of records) ─▶ answers, rings
 //! ```
 //! Nobody waits here for records but by a [`Ring`]: it says that there are some, and its owner asks again. One that nobody hears
 //! ends at its time, with the term, or when its owner forgets it.
 
+mod describe;
+mod keys;
 mod leading;
 mod leases;
+mod tables;
 #[cfg(test)]
 mod tests;
 
 pub(super) use leading::{Pending, Queues, Undone};
+pub(crate) use tables::{Packed, Tables, time_in};
 
 use super::{
     Handle, Unavailable, handle,
@@ -41,6 +45,7 @@ pub(super) enum Request {
         queue: u64,
         owner: u64,
         records_max: usize,
+        has_learnt: bool,
         slot: Slot<Grant>,
     },
     /// Hashes of the keys of records from `first` on.
@@ -105,6 +110,7 @@ pub struct Burying {
 #[derive(Debug)]
 pub(super) struct RingRequest {
     pub(super) queue: u64,
+    pub(super) owner: u64,
     pub(super) token: u64,
     pub(super) until: Instant,
     pub(super) slot: Slot<bool>,
@@ -157,9 +163,16 @@ impl Handle {
         self.ask_queue(Request::Wanted { queues, version });
     }
 
-    /// Records for a connection, at once: none when there are none.
-    pub async fn acquire(&self, queue: u64, owner: u64, records_max: usize) -> Result<Grant, Unavailable> {
-        self.answer_of(|slot| Request::Acquire { queue, owner, records_max, slot }).await
+    /// Records for a connection, at once: none when there are none. Unless it `has_learnt` keys just now, it is asked for them
+    /// before it takes the last records that are known.
+    pub async fn acquire(
+        &self,
+        queue: u64,
+        owner: u64,
+        records_max: usize,
+        has_learnt: bool,
+    ) -> Result<Grant, Unavailable> {
+        self.answer_of(|slot| Request::Acquire { queue, owner, records_max, has_learnt, slot }).await
     }
 
     /// Tells the keys of records from `first` on, as hashes.
@@ -168,9 +181,9 @@ impl Handle {
     }
 
     /// Rings when there are records to be had. The token is one of the node alone.
-    pub fn ring(&self, queue: u64, token: u64, until: Instant) -> Ring {
+    pub fn ring(&self, queue: u64, owner: u64, token: u64, until: Instant) -> Ring {
         let (slot, answer) = ReplySlot::channel();
-        self.ask_queue(Request::Ring(RingRequest { queue, token, until, slot }));
+        self.ask_queue(Request::Ring(RingRequest { queue, owner, token, until, slot }));
         Ring { handle: self.clone(), queue, token, answer: Box::pin(answer) }
     }
 

@@ -1,5 +1,7 @@
 //! Who has which record, without a partition around it: any order of what workers, clocks and elections do.
 
+mod scale;
+
 use super::leases::{Asked, Leases};
 use crate::{
     api::{Lease, Standing},
@@ -76,7 +78,7 @@ impl World {
         match self.judge {
             QueueMode::Any | QueueMode::Schedule => None,
             QueueMode::Keyed => Self::key(offset),
-            QueueMode::Exclusive => Some(0),
+            QueueMode::Exclusive | QueueMode::Failover => Some(0),
         }
     }
 
@@ -159,7 +161,7 @@ impl World {
 }
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Operation {
     Produce(u64),
     Take(usize),
     Settle(usize, Change),
@@ -167,21 +169,21 @@ enum Deed {
     Elect,
 }
 
-fn deeds() -> impl Strategy<Value = Vec<Deed>> {
+fn operations() -> impl Strategy<Value = Vec<Operation>> {
     let change = prop_oneof![
         6 => Just(Change::Accept),
         3 => (0..9_000_u64).prop_map(|later| Change::Release { not_before_ms: 1_000 + later, reason: "x".into() }),
         1 => Just(Change::Reject { reason: "x".into() }),
         1 => Just(Change::Return),
     ];
-    let deed = prop_oneof![
-        2 => (1..12_u64).prop_map(Deed::Produce),
-        5 => (1..6_usize).prop_map(Deed::Take),
-        6 => (any::<usize>(), change).prop_map(|(nth, change)| Deed::Settle(nth, change)),
-        1 => (0..12_000_u64).prop_map(Deed::Wait),
-        1 => Just(Deed::Elect),
+    let operation = prop_oneof![
+        2 => (1..12_u64).prop_map(Operation::Produce),
+        5 => (1..6_usize).prop_map(Operation::Take),
+        6 => (any::<usize>(), change).prop_map(|(nth, change)| Operation::Settle(nth, change)),
+        1 => (0..12_000_u64).prop_map(Operation::Wait),
+        1 => Just(Operation::Elect),
     ];
-    prop::collection::vec(deed, 1..80)
+    prop::collection::vec(operation, 1..80)
 }
 
 proptest! {
@@ -189,17 +191,17 @@ proptest! {
 
     #[test]
     fn each_record_is_given_until_it_is_settled_and_those_of_a_key_one_by_one(
-        mode in prop::sample::select(vec![QueueMode::Any, QueueMode::Keyed, QueueMode::Exclusive]),
-        deeds in deeds(),
+        mode in prop::sample::select(vec![QueueMode::Any, QueueMode::Keyed, QueueMode::Exclusive, QueueMode::Failover]),
+        operations in operations(),
     ) {
         let mut world = World::new(mode);
-        for deed in deeds {
-            match deed {
-                Deed::Produce(records) => world.produce(records),
-                Deed::Take(records) => drop(world.take(records)),
-                Deed::Settle(nth, change) => world.settle(nth, change),
-                Deed::Wait(ms) => world.wait(ms),
-                Deed::Elect => world.elect(),
+        for operation in operations {
+            match operation {
+                Operation::Produce(records) => world.produce(records),
+                Operation::Take(records) => drop(world.take(records)),
+                Operation::Settle(nth, change) => world.settle(nth, change),
+                Operation::Wait(ms) => world.wait(ms),
+                Operation::Elect => world.elect(),
             }
         }
         // None is forgotten.
@@ -343,32 +345,4 @@ fn a_queue_without_an_order_is_caught() {
     world.judge = QueueMode::Keyed;
     world.produce(12);
     world.take(12);
-}
-
-/// One key fails for ever, with a hundred thousand records behind it.
-#[test]
-fn a_key_that_fails_holds_up_itself_alone() {
-    const RECORDS: u64 = 200_000;
-    let mut world = World::new(QueueMode::Keyed);
-    (0..RECORDS / 50_000).for_each(|_| world.produce(50_000));
-    // Every other record is of the hot key, the rest of a thousand others.
-    let keys: Vec<_> = (0..RECORDS).map(|n| Some(if n.is_multiple_of(2) { u64::MAX } else { n % 2_000 })).collect();
-    let cursor = world.machine.queues()[&QUEUE].clone();
-    world.leases.learn(&cursor, 0, &keys);
-    let asked = Asked { owner: 5, lease: 1 << 32, records_max: 2_000 };
-    let given = world.leases.take(&cursor, RECORDS, asked, world.now, world.now_ms);
-    let records: Vec<u64> = given.iter().flat_map(|it| it.first..it.end).collect();
-    assert_eq!(records.len(), 1_001, "one of each key");
-    // All but the hot one go on: each gives way to the next of its key.
-    let mut done = 0;
-    let mut open: Vec<u64> = records.into_iter().filter(|offset| *offset != 0).collect();
-    while let Some(offset) = open.pop() {
-        let step = Step { first: offset, end: offset + 1, change: Change::Accept };
-        world.apply(&Steps { queue: QUEUE, steps: vec![step] }.command());
-        done += 1;
-        let cursor = &world.machine.queues()[&QUEUE];
-        let given = world.leases.take(cursor, RECORDS, asked, world.now, world.now_ms);
-        open.extend(given.iter().flat_map(|it| it.first..it.end));
-    }
-    assert_eq!(done, RECORDS / 2, "all of the healthy keys");
 }

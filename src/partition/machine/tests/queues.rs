@@ -16,14 +16,14 @@ enum Known {
 }
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Operation {
     Produce(u8),
     Change(u64, u64, Change),
     Trim(u64),
     Attempts(u32),
 }
 
-fn deeds() -> impl Strategy<Value = Vec<Deed>> {
+fn operations() -> impl Strategy<Value = Vec<Operation>> {
     let reason = || prop_oneof![Just("a".into()), Just("b".into())];
     let change = prop_oneof![
         4 => Just(Change::Accept),
@@ -36,13 +36,13 @@ fn deeds() -> impl Strategy<Value = Vec<Deed>> {
         1 => Just(Change::Cancel),
         1 => Just(Change::Expire),
     ];
-    let deed = prop_oneof![
-        2 => (1..9u8).prop_map(Deed::Produce),
-        8 => (0..40u64, 0..12u64, change).prop_map(|(first, len, change)| Deed::Change(first, first + len, change)),
-        1 => (0..40u64).prop_map(Deed::Trim),
-        1 => (1..4u32).prop_map(Deed::Attempts),
+    let operation = prop_oneof![
+        2 => (1..9u8).prop_map(Operation::Produce),
+        8 => (0..40u64, 0..12u64, change).prop_map(|(first, len, change)| Operation::Change(first, first + len, change)),
+        1 => (0..40u64).prop_map(Operation::Trim),
+        1 => (1..4u32).prop_map(Operation::Attempts),
     ];
-    prop::collection::vec(deed, 1..60)
+    prop::collection::vec(operation, 1..60)
 }
 
 fn attach(attempts_max: u32) -> Command {
@@ -136,35 +136,35 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn runs_say_what_a_list_of_records_does(deeds in deeds()) {
+    fn runs_say_what_a_list_of_records_does(operations in operations()) {
         let (mut machine, mut one_by_one) = (PartitionMachine::default(), PartitionMachine::default());
         let mut list = List { attempts_max: 3, ..List::default() };
         let at = At { index: 1, term: 1, stamp_ms: 7 };
         for machine in [&mut machine, &mut one_by_one] {
             machine.apply(at, &attach(3), &mut Vec::new());
         }
-        for deed in deeds {
-            let command = match &deed {
-                Deed::Produce(records) => {
+        for operation in operations {
+            let command = match &operation {
+                Operation::Produce(records) => {
                     list.records.resize(list.records.len() + usize::from(*records), Known::Fresh);
                     produce(batch(None, i32::from(*records)))
                 }
-                Deed::Change(first, end, change) => {
+                Operation::Change(first, end, change) => {
                     list.change(*first, *end, change);
                     Steps { queue: 64, steps: vec![Step { first: *first, end: *end, change: change.clone() }] }.command()
                 }
-                Deed::Trim(offset) => {
+                Operation::Trim(offset) => {
                     list.trim(*offset);
                     Trim { offset: *offset }.command()
                 }
-                Deed::Attempts(attempts) => {
+                Operation::Attempts(attempts) => {
                     list.attempts_max = *attempts;
                     attach(*attempts)
                 }
             };
             machine.apply(at, &command, &mut Vec::new());
-            match deed {
-                Deed::Change(first, end, change) => {
+            match operation {
+                Operation::Change(first, end, change) => {
                     let steps = (first..end).map(|n| Step { first: n, end: n + 1, change: change.clone() }).collect();
                     one_by_one.apply(at, &Steps { queue: 64, steps }.command(), &mut Vec::new());
                 }

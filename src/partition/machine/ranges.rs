@@ -1,0 +1,167 @@
+//! Set of offsets as ranges, at a few bytes for each range: a key that is blocked leaves a gap among the settled records for each
+//! record that waits behind it.
+//!
+//! **Invariant:** ranges are not empty, and no two touch. Only the division into leaves depends on the order of insertions.
+
+use std::{collections::BTreeMap, fmt};
+
+/// Most ranges of a leaf: a look-up decodes one leaf.
+const LEAF_MAX: usize = 48;
+
+/// Offsets `first .. end`.
+type Range = (u64, u64);
+
+/// See the top of this file.
+#[derive(Clone, Default)]
+pub(super) struct Ranges {
+    /// Leaves by their first offset: distances from each bound to the next, as LEB128.
+    leaves: BTreeMap<u64, Box<[u8]>>,
+    len: usize,
+}
+
+impl Ranges {
+    /// Number of ranges.
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Range> {
+        self.leaves.iter().flat_map(|(first, leaf)| decode(*first, leaf))
+    }
+
+    /// Finds the range that holds `offset`, or else the next one.
+    pub(super) fn at_or_after(&self, offset: u64) -> Option<Range> {
+        let leaves = self.leaves.range(self.leaf_of(offset).unwrap_or(0)..);
+        leaves.flat_map(|(first, leaf)| decode(*first, leaf)).find(|(_, end)| *end > offset)
+    }
+
+    /// Adds offsets of which none is in the set.
+    pub(super) fn insert(&mut self, first: u64, end: u64) {
+        // The leaf before it, and one that it touches with its end; before all leaves, the first one.
+        let before = self.leaf_of(first).or_else(|| self.leaves.keys().next().copied());
+        let mut ranges = before.map(|leaf| self.take(leaf)).unwrap_or_default();
+        ranges.extend(self.take(end));
+        ranges.insert(ranges.partition_point(|range| range.0 < first), (first, end));
+        ranges.dedup_by(|next, range| {
+            let touches = range.1 == next.0;
+            if touches {
+                range.1 = next.1;
+            }
+            touches
+        });
+        self.put(&ranges);
+    }
+
+    /// Removes the first range if it begins at `first`, and returns its end.
+    pub(super) fn pop_at(&mut self, first: u64) -> Option<u64> {
+        let ranges = self.take(first);
+        let ((_, end), rest) = ranges.split_first()?;
+        self.put(rest);
+        Some(*end)
+    }
+
+    /// Bytes on the heap, with 64 for a leaf's place in a half-filled tree and its allocation.
+    #[cfg(test)]
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.leaves.values().map(|leaf| leaf.len() + 64).sum()
+    }
+
+    fn leaf_of(&self, offset: u64) -> Option<u64> {
+        self.leaves.range(..=offset).next_back().map(|(first, _)| *first)
+    }
+
+    fn take(&mut self, first: u64) -> Vec<Range> {
+        let ranges: Vec<_> = self.leaves.remove(&first).map(|leaf| decode(first, &leaf).collect()).unwrap_or_default();
+        self.len -= ranges.len();
+        ranges
+    }
+
+    fn put(&mut self, ranges: &[Range]) {
+        if ranges.len() > LEAF_MAX {
+            let (left, right) = ranges.split_at(ranges.len() / 2);
+            self.put(left);
+            self.put(right);
+        } else if let Some((first, _)) = ranges.first() {
+            self.len += ranges.len();
+            self.leaves.insert(*first, encode(*first, ranges));
+        }
+    }
+}
+
+impl PartialEq for Ranges {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for Ranges {}
+
+impl fmt::Debug for Ranges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+fn encode(mut at: u64, ranges: &[Range]) -> Box<[u8]> {
+    let mut bytes = Vec::with_capacity(2 * ranges.len());
+    let mut push = |bound: u64| {
+        let mut distance = bound - std::mem::replace(&mut at, bound);
+        while distance >= 0x80 {
+            bytes.push(distance.to_le_bytes()[0] | 0x80);
+            distance >>= 7;
+        }
+        bytes.push(distance.to_le_bytes()[0]);
+    };
+    for (first, end) in ranges {
+        push(*first);
+        push(*end);
+    }
+    bytes.into()
+}
+
+fn decode(mut at: u64, leaf: &[u8]) -> impl Iterator<Item = Range> {
+    let mut bytes = leaf.iter();
+    let mut bound = move || {
+        let mut shift = 0;
+        loop {
+            let byte = *bytes.next()?;
+            at += u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Some(at);
+            }
+            shift += 7;
+        }
+    };
+    std::iter::from_fn(move || Some((bound()?, bound()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..Default::default() })]
+
+        #[test]
+        fn any_order_of_insertions_gives_the_same_ranges(
+            order in Just((0..600_u64).collect::<Vec<_>>()).prop_shuffle(),
+            count in 0..=600_usize,
+            width in prop::sample::select(vec![1, 127, 128, 1_u64 << 53]),
+        ) {
+            let (mut ranges, mut taken) = (Ranges::default(), order[..count].to_vec());
+            taken.iter().for_each(|n| ranges.insert(n * width, (n + 1) * width));
+            taken.sort_unstable();
+            let runs = taken.chunk_by(|a, b| a + 1 == *b);
+            let expected: Vec<_> = runs.map(|run| (run[0] * width, (run[run.len() - 1] + 1) * width)).collect();
+            prop_assert_eq!((ranges.len(), &ranges.iter().collect::<Vec<_>>()), (expected.len(), &expected));
+            for offset in order.iter().map(|n| n * width) {
+                prop_assert_eq!(ranges.at_or_after(offset), expected.iter().copied().find(|range| range.1 > offset));
+            }
+            for (first, end) in expected {
+                prop_assert_eq!(ranges.pop_at(first), Some(end));
+            }
+            prop_assert_eq!((ranges.len(), ranges.heap_bytes()), (0, 0));
+        }
+    }
+}

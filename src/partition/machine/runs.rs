@@ -1,0 +1,59 @@
+//! Runs of a lease cursor. Settled ones are most and have no facts, so memory holds them apart; a checkpoint has all in one map.
+
+use super::{State, ranges::Ranges};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap as _};
+use std::collections::BTreeMap;
+
+/// Neighbouring records of one state.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Run {
+    #[serde(rename = "e")]
+    pub(super) end: u64,
+    #[serde(rename = "s")]
+    pub(super) state: State,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Runs {
+    /// Runs that are not settled, by their first offset; all runs of a checkpoint until its cursor is checked.
+    pub(super) open: BTreeMap<u64, Run>,
+    pub(super) settled: Ranges,
+}
+
+impl Runs {
+    pub(super) fn len(&self) -> usize {
+        self.open.len() + self.settled.len()
+    }
+
+    /// Iterates over all runs in order: `first .. end`, and the state.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64, &State)> {
+        let (mut open, mut settled) = (self.open.iter().peekable(), self.settled.iter().peekable());
+        std::iter::from_fn(move || match settled.next_if(|range| open.peek().is_none_or(|run| range.0 < *run.0)) {
+            Some((first, end)) => Some((first, end, &State::Settled)),
+            None => open.next().map(|(first, run)| (*first, run.end, &run.state)),
+        })
+    }
+
+    /// Finds the run that holds `offset`, or else the next one: `first .. end`.
+    pub(super) fn at_or_after(&self, offset: u64) -> Option<(u64, u64)> {
+        let holding = self.open.range(..=offset).next_back().filter(|(_, run)| run.end > offset);
+        let open = holding.or_else(|| self.open.range(offset..).next()).map(|(first, run)| (*first, run.end));
+        open.into_iter().chain(self.settled.at_or_after(offset)).min()
+    }
+}
+
+impl Serialize for Runs {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(Some(self.len()))?;
+        for (first, end, state) in self.iter() {
+            map.serialize_entry(&first, &Run { end, state: state.clone() })?;
+        }
+        map.end()
+    }
+}
+
+impl<'de> Deserialize<'de> for Runs {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self { open: BTreeMap::deserialize(deserializer)?, settled: Ranges::default() })
+    }
+}

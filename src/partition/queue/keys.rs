@@ -1,0 +1,89 @@
+//! Order of keys in mode `keyed`: the first unsettled record of each key is its head, and the others are parked behind it.
+
+use crate::{
+    api::Blocked,
+    partition::machine::{Cursor, State},
+};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Keys by their hashes.
+#[derive(Default)]
+pub(super) struct Keys {
+    /// Key of each head, by offset.
+    heads: BTreeMap<u64, u64>,
+    /// Offsets behind the head of each key, ascending.
+    parked: BTreeMap<u64, VecDeque<u64>>,
+    parked_len: usize,
+}
+
+impl Keys {
+    pub(super) fn parked_len(&self) -> usize {
+        self.parked_len
+    }
+
+    /// Adds the next record of a key, and returns whether it is the head.
+    pub(super) fn push(&mut self, key: u64, offset: u64) -> bool {
+        let Some(parked) = self.parked.get_mut(&key) else {
+            self.parked.insert(key, VecDeque::new());
+            self.heads.insert(offset, key);
+            return true;
+        };
+        // Growth by an eighth: doubling alone would take up to 16 bytes for a record.
+        if parked.len() == parked.capacity() {
+            parked.reserve_exact(parked.len() / 8 + 2);
+        }
+        parked.push_back(offset);
+        self.parked_len += 1;
+        false
+    }
+
+    /// Removes a head that has left the queue, and returns the next one of its key.
+    pub(super) fn advance(&mut self, cursor: &Cursor, head: u64) -> Option<u64> {
+        let key = self.heads.remove(&head)?;
+        let parked = self.parked.get_mut(&key)?;
+        while let Some(next) = parked.pop_front() {
+            self.parked_len -= 1;
+            if cursor.next_attempt(next).is_some() {
+                self.heads.insert(next, key);
+                return Some(next);
+            }
+        }
+        self.parked.remove(&key);
+        None
+    }
+
+    /// Iterates over the heads among `first .. end`.
+    pub(super) fn heads(&self, first: u64, end: u64) -> impl Iterator<Item = u64> {
+        self.heads.range(first..end).map(|(offset, _)| *offset)
+    }
+
+    /// Finds the head behind which a record is parked.
+    pub(super) fn head_before(&self, offset: u64) -> Option<u64> {
+        let has = |key: &u64| self.parked.get(key).is_some_and(|parked| parked.binary_search(&offset).is_ok());
+        self.heads.range(..offset).find(|(_, key)| has(key)).map(|(head, _)| *head)
+    }
+
+    /// Counts what is parked behind heads that have failed.
+    pub(super) fn blocked(&self, cursor: &Cursor) -> Option<Blocked> {
+        let failed = cursor.open_runs().filter(|(.., state)| {
+            matches!(state, State::Waiting { failures, .. } | State::Leased { failures, .. } if failures.attempts > 0)
+        });
+        let (mut blocked, mut most) = (Blocked::default(), 0);
+        for (head, key) in failed.flat_map(|(first, end, _)| self.heads.range(first..end)) {
+            let records = self.parked.get(key).map_or(0, VecDeque::len) as u64;
+            blocked.keys += u64::from(records > 0);
+            blocked.records += records;
+            if records > most {
+                (most, blocked.worst) = (records, *head);
+            }
+        }
+        (blocked.keys > 0).then_some(blocked)
+    }
+
+    /// Bytes on the heap, with trees counted as half filled.
+    #[cfg(test)]
+    pub(super) fn heap_bytes(&self) -> usize {
+        let of_key = 2 * (size_of::<(u64, u64)>() + size_of::<(u64, VecDeque<u64>)>());
+        self.parked.values().map(|parked| of_key + parked.capacity() * size_of::<u64>()).sum()
+    }
+}

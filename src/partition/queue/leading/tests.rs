@@ -1,0 +1,156 @@
+//! Turns of a leader whose log the test writes.
+
+use super::*;
+use crate::{
+    batch::{Builder, Compression},
+    partition::machine::produce,
+    runtime::ReplySlot,
+};
+use futures_util::FutureExt;
+use highwater_raft::{
+    env::TaskSet,
+    machine::{At, Command, Machine},
+};
+
+const QUEUE: u64 = 64;
+
+/// A leader whose log does what it is told.
+struct Leader {
+    machine: PartitionMachine,
+    queues: Queues,
+    status: Status,
+    env: Env,
+}
+
+impl Leader {
+    fn new(queues: u64, records: u64) -> Self {
+        let env = Env::simulated(1, 1_000_000, TaskSet::default());
+        let status = Status { leading: true, ready: true, term: 1, ..Status::default() };
+        let mut leader = Self { machine: PartitionMachine::default(), queues: Queues::new(1), status, env };
+        let mut batch = Builder::new(Compression::None);
+        (0..records).for_each(|_| batch.push(0, None, None, &[]).unwrap());
+        leader.apply(&produce(batch.build().unwrap().into_bytes()));
+        for queue in QUEUE..QUEUE + queues {
+            let (mode, lease_ms) = (QueueMode::Any, 30_000);
+            let attach = Attach { queue, start: 0, mode, attempts_max: 5, backoff_ms: 1_000, lease_ms };
+            leader.apply(&attach.command());
+        }
+        leader
+    }
+
+    fn apply(&mut self, command: &Command) {
+        let mut effects = Vec::new();
+        self.machine.apply(At { index: 1, term: 1, stamp_ms: 0 }, command, &mut effects);
+        self.queues.became(&self.machine, effects);
+    }
+
+    fn step(&mut self, queue: u64, first: u64, change: Change) {
+        self.apply(&Steps { queue, steps: vec![Step { first, end: first + 1, change }] }.command());
+    }
+
+    fn serve(&mut self, request: Request) {
+        self.queues.serve(&self.machine, &self.status, &self.env, request, &mut Out::default());
+    }
+
+    /// The end of a turn.
+    fn turn(&mut self, undone: Vec<Undone>) -> Option<Instant> {
+        self.queues.settle(&self.machine, &self.status, &self.env, undone, &mut Out::default())
+    }
+
+    fn acquire(&mut self) -> Lease {
+        let (slot, grant) = ReplySlot::channel();
+        self.serve(Request::Acquire { queue: QUEUE, owner: 5, records_max: 1, has_learnt: true, slot });
+        grant.now_or_never().unwrap().unwrap().given[0]
+    }
+
+    fn accept(&mut self, said: Lease) -> impl Future<Output = Result<Vec<Standing>, Unavailable>> + use<> {
+        let (slot, standing) = ReplySlot::channel();
+        self.serve(Request::Settle { queue: QUEUE, owner: 5, settled: vec![(said, Verdict::Accept)], slot });
+        standing
+    }
+}
+
+#[tokio::test]
+async fn what_is_said_twice_is_answered_when_the_log_has_it() {
+    let mut leader = Leader::new(1, 1);
+    let said = leader.acquire();
+    let (_first, mut again) = (leader.accept(said), Box::pin(leader.accept(said)));
+    leader.turn(Vec::new());
+    assert!((&mut again).now_or_never().is_none(), "no majority has it");
+    leader.step(QUEUE, 0, Change::Accept);
+    leader.turn(Vec::new());
+    assert_eq!(again.await, Ok(vec![Standing::Before]));
+}
+
+#[tokio::test]
+async fn what_came_to_nothing_is_undone_also_while_no_majority_is_heard() {
+    let mut leader = Leader::new(1, 1);
+    let said = leader.acquire();
+    drop(leader.accept(said));
+    leader.status.ready = false;
+    leader.turn(vec![Undone { queue: QUEUE, offsets: vec![0], were_given: false }]);
+    assert!(!leader.queues.known[&QUEUE].is_busy(&said, 5), "it can be settled again, and its lease ends");
+}
+
+#[tokio::test]
+async fn what_an_entry_gave_an_entry_takes_back_also_in_another_mode() {
+    let mut leader = Leader::new(1, 1);
+    leader.step(QUEUE, 0, Change::Lease { lease: 7, until_ms: 0 });
+    leader.turn(Vec::new());
+    let said = Lease { first: 0, end: 1, lease: 7, attempt: 1 };
+    let (slot, _standing) = ReplySlot::channel();
+    leader.serve(Request::Settle { queue: QUEUE, owner: 5, settled: vec![(said, Verdict::Return)], slot });
+    assert!(leader.queues.known[&QUEUE].is_busy(&said, 5), "the cursor says that a worker has it");
+}
+
+#[tokio::test]
+async fn one_record_wakes_one_worker_and_the_next_one_soon() {
+    let mut leader = Leader::new(1, 1);
+    let mut rings: Vec<_> = (0..3)
+        .map(|token| {
+            let (slot, heard) = ReplySlot::channel();
+            let until = clock::now() + Duration::from_secs(30);
+            leader.serve(Request::Ring(RingRequest { queue: QUEUE, owner: 5, token, until, slot }));
+            Box::pin(heard)
+        })
+        .collect();
+    let next = leader.turn(Vec::new()).unwrap();
+    let mut heard = || rings.iter_mut().filter_map(|ring| ring.now_or_never()).count();
+    assert_eq!(heard(), 1);
+    assert!(next <= clock::now() + RING_AGAIN, "who heard it may not come");
+    // Nothing is there for the others: no turn is for them but at their own time.
+    leader.acquire();
+    let next = leader.turn(Vec::new()).unwrap();
+    assert!(next > clock::now() + Duration::from_secs(20));
+}
+
+#[tokio::test]
+async fn a_queue_that_cannot_bury_its_dead_keeps_no_other_from_it() {
+    let mut leader = Leader::new(2, 1);
+    let mut buried = BTreeMap::new();
+    for queue in [QUEUE, QUEUE + 1] {
+        leader.step(queue, 0, Change::Reject { reason: "x".into() });
+        leader.serve(Request::Stuck { queue, why: "no leader".into() });
+    }
+    for _ in 0..6 {
+        let (slot, next) = ReplySlot::channel();
+        leader.serve(Request::NextDying(slot));
+        let queue = next.await.unwrap().unwrap().queue;
+        *buried.entry(queue).or_insert(0) += 1;
+        leader.serve(Request::Stuck { queue, why: "it is full".into() });
+    }
+    assert_eq!(buried, BTreeMap::from([(QUEUE, 3), (QUEUE + 1, 3)]));
+}
+
+#[test]
+fn what_waits_for_its_time_does_not_wait_for_the_nodes_clock() {
+    let begun = clock::now();
+    let after = |ms| begun + Duration::from_millis(ms);
+    let mut time = Time { at: begun, ms: 0 };
+    assert_eq!(time.tell(begun, 5_000), 5_000);
+    // An earlier leader was ahead, or this clock was set back.
+    assert_eq!(time.tell(after(10), 5_000), 5_010);
+    assert_eq!(time.tell(after(20), 1_000), 5_020);
+    assert_eq!(time.tell(after(30), 9_000), 9_000);
+    assert_eq!(time.tell(after(31), 5_031), 9_001);
+}

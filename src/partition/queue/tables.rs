@@ -1,0 +1,311 @@
+//! Record tables: keys, sizes and expiry of the single records of a batch, and the means to give some of them without the others.
+//!
+//! Only a leader makes a table, when a worker's request first needs it, and never in the partition's actor. A node keeps the newest
+//! ones, so that a batch is read and decompressed once and not for each of its records.
+
+use crate::{
+    api::{Code, EXPIRY_HEADER, Lease, Refused},
+    batch::{self, Batch, Compression, Record, RecordHeader},
+    limits,
+    partition::{Handle, Read, Served},
+    types::TopicPartition,
+};
+use bytes::Bytes;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+/// Most bytes of one read.
+const READ_BYTES: usize = 256 << 10;
+/// Bytes that are read for each record that is wanted; a read gives one batch at least.
+const RECORD_BYTES: usize = 1 << 10;
+
+/// Tables of a node, within [`limits::QUEUE_TABLES_BYTES_MAX`] and one table. Clones share.
+#[derive(Clone, Default)]
+pub(crate) struct Tables(Arc<Mutex<Kept>>);
+
+#[derive(Default)]
+struct Kept {
+    /// Tables by their first offset. Committed batches never change, so none gets stale.
+    tables: BTreeMap<(TopicPartition, u64), Arc<Table>>,
+    oldest_first: VecDeque<(TopicPartition, u64)>,
+    bytes: usize,
+}
+
+/// Leased records, sorted by what becomes of them.
+#[derive(Default)]
+pub(crate) struct Packed {
+    /// Records that go to the worker.
+    pub(crate) leased: Vec<Lease>,
+    /// Batches that hold them.
+    pub(crate) body: Vec<Bytes>,
+    /// Credit that they take: their bytes uncompressed or as they are sent, whichever is more.
+    pub(crate) bytes: usize,
+    pub(crate) expired: Vec<Lease>,
+    /// Records for which the credit had no room.
+    pub(crate) surplus: Vec<Lease>,
+}
+
+impl Tables {
+    /// Returns the hashes of the keys of some records from an offset on.
+    pub(crate) async fn keys(&self, handle: &Handle, from: u64) -> Result<Vec<Option<u64>>, Refused> {
+        let (mut keys, mut bytes) = (Vec::new(), 0);
+        for served in read(handle, from, READ_BYTES).await? {
+            let table = Arc::new(Table::of(&served));
+            keys.extend((from.max(table.first)..table.end).map(|offset| table.row(offset).key));
+            bytes += table.bytes;
+            self.keep(handle.partition(), table);
+            // Compressed batches may be a thousand times what was read.
+            if bytes > limits::QUEUE_TABLES_BYTES_MAX / 8 {
+                break;
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Reads leased records, ascending, until they take `bytes_max`; the first one comes whatever its size.
+    pub(crate) async fn pack(
+        &self,
+        handle: &Handle,
+        given: &[Lease],
+        bytes_max: usize,
+        now_ms: u64,
+    ) -> Result<Packed, Refused> {
+        let single = |lease: Lease| (lease.first..lease.end).map(move |first| Lease { first, end: first + 1, ..lease });
+        let mut left: VecDeque<Lease> = given.iter().copied().flat_map(single).collect();
+        let (mut packed, mut ahead) = (Packed::default(), Vec::<Served>::new().into_iter());
+        while let Some(next) = left.front().map(|lease| lease.first) {
+            let table = match self.find(handle.partition(), next) {
+                Some(table) => table,
+                None => {
+                    if ahead.as_slice().last().is_none_or(|served| served.offset_end <= next) {
+                        let run = left.iter().zip(next..).take_while(|(lease, offset)| lease.first == *offset).count();
+                        ahead = read(handle, next, (run * RECORD_BYTES).min(READ_BYTES)).await?.into_iter();
+                    }
+                    let early =
+                        || Refused::new(Code::NotReady, "the partition is about to have these records: try again");
+                    Arc::new(Table::of(&ahead.find(|served| served.offset_end > next).ok_or_else(early)?))
+                }
+            };
+            let before = left.len();
+            let has_room = table.pack(&mut left, &mut packed, bytes_max, now_ms);
+            if ((before - left.len()) as u64) < table.end - table.first {
+                self.keep(handle.partition(), table);
+            }
+            if !has_room {
+                break;
+            }
+        }
+        left.into_iter().for_each(|lease| append(&mut packed.surplus, lease));
+        Ok(packed)
+    }
+
+    fn find(&self, partition: TopicPartition, offset: u64) -> Option<Arc<Table>> {
+        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, table) = kept.tables.range((partition, 0)..=(partition, offset)).next_back()?;
+        (offset < table.end).then(|| table.clone())
+    }
+
+    fn keep(&self, partition: TopicPartition, table: Arc<Table>) {
+        let (mut kept, place) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), (partition, table.first));
+        if kept.tables.contains_key(&place) {
+            return;
+        }
+        kept.bytes += table.bytes;
+        while kept.bytes > limits::QUEUE_TABLES_BYTES_MAX
+            && let Some(oldest) = kept.oldest_first.pop_front()
+        {
+            kept.bytes -= kept.tables.remove(&oldest).map_or(0, |table| table.bytes);
+        }
+        kept.tables.insert(place, table);
+        kept.oldest_first.push_back(place);
+    }
+}
+
+async fn read(handle: &Handle, offset: u64, bytes_max: usize) -> Result<Vec<Served>, Refused> {
+    match handle.read(offset, bytes_max) {
+        Read::Hot(served) => Ok(served),
+        Read::Cold(served) => served.await.map_err(|error| error.refused()),
+        Read::Empty => Ok(Vec::new()),
+        Read::Refused(error) => Err(error.refused()),
+    }
+}
+
+/// Parses a header that holds milliseconds in decimal digits.
+pub(crate) fn time_in(header: &RecordHeader) -> Option<u64> {
+    str::from_utf8(header.value.as_deref()?).ok()?.parse().ok()
+}
+
+/// Adds records to a list, as part of its last run where they continue it.
+fn append(leases: &mut Vec<Lease>, next: Lease) {
+    match leases.last_mut() {
+        Some(last) if (last.end, last.attempt) == (next.first, next.attempt) => last.end = next.end,
+        _ => leases.push(next),
+    }
+}
+
+/// Table of the batch `first .. end`.
+struct Table {
+    first: u64,
+    end: u64,
+    epoch: u32,
+    batch: Bytes,
+    /// Rows of the records that can be read.
+    rows: Vec<Row>,
+    /// The same records, as far as the node's limit has room for them.
+    records: Vec<Record>,
+    /// Memory that all this takes.
+    bytes: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Row {
+    key: Option<u64>,
+    expires_ms: u64,
+    bytes: usize,
+}
+
+impl Row {
+    fn of(record: &Record) -> Self {
+        let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+        let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value)).sum();
+        let expiry = record.headers.iter().rfind(|header| header.name == EXPIRY_HEADER);
+        Self {
+            key: record.key.as_ref().map(|key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key)),
+            expires_ms: expiry.and_then(time_in).unwrap_or(u64::MAX),
+            bytes: len(&record.key) + len(&record.value) + headers,
+        }
+    }
+}
+
+impl Table {
+    fn of(served: &Served) -> Self {
+        let batch: Bytes = [&served.prefix[..], &served.rest[..]].concat().into();
+        let (first, end, bytes) = (served.base_offset, served.offset_end, size_of::<Self>() + batch.len());
+        let mut table = Self { first, end, epoch: 0, batch, rows: Vec::new(), records: Vec::new(), bytes };
+        let Ok(batch) = Batch::trusted(table.batch.clone()) else { return table };
+        table.epoch = u32::try_from(batch.header().partition_leader_epoch).unwrap_or(0);
+        let is_compressed = batch.header().compression() != Ok(Compression::None);
+        for record in batch.records() {
+            let Ok(record) = record else {
+                // The records before it would keep all that was decompressed.
+                table.records.clear();
+                break;
+            };
+            let row = Row::of(&record);
+            table.rows.push(row);
+            table.bytes += size_of::<Row>() + if is_compressed { row.bytes } else { 0 };
+            if table.bytes < limits::QUEUE_TABLES_BYTES_MAX {
+                table.bytes += size_of::<Record>() + record.headers.capacity() * size_of::<RecordHeader>();
+                table.records.push(record);
+            }
+        }
+        table.rows.shrink_to_fit();
+        table.records.shrink_to_fit();
+        table
+    }
+
+    fn index(&self, offset: u64) -> usize {
+        usize::try_from(offset - self.first).unwrap_or(usize::MAX)
+    }
+
+    /// Returns a record's row. One that cannot be read has no key: it is given, and its worker rejects it.
+    fn row(&self, offset: u64) -> Row {
+        self.rows.get(self.index(offset)).copied().unwrap_or(Row { key: None, expires_ms: u64::MAX, bytes: 0 })
+    }
+
+    /// Moves this batch's records from the front of `left` to `packed`, and returns whether there is room for more.
+    fn pack(&self, left: &mut VecDeque<Lease>, packed: &mut Packed, bytes_max: usize, now_ms: u64) -> bool {
+        let (mut wanted, mut bytes) = (Vec::new(), 0);
+        while let Some(lease) = left.front().copied().filter(|lease| lease.first < self.end) {
+            let row = self.row(lease.first);
+            let is_first = packed.leased.is_empty() && wanted.is_empty();
+            if row.expires_ms <= now_ms {
+                append(&mut packed.expired, lease);
+            } else if is_first || packed.bytes + bytes + row.bytes <= bytes_max {
+                bytes += row.bytes;
+                append(&mut wanted, lease);
+            } else {
+                break;
+            }
+            left.pop_front();
+        }
+        let parts = self.cut(&wanted).unwrap_or_else(|| vec![self.batch.clone()]);
+        let bytes = bytes.max(parts.iter().map(Bytes::len).sum());
+        if !packed.leased.is_empty() && packed.bytes + bytes > bytes_max {
+            packed.surplus.extend(wanted);
+            return false;
+        }
+        packed.bytes += bytes;
+        packed.body.extend(parts);
+        wanted.into_iter().for_each(|lease| append(&mut packed.leased, lease));
+        left.front().is_none_or(|lease| lease.first >= self.end)
+    }
+
+    /// Makes a batch of each run of records. `None` where the whole batch is smaller or cannot be cut: the client takes from it what it
+    /// was given.
+    fn cut(&self, wanted: &[Lease]) -> Option<Vec<Bytes>> {
+        if wanted.iter().map(|lease| lease.end - lease.first).sum::<u64>() == self.end - self.first {
+            return None;
+        }
+        let (mut parts, mut bytes) = (Vec::new(), 0);
+        for Lease { first, end, .. } in wanted {
+            let mut builder = batch::Builder::new(Compression::None);
+            for record in self.records.get(self.index(*first)..self.index(*end))? {
+                builder.push(record.timestamp, record.key.as_deref(), record.value.as_deref(), &record.headers).ok()?;
+            }
+            let (prefix, rest) = batch::place(builder.build().ok()?.bytes(), *first, self.epoch);
+            bytes += prefix.len() + rest.len();
+            if bytes > limits::BATCH_BYTES_MAX as usize {
+                return None;
+            }
+            parts.extend([prefix, rest]);
+        }
+        Some(parts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(first: u64, compression: Compression) -> Table {
+        let mut builder = batch::Builder::new(compression);
+        for n in 0..1_000 {
+            builder.push(1_000, Some(b"key"), Some(format!("value {n}").as_bytes()), &[]).unwrap();
+        }
+        let (prefix, rest) = batch::place(builder.build().unwrap().bytes(), first, 7);
+        Table::of(&Served { base_offset: first, offset_end: first + 1_000, max_timestamp: 1_000, prefix, rest })
+    }
+
+    #[test]
+    fn some_records_of_a_batch_go_without_the_others() {
+        let lease = |first, end| Lease { first, end, lease: 1, attempt: 1 };
+        for compression in Compression::ALL {
+            let table = table(100, compression);
+            assert_eq!(table.cut(&[lease(100, 1_100)]), None);
+            let parts = table.cut(&[lease(103, 105), lease(900, 901)]).unwrap().concat();
+            assert!(parts.len() < 300, "{} bytes", parts.len());
+            let batches: Vec<_> = batch::split(parts.into()).map(Result::unwrap).collect();
+            let records = batches.iter().flat_map(|batch| batch.records().map(Result::unwrap));
+            let found: Vec<_> = records.map(|record| (record.offset, record.value.unwrap())).collect();
+            let value = |n: u64| Bytes::from(format!("value {n}"));
+            assert_eq!(found, [(103, value(3)), (104, value(4)), (900, value(800))]);
+            assert_eq!(batches[0].header().partition_leader_epoch, 7);
+        }
+    }
+
+    #[test]
+    fn the_oldest_tables_make_room() {
+        let (tables, bytes) = (Tables::default(), limits::QUEUE_TABLES_BYTES_MAX / 2);
+        let partition = |partition| TopicPartition { topic: crate::types::TopicId([1; 16]), partition };
+        for first in [0, 1_000, 2_000, 2_000] {
+            tables.keep(partition(0), Arc::new(Table { bytes, ..table(first, Compression::None) }));
+        }
+        let found = [999, 1_000, 2_999, 3_000].map(|offset| tables.find(partition(0), offset).map(|table| table.first));
+        assert_eq!(found, [None, Some(1_000), Some(2_000), None]);
+        assert!(tables.find(partition(1), 2_000).is_none());
+    }
+}

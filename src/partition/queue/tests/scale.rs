@@ -1,0 +1,98 @@
+//! Memory and time of queues with many records. `HIGHWATER_RECORDS=1000000` and `--nocapture` print the figures of that size.
+
+use super::*;
+
+fn records(default: u64) -> u64 {
+    std::env::var("HIGHWATER_RECORDS").map_or(default, |records| records.parse().unwrap())
+}
+
+impl World {
+    fn filled(mode: QueueMode, records: u64) -> Self {
+        let mut world = Self::new(mode);
+        (0..records / 1_000).for_each(|_| world.produce(1_000));
+        world
+    }
+
+    fn lease(&mut self, records_max: usize) -> Vec<u64> {
+        let asked = Asked { owner: 5, lease: self.term << 32, records_max };
+        let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
+        let given = self.leases.take(cursor, end, asked, self.now, self.now_ms);
+        given.iter().flat_map(|it| it.first..it.end).collect()
+    }
+
+    fn change(&mut self, offsets: &[u64], change: &Change) {
+        let steps = self.leases.steps(offsets, |_| change.clone());
+        self.apply(&Steps { queue: QUEUE, steps }.command());
+    }
+
+    fn heap_bytes(&self) -> u64 {
+        (self.machine.queues()[&QUEUE].heap_bytes() + self.leases.heap_bytes()) as u64
+    }
+
+    /// Elects a replica that has nothing but a checkpoint, and returns the size of that.
+    fn elect_new_replica(&mut self) -> u64 {
+        let (checkpoint, mut machine) = (self.machine.checkpoint(), PartitionMachine::default());
+        machine.restore(&checkpoint).unwrap();
+        assert!(machine == self.machine);
+        self.machine = machine;
+        self.elect();
+        checkpoint.len() as u64
+    }
+}
+
+/// Every other record is of the failing key, so each one leaves a gap among the settled: the most that a record can cost.
+#[test]
+fn a_key_that_fails_holds_up_itself_alone_at_16_bytes_a_record() {
+    let parked = records(20_000);
+    let mut world = World::filled(QueueMode::Keyed, 2 * parked);
+    let keys: Vec<_> = (0..2 * parked).map(|n| Some(if n.is_multiple_of(2) { 0 } else { n % 2_000 })).collect();
+    world.leases.learn(&world.machine.queues()[&QUEUE], 0, &keys);
+    assert_eq!(world.lease(1), [0]);
+    world.release(0, u64::MAX);
+    for _ in 0..parked / 1_000 {
+        let offsets = world.lease(2_000);
+        assert_eq!(offsets.len(), 1_000, "one of each healthy key, in every round");
+        world.change(&offsets, &Change::Accept);
+    }
+    let before = world.heap_bytes();
+    let checkpoint = world.elect_new_replica();
+    world.leases.learn(&world.machine.queues()[&QUEUE], 0, &keys);
+    let after = world.heap_bytes();
+    println!("{parked} parked: {before} B, with a new leader {after} B; checkpoint {checkpoint} B");
+    assert!(before.max(after) <= 16 * parked);
+    let blocked = world.leases.keys().blocked(&world.machine.queues()[&QUEUE]).unwrap();
+    assert_eq!((blocked.keys, blocked.records, blocked.worst), (1, parked - 1, 0));
+    world.step(0, Change::Purge);
+    assert_eq!(world.lease(9), [2]);
+}
+
+#[test]
+fn ten_times_as_many_unsettled_records_cost_ten_times_as_much_at_most() {
+    let cost = |records: u64, have_failed: bool| {
+        let mut world = World::filled(QueueMode::Any, records);
+        for n in (0..records / 100).filter(|_| have_failed) {
+            let offsets = world.lease(100);
+            world.change(&offsets, &Change::Release { not_before_ms: 2_000 + n % 2, reason: "x".into() });
+        }
+        let checkpoint = world.elect_new_replica();
+        assert_eq!(world.machine.queues()[&QUEUE].unsettled(records), records);
+        world.wait(2_000);
+        let (bytes, begun) = (world.heap_bytes(), clock::now());
+        for _ in 0..50 {
+            let offsets = world.lease(64);
+            assert_eq!(offsets.len(), 64);
+            world.change(&offsets, &Change::Accept);
+        }
+        let time = (clock::now() - begun) / 50;
+        println!(
+            "{records} unsettled, failed: {have_failed}: {bytes} B, checkpoint {checkpoint} B, 64 leased and accepted in {time:?}"
+        );
+        (bytes, checkpoint)
+    };
+    let records = records(5_000);
+    for have_failed in [false, true] {
+        let (few, many) = (cost(records, have_failed), cost(10 * records, have_failed));
+        // Larger offsets take more bytes in a checkpoint.
+        assert!(many.0 <= 10 * few.0 && many.1 <= 11 * few.1, "{few:?} {many:?}");
+    }
+}

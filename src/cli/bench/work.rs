@@ -3,15 +3,23 @@
 use super::{Bed, INFLIGHT_MAX, SECONDS_MAX, Usage, load, load::Shape, on_bed, up_to};
 use crate::{
     cli::{Context, advise, output},
-    client::{Client, NewQueue, Record},
+    client::{Client, Failure, Job, NewQueue, Record},
     clock,
-    types::{QueueMode, TopicName},
+    types::{Position, QUEUE_ATTEMPTS_MAX, QueueMode, TopicName},
 };
 use bytes::Bytes;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::{
+    future::{join_all, try_join_all},
+    stream::{FuturesUnordered, StreamExt, select_all},
+};
 use hdrhistogram::Histogram;
 use std::{cell::RefCell, collections::BTreeMap, process::ExitCode, rc::Rc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
+
+/// Most workers, and most readers.
+const CLIENTS_MAX: u64 = 256;
+/// Key whose records always fail.
+const BLOCKED: &str = "blocked";
 
 /// How much work, and in which order.
 #[derive(clap::Args)]
@@ -21,9 +29,24 @@ pub(in crate::cli) struct Args {
     /// Records that are produced and not done, one load after the other
     #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = up_to(INFLIGHT_MAX))]
     unsettled: Vec<usize>,
-    /// Records that may be worked on at the same time: any, keyed or exclusive
+    /// Records that may be worked on at the same time: any, keyed, exclusive or failover
     #[arg(long, default_value = "any")]
     mode: QueueMode,
+    /// Workers, each with a connection of its own; they share the unsettled records
+    #[arg(long, default_value_t = 1, value_parser = up_to(CLIENTS_MAX))]
+    workers: usize,
+    /// Of a hundred jobs so many are released once before they are done
+    #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
+    releases: u64,
+    /// Consumers that read the topic as a stream meanwhile
+    #[arg(long, value_parser = up_to(CLIENTS_MAX))]
+    readers: Option<usize>,
+    /// Records of a key that always fails, produced before the load; for mode keyed
+    #[arg(long, value_name = "RECORDS", requires = "mode")]
+    blocked: Option<u64>,
+    /// Produce so many records first, and measure how one worker takes them in batches
+    #[arg(long, value_name = "RECORDS", conflicts_with_all = ["workers", "releases", "readers", "blocked"])]
+    backlog: Option<u64>,
     /// Seconds that are measured, each load
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
@@ -35,24 +58,45 @@ pub(in crate::cli) struct Args {
 /// Who waits for a record to be done, and since when it is on its way.
 type Waiting = Rc<RefCell<BTreeMap<u64, (Instant, oneshot::Sender<()>)>>>;
 
+/// Figures of whole jobs, with the 50th and 99th percentile of their parts.
+#[derive(serde::Serialize)]
+struct Row {
+    #[serde(flatten)]
+    figures: load::Figures,
+    delivery_ms: [f64; 2],
+    accept_ms: [f64; 2],
+}
+
 pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    // A connection each.
-    let (client, nearby) = (context.client().await?, context.client().await?);
+    anyhow::ensure!(args.blocked.is_none() || args.mode == QueueMode::Keyed, "--blocked needs --mode keyed");
+    let client = context.client().await?;
+    let others = try_join_all((0..args.workers + args.readers.unwrap_or(0)).map(|_| context.client())).await?;
     let disk = args.bed.probe(&context)?;
     let measured = on_bed(&client, &args.bed, async |topic: TopicName, replicas: u32| {
+        let queue = NewQueue::new("bench".parse()?, [topic.clone()]).mode(args.mode).attempts(QUEUE_ATTEMPTS_MAX);
+        client.admin().ensure_queue(queue).await.map_err(advise)?;
+        let record = Record::new(topic.clone(), vec![b'x'; args.bed.size]);
+        if let Some(backlog) = args.backlog {
+            fill(&client, &record, backlog).await?;
+            return drain(&context, &args, &others[0], &topic, backlog).await;
+        }
+        fill(&client, &record.key(BLOCKED), args.blocked.unwrap_or(0)).await?;
         let mut rows = Vec::new();
         for unsettled in &args.unsettled {
             context
                 .hint(|| format!("{} unsettled, for {} s", output::count(*unsettled as u64), args.warm + args.seconds));
-            rows.push(load_once(&context, &args, (&client, &nearby), (&topic, replicas), *unsettled).await?);
+            rows.push(load_once(&context, &args, (&client, &others), (&topic, replicas), *unsettled).await?);
         }
         match context.output {
             output::Output::Json => {
-                rows.iter().try_for_each(|row| output::say(serde_json::to_string(&row.0)?))?;
+                rows.iter().try_for_each(|row| output::say(serde_json::to_string(row)?))?;
             }
             output::Output::Table => {
-                super::print_table(rows.iter().map(|row| &row.0))?;
-                rows.iter().try_for_each(|row| output::say(&row.1))?;
+                super::print_table(rows.iter().map(|row| &row.figures))?;
+                for Row { figures, delivery_ms, accept_ms } in &rows {
+                    let (delivery, accept) = (said(*delivery_ms), said(*accept_ms));
+                    output::say(format!("{} unsettled: send to worker {delivery}; done {accept}", figures.inflight))?;
+                }
                 output::say(args.bed.beside(&disk))?;
             }
         }
@@ -60,35 +104,36 @@ pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<
     })
     .await;
     client.disconnect().await;
-    nearby.close();
+    others.iter().for_each(Client::close);
     measured
 }
 
-/// Figures of whole jobs, and how long their parts took.
+/// Runs one load. Each of its `unsettled` places has a key of its own.
 async fn load_once(
     context: &Context,
     args: &Args,
-    (client, nearby): (&Client, &Client),
+    (client, others): (&Client, &[Client]),
     (topic, replicas): (&TopicName, u32),
     unsettled: usize,
-) -> anyhow::Result<(load::Figures, String)> {
-    let group = "bench".parse()?;
-    let queue = NewQueue::new(group, [topic.clone()]).mode(args.mode);
-    client.admin().ensure_queue(queue).await.map_err(advise)?;
+) -> anyhow::Result<Row> {
     let producer = client.producer().linger(Duration::ZERO).build();
-    let worker = nearby.worker("bench".parse()?).topics([topic.clone()]).concurrency(unsettled);
-    let mut jobs = worker.jobs().await.map_err(advise)?;
+    let (workers, readers) = others.split_at(args.workers);
+    let mut jobs = select_all([]);
+    for client in workers {
+        let worker =
+            client.worker("bench".parse()?).topics([topic.clone()]).concurrency(unsettled.div_ceil(args.workers));
+        jobs.push(worker.jobs().await.map_err(advise)?);
+    }
+    let reading = try_join_all(readers.iter().map(|client| read(client, topic, args.bed.partitions)));
+    let counted_from = clock::now() + Duration::from_secs(args.warm);
     let waiting = Waiting::default();
-    let micros = || Histogram::<u64>::new_with_bounds(1, 600_000_000, 3);
     let (mut to_worker, mut to_done) = (micros()?, micros()?);
 
     let (value, to, known, sender) =
         (Bytes::from(vec![b'x'; args.bed.size]), topic.clone(), waiting.clone(), producer.clone());
-    let next = Rc::new(std::cell::Cell::new(0_u64));
-    let send = move |_: usize| {
+    let send = move |place: usize| {
         let (producer, value, topic, waiting) = (sender.clone(), value.clone(), to.clone(), known.clone());
-        let n = next.get();
-        next.set(n + 1);
+        let n = place as u64;
         async move {
             let (done, is_done) = oneshot::channel();
             waiting.borrow_mut().insert(n, (clock::now(), done));
@@ -106,13 +151,23 @@ async fn load_once(
                     let Some(Ok(job)) = job else { return job.map(|job| job.map(drop)) };
                     let given = clock::now();
                     let n = job.record.key.as_deref().and_then(|key| Some(u64::from_be_bytes(key.try_into().ok()?)));
-                    open.push(async move { (n, given, job.done().await, clock::now()) });
+                    let is_released = job.record.attempt == 1 && job.record.offset * args.releases % 100 < args.releases;
+                    open.push(async move {
+                        let (n, told) = match n {
+                            None => (None, job.fail(Failure::again(BLOCKED)).await),
+                            _ if is_released => (None, job.fail(Failure::again("once").after(Duration::ZERO)).await),
+                            _ => (n, job.done().await),
+                        };
+                        (n, given, told, clock::now())
+                    });
                 }
                 Some((n, given, done, ended)) = open.next(), if !open.is_empty() => {
                     let waits = n.and_then(|n| waiting.borrow_mut().remove(&n));
                     if let (Some((sent, waits)), Ok(())) = (waits, done) {
-                        to_worker.saturating_record(u64::try_from((given - sent).as_micros()).unwrap_or(u64::MAX));
-                        to_done.saturating_record(u64::try_from((ended - given).as_micros()).unwrap_or(u64::MAX));
+                        if ended > counted_from {
+                            note(&mut to_worker, given - sent);
+                            note(&mut to_done, ended - given);
+                        }
                         let _ = waits.send(());
                     }
                 }
@@ -127,18 +182,75 @@ async fn load_once(
     let flush = std::future::ready(());
     let figures = tokio::select! {
         figures = load::run(shape, warm, measure, usage, flush, send) => figures,
+        Err(error) = reading => return Err(error),
         ended = work => anyhow::bail!("the worker ended: {ended:?}"),
     };
-    jobs.close().await;
+    join_all(jobs.into_iter().map(|jobs| jobs.close())).await;
     producer.close().await.map_err(advise)?;
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
-    let ms = |of: &Histogram<u64>, quantile| of.value_at_quantile(quantile) as f64 / 1_000.0;
-    let said = format!(
-        "{unsettled} unsettled: send to worker p50 {:.2} ms, p99 {:.2} ms; done p50 {:.2} ms, p99 {:.2} ms",
-        ms(&to_worker, 0.5),
-        ms(&to_worker, 0.99),
-        ms(&to_done, 0.5),
-        ms(&to_done, 0.99)
-    );
-    Ok((figures, said))
+    Ok(Row { figures, delivery_ms: percentiles(&to_worker), accept_ms: percentiles(&to_done) })
+}
+
+/// Reads the topic as a stream, until that fails.
+async fn read(client: &Client, topic: &TopicName, partitions: u32) -> anyhow::Result<()> {
+    let all = (0..partitions).map(|partition| (topic.clone(), partition, Position::Latest));
+    let mut consumer = client.consumer().assign(all).await.map_err(advise)?;
+    loop {
+        consumer.poll(Duration::from_secs(1)).await.map_err(advise)?;
+    }
+}
+
+async fn fill(client: &Client, record: &Record, records: u64) -> anyhow::Result<()> {
+    let producer = client.producer().build();
+    for _ in 0..records {
+        drop(producer.send(record.clone()).await.map_err(advise)?);
+    }
+    producer.close().await.map(drop).map_err(advise)
+}
+
+/// Takes batches of a backlog, each after the one before is done, and prints how long they took to come.
+async fn drain(
+    context: &Context,
+    args: &Args,
+    client: &Client,
+    topic: &TopicName,
+    mut left: u64,
+) -> anyhow::Result<ExitCode> {
+    for most in &args.unsettled {
+        let worker = client.worker("bench".parse()?).topics([topic.clone()]).concurrency(*most);
+        let mut jobs = worker.jobs().await.map_err(advise)?;
+        let (backlog, begun, mut waits) = (left, clock::now(), micros()?);
+        while left > 0 && (clock::now() - begun).as_secs() < args.seconds {
+            let asked = clock::now();
+            let Some(batch) = jobs.batch(*most).await.transpose().map_err(advise)? else { break };
+            note(&mut waits, clock::now() - asked);
+            left = left.saturating_sub(batch.len() as u64);
+            Job::done_all(batch).await.map_err(advise)?;
+        }
+        let ms = u64::try_from((clock::now() - begun).as_millis()).unwrap_or(u64::MAX);
+        let (rate, acquire_ms) = ((backlog - left) * 1_000 / ms.max(1), percentiles(&waits));
+        jobs.close().await;
+        let row =
+            serde_json::json!({ "backlog": backlog, "batch": most, "acks_per_s": rate, "acquire_ms": acquire_ms });
+        let text =
+            || format!("{backlog} waiting, {most} at a time: {rate} done a second; acquire {}", said(acquire_ms));
+        context.output.value(&row, text)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn micros() -> anyhow::Result<Histogram<u64>> {
+    Ok(Histogram::new_with_bounds(1, 600_000_000, 3)?)
+}
+
+fn note(micros: &mut Histogram<u64>, time: Duration) {
+    micros.saturating_record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+}
+
+/// Returns the 50th and the 99th, in milliseconds.
+fn percentiles(micros: &Histogram<u64>) -> [f64; 2] {
+    [0.5, 0.99].map(|quantile| Duration::from_micros(micros.value_at_quantile(quantile)).as_secs_f64() * 1e3)
+}
+
+fn said([p50, p99]: [f64; 2]) -> String {
+    format!("p50 {p50:.2} ms, p99 {p99:.2} ms")
 }

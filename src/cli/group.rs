@@ -114,6 +114,10 @@ struct QueueRow {
     dead: u64,
     expired: u64,
     purged: u64,
+    /// Keys that wait for a record that failed, the records behind those, and the failed one that holds up most.
+    blocked_keys: u64,
+    blocked_records: u64,
+    blocked_most_by: Option<u64>,
     stuck: String,
 }
 
@@ -146,6 +150,9 @@ impl From<QueueState> for QueueRow {
             dead: state.dead,
             expired: state.expired,
             purged: state.purged,
+            blocked_keys: state.blocked.map_or(0, |blocked| blocked.keys),
+            blocked_records: state.blocked.map_or(0, |blocked| blocked.records),
+            blocked_most_by: state.blocked.map(|blocked| blocked.worst),
             stuck: state.stuck,
         }
     }
@@ -168,6 +175,13 @@ async fn describe_queue(
     context.output.rows(&rows, "")?;
     for row in rows.iter().filter(|row| !row.stuck.is_empty()) {
         output::tell(format!("{} dead records of {}/{} wait: {}", row.dying, row.topic, row.partition, row.stuck));
+    }
+    for row in rows.iter().filter(|_| context.output == Output::Table) {
+        let Some(worst) = row.blocked_most_by else { continue };
+        let (keys, records) =
+            (output::counted(row.blocked_keys, "key"), output::counted(row.blocked_records, "record"));
+        let place = format!("{}/{}", row.topic, row.partition);
+        output::say(format!("{place}: {keys} blocked, with {records} waiting; see `highwater why {place}:{worst}`"))?;
     }
     if rows.iter().any(|row| row.dead > 0) {
         context.hint(|| format!("dead records: `highwater dlq list {} -g {group}`", topics[0]));

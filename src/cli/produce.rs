@@ -63,6 +63,9 @@ pub(super) struct Args {
     /// The same at a given time, such as 2026-01-31T10:00Z
     #[arg(long, value_name = "TIME", value_parser = super::time::to_come, conflicts_with = "delay")]
     at: Option<u64>,
+    /// Work queues give a record to no worker once it has been there for this time, such as 30s or 2h
+    #[arg(long, value_name = "TIME", value_parser = super::time::wait)]
+    ttl: Option<u64>,
     /// When a record counts as sent
     #[arg(long, value_enum, default_value_t = Ack::Quorum)]
     ack: Ack,
@@ -140,6 +143,7 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
     looked_up.await.map_err(super::advise)?;
     let to = args.topic.clone();
     let comes = args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().cast_unsigned().saturating_add(delay)));
+    args.at = comes;
     if let Some(at) = comes {
         args.topic = super::answered(client.admin().ensure_schedule(&to)).await.map_err(super::advise)?;
         args.headers.push((SCHEDULE_HEADER.into(), at.to_string()));
@@ -313,6 +317,10 @@ impl Load {
         };
         record.partition = args.partition;
         record.headers.extend(args.headers.iter().map(|(name, value)| RecordHeader::new(name, value.clone())));
+        if let Some(ttl) = args.ttl {
+            let comes = super::time::now_ms().cast_unsigned().max(args.at.unwrap_or(0));
+            record = record.expires_at(comes.saturating_add(ttl));
+        }
         Ok(Some(record))
     }
 

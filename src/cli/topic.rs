@@ -32,7 +32,8 @@ pub(super) enum Command {
         /// With a work queue for this group; may be given many times
         #[arg(long = "queue", value_name = "GROUP")]
         queues: Vec<GroupName>,
-        /// Of the queue: records that may be worked on at the same time: any, one of each key (keyed), one of a partition (exclusive)
+        /// Of the queue: records that may be worked on at the same time: any, one of each key (keyed), one of a partition (exclusive),
+        /// or that with all of a partition going to one worker while others stand by (failover)
         #[arg(long, value_name = "MODE", requires = "queues", help_heading = "Options of its queues")]
         mode: Option<QueueMode>,
         /// Of the queue: how often a record is tried before it goes to the dead letters [default: 5]

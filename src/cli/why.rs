@@ -98,12 +98,15 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<Life>> {
 }
 
 async fn in_queue(client: &Client, record: &Place, group: GroupName, state: RecordState) -> anyhow::Result<Life> {
-    let RecordState { stage, attempts, reason, not_before_ms, last_ms, .. } = state;
+    let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = state;
     let last = || format!("last {}: {reason}", ago(last_ms));
     let life = |state, attempts, said| Life { group: group.to_string(), kind: "queue", state, attempts, said };
     Ok(match stage {
         Stage::Unborn => life("not there yet", 0, String::new()),
-        Stage::Fresh => life("waiting", 0, "no worker had it yet".into()),
+        Stage::Fresh => match behind {
+            Some(head) => life("waiting", 0, format!("its key is at {}/{}:{head}", record.topic, record.partition)),
+            None => life("waiting", 0, "no worker had it yet".into()),
+        },
         Stage::Leased if attempts > 0 => life("at work", attempts, last()),
         Stage::Leased => life("at work", 0, "a worker has it for the first time".into()),
         Stage::Failed => life("failed", attempts, format!("{}; it is given again {}", last(), ago(not_before_ms))),
@@ -113,7 +116,7 @@ async fn in_queue(client: &Client, record: &Place, group: GroupName, state: Reco
                 let said = format!("{}; see `highwater dlq list {} -g {group}`", letter.reason, record.topic);
                 life("dead", letter.attempts, said)
             }
-            None => life("done", 0, "a worker was done with it, or it was removed".into()),
+            None => life("done", 0, "a worker was done with it, or it expired or was purged".into()),
         },
     })
 }

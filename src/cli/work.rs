@@ -25,6 +25,7 @@ use std::{
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::unix::pipe,
+    runtime,
     signal::unix::{SignalKind, signal},
 };
 
@@ -32,6 +33,8 @@ use tokio::{
 const HOPELESS: i32 = 65;
 /// What is left in a job's pipes is waited for so long after its end: what it left behind may keep them open.
 const LAST_WORDS: Duration = Duration::from_millis(100);
+/// Longest wait for the cluster to take back the records of commands that a signal ended.
+const GIVE_BACK: Duration = Duration::from_secs(2);
 /// How often `--drain` looks whether anything is left.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
@@ -101,11 +104,32 @@ struct Task<'a> {
 }
 
 pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
+    // The client has a thread of its own, so that leases are renewed while output that nobody reads blocks this one.
+    let network = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let ended = run_on(network.handle(), context, args).await;
+    network.shutdown_background();
+    ended
+}
+
+async fn run_on(network: &runtime::Handle, context: Context, args: Args) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::heard()?;
-    let client = context.client().await?;
-    let worker = client.worker(args.group.clone()).topics([args.topic.clone()]).concurrency(args.workers.into());
-    let jobs = super::answered(worker.jobs()).await.map_err(super::advise)?;
-    let queues = client.admin().queues_of(&args.group).await.map_err(super::advise)?;
+    let begun = async {
+        let mut connecting = std::pin::pin!(context.client());
+        let connected = std::future::poll_fn(|cx| {
+            let _entered = network.enter();
+            connecting.as_mut().poll(cx)
+        });
+        let client = connected.await?;
+        let worker = client.worker(args.group.clone()).topics([args.topic.clone()]).concurrency(args.workers.into());
+        let jobs = super::answered(worker.jobs()).await.map_err(super::advise)?;
+        let queues = client.admin().queues_of(&args.group).await.map_err(super::advise)?;
+        Ok::<_, anyhow::Error>((client, jobs, queues))
+    };
+    let (client, jobs, queues) = tokio::select! {
+        biased;
+        code = signals.next() => return Ok(ExitCode::from(code)),
+        begun = begun => begun?,
+    };
     let attempts_max = queues.get(&args.topic).map_or(QueueSpec::default().attempts_max, |queue| queue.attempts_max);
     let files = [
         ("HIGHWATER_CLUSTER", &context.cluster),
@@ -169,7 +193,17 @@ impl Task<'_> {
         while !running.is_empty() {
             tokio::select! {
                 biased;
-                _ = signals.next() => killed.notify_waiters(),
+                _ = signals.next() => {
+                    killed.notify_waiters();
+                    let _ = tokio::time::timeout(GIVE_BACK, async {
+                        while let Some(ended) = running.next().await {
+                            drop(self.count(ended, tally));
+                        }
+                        closed.await;
+                    })
+                    .await;
+                    return ended;
+                }
                 Some(ended) = running.next() => drop(self.count(ended, tally)),
             }
         }

@@ -13,7 +13,8 @@ const SCHEDULE: &str = "schedule";
 
 impl Record {
     /// Delivers the record at this time, in milliseconds since 1970; it has no offset in its topic before. `schedule` is the topic that
-    /// [`Admin::ensure_schedule`] returned for the record's topic.
+    /// [`Admin::ensure_schedule`] returned for the record's topic. A time that is past means at once; the broker refuses one that
+    /// is more than ten years ahead.
     pub fn deliver_at(mut self, schedule: &TopicName, at_ms: u64) -> Self {
         self.topic = schedule.clone();
         self.headers.retain(|header| header.name != SCHEDULE_HEADER);
@@ -45,7 +46,9 @@ impl Admin {
         let new = NewTopic::new(schedule.clone())
             .partitions(partitions)
             .replication_factor(described.replication_factor)
-            .setting("retention.ms", "unlimited")
+            // The queue holds what still waits; what was delivered or cancelled goes after an hour.
+            .setting("retention.ms", "3600000")
+            .setting("retention.hold.bytes", "unlimited")
             .setting(format!("{QUEUE_SETTING}{SCHEDULE}"), spec.to_string());
         match self.create_topic(new).await {
             Ok(_) => Ok(schedule),

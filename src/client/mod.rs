@@ -53,8 +53,8 @@ pub use worker::{Failure, Job, Jobs, WorkError, Worker};
 
 // Types that answers are made of, so that programs need not know the protocol.
 pub use crate::api::{
-    ClusterStatusAnswer as ClusterStatus, Code, GroupKind, GroupSummary, NodeStatus, PartitionMetadata, QueuePartition,
-    RecordState, Refused, ReplicaState, ReplicaStatus, Stage, TopicMetadata,
+    Blocked, ClusterStatusAnswer as ClusterStatus, Code, GroupKind, GroupSummary, NodeStatus, PartitionMetadata,
+    QueuePartition, RecordState, Refused, ReplicaState, ReplicaStatus, Stage, TopicMetadata,
 };
 
 use crate::{

@@ -1,6 +1,7 @@
 //! Records as programs send and receive them, and their acknowledgements.
 
 use crate::{
+    api::EXPIRY_HEADER,
     batch::RecordHeader,
     types::{AckLevel, TopicName},
 };
@@ -17,7 +18,7 @@ pub struct Record {
     pub timestamp: Option<i64>,
     /// Key, which decides the partition: records of one key keep their order.
     pub key: Option<Bytes>,
-    /// Value; absent: a tombstone, which deletes the key in a compacted topic.
+    /// Value; absent: null, which consumers tell from an empty one.
     pub value: Option<Bytes>,
     /// Headers, in this order.
     pub headers: Vec<RecordHeader>,
@@ -51,6 +52,13 @@ impl Record {
     pub fn timestamp(mut self, timestamp: i64) -> Self {
         self.timestamp = Some(timestamp);
         self
+    }
+
+    /// Sets the time from which on work queues give the record to no worker and count it as expired, in milliseconds since 1970. Groups
+    /// that read the topic as a stream still get it.
+    pub fn expires_at(mut self, at_ms: u64) -> Self {
+        self.headers.retain(|header| header.name != EXPIRY_HEADER);
+        self.header(EXPIRY_HEADER, at_ms.to_string())
     }
 
     /// Bytes that the record takes of a producer's buffer.

@@ -1,17 +1,17 @@
-//! Takes records for which there is room, from one leader after the other. A leader without any is asked to ring.
+//! Takes records for which there is room, from one partition after the other. A leader without any is asked to ring.
 
-use super::{Hold, Job, Shared, WorkError, is_queue_of, settler::Settling};
+use super::{Hold, Job, Shared, WorkError, credit::Room, is_queue_of, settler::Settling};
 use crate::{
     api::{Acquire, Acquired, AcquiredPartition, Code, Lease, Message, Verdict},
     batch::{self, Record},
     client::{Delivery, LookupError, RequestError, cluster::Route, pool::unexpected},
     clock,
-    types::{NodeId, TopicName, TopicPartition},
+    types::{NodeId, QueueMode, QueueSpec, TopicName, TopicPartition},
     wire::Frame,
 };
 use bytes::Bytes;
 use futures_util::{
-    future::BoxFuture,
+    future::{BoxFuture, FutureExt as _},
     stream::{FuturesUnordered, StreamExt},
 };
 use std::{
@@ -19,10 +19,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::{
-    sync::{OwnedSemaphorePermit, mpsc},
-    time::Instant,
-};
+use tokio::{sync::mpsc, time::Instant};
 
 /// Records that one request takes.
 const RECORDS_MAX: usize = 1_000;
@@ -49,8 +46,10 @@ pub(super) struct Acquirer {
     rings: FuturesUnordered<BoxFuture<'static, Rung>>,
     ringing: BTreeSet<NodeId>,
     pauses: BTreeMap<NodeId, Instant>,
-    /// The node that was asked last.
-    turn: NodeId,
+    /// Partition that is asked first, until it has filled the worker's credit once or has no more.
+    turn: Option<TopicPartition>,
+    /// Records that it may still give in this turn.
+    turn_left: usize,
 }
 
 impl Acquirer {
@@ -67,7 +66,8 @@ impl Acquirer {
             rings: FuturesUnordered::new(),
             ringing: BTreeSet::new(),
             pauses: BTreeMap::new(),
-            turn: NodeId(0),
+            turn: None,
+            turn_left: 0,
         }
     }
 
@@ -87,48 +87,57 @@ impl Acquirer {
     async fn take_all(&mut self) -> Result<(), WorkError> {
         let mut changes = self.shared.inner.cluster.changes();
         loop {
-            let Ok(mut credit) = self.shared.credit.clone().acquire_owned().await else { return Ok(()) };
-            let more = self.shared.credit.available_permits().min(RECORDS_MAX - 1);
-            if let Ok(more) = self.shared.credit.clone().try_acquire_many_owned(u32::try_from(more).unwrap_or(0)) {
-                credit.merge(more);
+            let free = self.shared.credit.free().await;
+            changes.mark_unchanged();
+            if self.shared.inner.cluster.pool.is_closed() {
+                return Err(WorkError::Closed);
             }
-            loop {
-                changes.mark_unchanged();
-                if self.shared.inner.cluster.pool.is_closed() {
-                    return Err(WorkError::Closed);
-                }
-                let is_whole = self.follow()?;
-                let now = clock::now();
-                let is_free = |node: &&NodeId| {
-                    !self.ringing.contains(node) && self.pauses.get(node).is_none_or(|until| *until <= now)
-                };
-                let behind = self.routes.range(NodeId(self.turn.0 + 1)..).chain(self.routes.range(..=self.turn));
-                if let Some(node) = behind.map(|(node, _)| node).find(is_free).copied() {
-                    self.turn = node;
-                    if self.take(node, &mut credit).await? {
-                        break;
-                    }
-                    continue;
-                }
-                if !is_whole {
-                    self.shared.inner.cluster.ask();
-                }
-                let pauses = self.pauses.values().filter(|until| **until > now).min().copied();
-                let again_at = pauses.unwrap_or(now + if is_whole { FOLLOW_EVERY } else { PAUSE });
-                tokio::select! {
-                    biased;
-                    Some((node, rung)) = self.rings.next() => {
-                        self.ringing.remove(&node);
-                        match rung {
-                            Ok(frame) => drop(self.said(node, &frame)?),
-                            Err(error) => self.failed(node, &error)?,
-                        }
-                    }
-                    _ = changes.changed() => {}
-                    () = tokio::time::sleep_until(again_at) => if is_whole { self.shared.inner.cluster.ask() },
-                }
+            let is_whole = self.follow()?;
+            // Rings are heard also while other nodes have records.
+            while let Some(Some(rung)) = self.rings.next().now_or_never() {
+                self.heard(rung)?;
+            }
+            let now = clock::now();
+            if let Some(node) = self.next_turn(now) {
+                let is_alone = self.routes.values().map(BTreeMap::len).sum::<usize>() == 1;
+                let records = if is_alone { free.records } else { free.records.min(self.turn_left) };
+                self.take(node, Room { records: records.min(RECORDS_MAX), ..free }).await?;
+                continue;
+            }
+            if !is_whole {
+                self.shared.inner.cluster.ask();
+            }
+            let pauses = self.pauses.values().filter(|until| **until > now).min().copied();
+            let again_at = pauses.unwrap_or(now + if is_whole { FOLLOW_EVERY } else { PAUSE });
+            tokio::select! {
+                biased;
+                Some(rung) = self.rings.next() => self.heard(rung)?,
+                _ = changes.changed() => {}
+                () = tokio::time::sleep_until(again_at) => if is_whole { self.shared.inner.cluster.ask() },
             }
         }
+    }
+
+    fn heard(&mut self, (node, rung): Rung) -> Result<(), WorkError> {
+        self.ringing.remove(&node);
+        match rung {
+            Ok(frame) => self.said(node, &frame).map(drop),
+            Err(error) => self.failed(node, &error),
+        }
+    }
+
+    /// Chooses the partition whose turn it is among those that may have records, and returns its leader.
+    fn next_turn(&mut self, now: Instant) -> Option<NodeId> {
+        let is_free =
+            |node: &NodeId| !self.ringing.contains(node) && self.pauses.get(node).is_none_or(|until| *until <= now);
+        let free = self.routes.iter().filter(|(node, _)| is_free(node)).flat_map(|(_, routes)| routes);
+        let had_turn =
+            |partition| if self.turn_left > 0 { Some(partition) < self.turn } else { Some(partition) <= self.turn };
+        let (partition, route) = free.min_by_key(|(partition, _)| (had_turn(**partition), **partition))?;
+        if self.turn.replace(*partition) != Some(*partition) || self.turn_left == 0 {
+            self.turn_left = self.shared.credit.limit.records;
+        }
+        Some(route.node)
     }
 
     /// Takes in who leads what now; gives whether somebody leads each partition.
@@ -155,13 +164,14 @@ impl Acquirer {
         Ok(is_whole)
     }
 
-    fn ask(&self, node: NodeId, records: usize, wait: Duration) -> BoxFuture<'static, Result<Frame, RequestError>> {
-        let partitions = self.routes.get(&node).into_iter().flatten();
+    fn ask(&self, node: NodeId, room: Room, wait: Duration) -> BoxFuture<'static, Result<Frame, RequestError>> {
+        let mut partitions: Vec<_> = self.routes.get(&node).into_iter().flat_map(BTreeMap::keys).collect();
+        partitions.sort_by_key(|partition| Some(**partition) < self.turn);
         let acquire = Acquire {
             group: self.shared.group.clone(),
-            partitions: partitions.map(|(partition, _)| (partition.topic, partition.partition)).collect(),
-            records_max: u32::try_from(records).unwrap_or(u32::MAX),
-            bytes_max: 0,
+            partitions: partitions.iter().map(|partition| (partition.topic, partition.partition)).collect(),
+            records_max: u32::try_from(room.records).unwrap_or(u32::MAX),
+            bytes_max: u32::try_from(room.bytes).unwrap_or(u32::MAX),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
         let inner = self.shared.inner.clone();
@@ -171,42 +181,60 @@ impl Acquirer {
         })
     }
 
-    /// Takes what a node has; without any it is asked to ring. Gives whether there was something.
-    async fn take(&mut self, node: NodeId, credit: &mut OwnedSemaphorePermit) -> Result<bool, WorkError> {
+    /// Takes what a node has; without any it is asked to ring.
+    async fn take(&mut self, node: NodeId, room: Room) -> Result<(), WorkError> {
         // In a task of its own: what was given must be heard of, also when nobody takes jobs any more.
         let (given, hears) = tokio::sync::oneshot::channel();
-        let asked = self.ask(node, credit.num_permits(), Duration::ZERO);
+        let (asked, sent) = (self.ask(node, room, Duration::ZERO), clock::now());
+        let turn_left = std::mem::take(&mut self.turn_left);
         let returns = self.settles.clone();
         self.shared.inner.host.spawn(Box::pin(async move {
             if let Err(Ok(frame)) = given.send(asked.await) {
                 give_back(&frame, &returns);
             }
         }));
-        let frame = match hears.await.unwrap_or(Err(RequestError::Closed)) {
+        let partitions = self.routes.get(&node).into_iter().flat_map(BTreeMap::keys).copied().collect();
+        let answer = async { hears.await.unwrap_or(Err(RequestError::Closed)) };
+        let answer = self.shared.while_leading(node, partitions, answer).await;
+        let frame = match answer {
             Ok(frame) => frame,
-            Err(error) => {
-                self.failed(node, &error)?;
-                return Ok(false);
-            }
+            Err(error) => return self.failed(node, &error),
         };
-        let Some(acquired) = self.said(node, &frame)? else { return Ok(false) };
+        let acquired = self.said(node, &frame)?;
         let mut body = frame.body();
         let mut is_some = false;
         for said in &acquired.partitions {
             let part = body.split_to((said.bytes as usize).min(body.len()));
             is_some |= !said.leased.is_empty();
-            self.give(said, part, credit);
+            let is_full = said.leased.iter().map(|it| it.end - it.first).sum::<u64>() == room.records as u64;
+            if is_full && self.turn == Some(TopicPartition { topic: said.topic, partition: said.partition }) {
+                self.turn_left = turn_left.saturating_sub(room.records);
+            }
+            self.give(said, part, sent);
         }
         if !is_some && !self.pauses.contains_key(&node) {
-            let asked = self.ask(node, 0, RING_WAIT);
-            self.ringing.insert(node);
-            self.rings.push(Box::pin(async move { (node, asked.await) }));
+            self.ring(node);
         }
-        Ok(is_some)
+        Ok(())
+    }
+
+    /// Asks a node to ring. The request has a task of its own, so that it goes on while the acquirer waits for credit.
+    fn ring(&mut self, node: NodeId) {
+        let asked = self.ask(node, Room::default(), RING_WAIT);
+        let (mut rung, hears) = tokio::sync::oneshot::channel();
+        self.shared.inner.host.spawn(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = rung.closed() => {}
+                answer = asked => drop(rung.send(answer)),
+            }
+        }));
+        self.ringing.insert(node);
+        self.rings.push(Box::pin(async move { (node, hears.await.unwrap_or(Err(RequestError::Closed))) }));
     }
 
     /// What a node says of its partitions; refusals are seen to.
-    fn said<'f>(&mut self, node: NodeId, frame: &'f Frame) -> Result<Option<&'f Acquired>, WorkError> {
+    fn said<'f>(&mut self, node: NodeId, frame: &'f Frame) -> Result<&'f Acquired, WorkError> {
         let Message::Acquired(acquired) = &frame.message else {
             return Err(unexpected(&format!("node {node}"), "Acquire", &frame.message).into());
         };
@@ -240,7 +268,7 @@ impl Acquirer {
                 }
             }
         }
-        Ok(Some(acquired))
+        Ok(acquired)
     }
 
     fn failed(&mut self, node: NodeId, error: &RequestError) -> Result<(), WorkError> {
@@ -253,28 +281,38 @@ impl Acquirer {
         Ok(())
     }
 
-    /// Makes jobs of what was given.
-    fn give(&self, said: &AcquiredPartition, part: Bytes, credit: &mut OwnedSemaphorePermit) {
+    /// Makes jobs of the answer to a request that was `sent` then.
+    fn give(&self, said: &AcquiredPartition, part: Bytes, sent: Instant) {
         let partition = TopicPartition { topic: said.topic, partition: said.partition };
         let Some(topic) = self.shared.topics.iter().find(|topic| topic.id == said.topic) else { return };
         if said.lease_ms > 0 {
             let is_shorter = |known: &mut u64| said.lease_ms < std::mem::replace(known, said.lease_ms.min(*known));
             self.shared.lease_ms.send_if_modified(is_shorter);
         }
+        let known = self.shared.inner.cluster.known(&topic.name).unwrap_or_else(|| topic.clone());
+        let spec = known.settings.iter().find(|(name, _)| is_queue_of(name, &self.shared.group));
+        let is_ordered =
+            spec.is_some_and(|(_, spec)| spec.parse::<QueueSpec>().is_ok_and(|it| it.mode != QueueMode::Any));
+        let term = is_ordered.then_some((sent, Duration::from_millis(said.lease_ms)));
+        // An answer that took as long as its lease is void: the next record of a key may be with another worker.
+        if term.is_some_and(|(since, length)| since + length <= clock::now()) {
+            return give_back_partition(said, &self.settles);
+        }
         let mut records = read(part);
         for leased in &said.leased {
             for offset in leased.first..leased.end {
                 let lease = Lease { first: offset, end: offset + 1, ..*leased };
+                let record = records.remove(&offset);
                 let hold = Hold {
                     partition,
                     lease,
                     patience: PATIENCE_MIN.max(Duration::from_millis(said.lease_ms)),
                     settles: self.settles.clone(),
-                    credit: credit.split(1),
-                    lost: self.shared.hold(partition, lease),
+                    credit: Some(self.shared.credit.take(record.as_ref().map_or(0, |(record, _)| size(record)))),
+                    lost: self.shared.hold(partition, lease, term),
                     is_begun: false,
                 };
-                match records.remove(&offset) {
+                match record {
                     Some((record, leader_epoch)) => {
                         let record = delivery(&topic.name, partition.partition, record, leader_epoch, leased.attempt);
                         let _ = self.jobs.send(Ok(Job { record, hold }));
@@ -291,14 +329,23 @@ impl Acquirer {
 /// Nobody wants these any more.
 fn give_back(frame: &Frame, settles: &mpsc::UnboundedSender<Settling>) {
     let Message::Acquired(acquired) = &frame.message else { return };
-    for said in &acquired.partitions {
-        let partition = TopicPartition { topic: said.topic, partition: said.partition };
-        for lease in &said.leased {
-            let until = clock::now() + PATIENCE_MIN;
-            let (lease, verdict) = (*lease, Verdict::Return);
-            let _ = settles.send(Settling { partition, lease, verdict, until, answer: None, _credit: None });
-        }
+    acquired.partitions.iter().for_each(|said| give_back_partition(said, settles));
+}
+
+fn give_back_partition(said: &AcquiredPartition, settles: &mpsc::UnboundedSender<Settling>) {
+    let partition = TopicPartition { topic: said.topic, partition: said.partition };
+    for lease in &said.leased {
+        let until = clock::now() + PATIENCE_MIN;
+        let (lease, verdict) = (*lease, Verdict::Return);
+        let _ = settles.send(Settling { partition, lease, verdict, until, answer: None, _credit: None });
     }
+}
+
+/// Counts the bytes of a record's key, value and headers.
+fn size(record: &Record) -> usize {
+    let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
+    let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value)).sum();
+    len(&record.key) + len(&record.value) + headers
 }
 
 /// The records of some batches by offset, each with the epoch of its leader. What does not decode is left out.

@@ -1,6 +1,6 @@
 //! A record with whoever works on it.
 
-use super::{Failure, WorkError, settler::Settling};
+use super::{Failure, WorkError, credit::Share, settler::Settling};
 use crate::{
     api::{Lease, Verdict},
     client::Delivery,
@@ -14,7 +14,7 @@ use std::{
     task::{Context, Poll},
     time::Duration,
 };
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// A record to be worked on. Its lease is renewed for as long as this lives. One that is dropped goes back at once, and the attempt
 /// counts.
@@ -35,6 +35,13 @@ impl Job {
     /// The record is done. Resolves when a majority knows; dropped before that, it is done all the same.
     pub async fn done(self) -> Result<(), WorkError> {
         self.hold.done().await
+    }
+
+    /// Settles many jobs as done, together: all that a worker was given so far, or a [batch](Jobs::batch). Resolves when a majority knows
+    /// of all. The error is that of the first job that is not done; the others are done all the same.
+    pub async fn done_all(jobs: impl IntoIterator<Item = Self>) -> Result<(), WorkError> {
+        let answers: Vec<_> = jobs.into_iter().map(|job| job.hold.say(Verdict::Accept)).collect();
+        futures_util::future::join_all(answers).await.into_iter().collect()
     }
 
     /// The record is not done. Resolves when a majority knows; dropped before that, it has failed all the same.
@@ -64,7 +71,7 @@ pub(super) struct Hold {
     pub(super) patience: Duration,
     pub(super) settles: mpsc::UnboundedSender<Settling>,
     /// Taken when it was said what became of the record.
-    pub(super) credit: Option<OwnedSemaphorePermit>,
+    pub(super) credit: Option<Share>,
     pub(super) lost: oneshot::Receiver<()>,
     /// Somebody has it.
     pub(super) is_begun: bool,
@@ -83,7 +90,9 @@ impl Hold {
     /// Resolves when the lease is lost.
     pub(super) async fn lost(&mut self) {
         // Its other end is dropped then.
-        let _ = (&mut self.lost).await;
+        if !self.lost.is_terminated() {
+            let _ = (&mut self.lost).await;
+        }
     }
 
     /// Nobody can work on it.
@@ -91,10 +100,10 @@ impl Hold {
         self.settle(Verdict::Reject { reason: why.into() }, None);
     }
 
-    async fn say(mut self, verdict: Verdict) -> Result<(), WorkError> {
+    fn say(mut self, verdict: Verdict) -> impl Future<Output = Result<(), WorkError>> {
         let (answer, answered) = oneshot::channel();
         self.settle(verdict, Some(answer));
-        answered.await.unwrap_or(Err(WorkError::Closed))
+        async { answered.await.unwrap_or(Err(WorkError::Closed)) }
     }
 
     fn settle(&mut self, verdict: Verdict, answer: Option<oneshot::Sender<Result<(), WorkError>>>) {
@@ -117,6 +126,8 @@ impl Drop for Hold {
 #[must_use = "a worker without somebody who takes its jobs does nothing"]
 pub struct Jobs {
     pub(super) taken: mpsc::UnboundedReceiver<Result<Job, WorkError>>,
+    /// Error that came behind the jobs of a batch.
+    pub(super) failed: Option<WorkError>,
     /// Ends with the worker's last task.
     pub(super) end: watch::Receiver<()>,
 }
@@ -124,12 +135,29 @@ pub struct Jobs {
 impl Jobs {
     /// The next one; waits while as many are out as the worker may have. Nothing behind an error. May be dropped while it waits.
     pub async fn next(&mut self) -> Option<Result<Job, WorkError>> {
-        self.taken.recv().await.map(begun)
+        futures_util::StreamExt::next(self).await
+    }
+
+    /// Waits for a job as [`next`](Self::next) does, and returns it with those that are there beside it, `most` in all. The worker's
+    /// concurrency bounds a batch too; in a keyed queue it has one record of a key at most.
+    pub async fn batch(&mut self, most: usize) -> Option<Result<Vec<Job>, WorkError>> {
+        Some(self.next().await?.map(|first| {
+            let mut jobs = vec![first];
+            while jobs.len() < most
+                && let Ok(taken) = self.taken.try_recv()
+            {
+                match begun(taken) {
+                    Ok(job) => jobs.push(job),
+                    Err(error) => self.failed = Some(error),
+                }
+            }
+            jobs
+        }))
     }
 
     /// Takes no more from now on. The future waits until all that is known of jobs has been told; jobs that are out are waited for.
     pub fn close(self) -> impl Future<Output = ()> + Send + use<> {
-        let Self { taken, mut end } = self;
+        let Self { taken, mut end, .. } = self;
         drop(taken);
         async move { while end.changed().await.is_ok() {} }
     }
@@ -146,6 +174,9 @@ impl Stream for Jobs {
     type Item = Result<Job, WorkError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let Some(error) = self.failed.take() {
+            return Poll::Ready(Some(Err(error)));
+        }
         self.taken.poll_recv(cx).map(|taken| taken.map(begun))
     }
 }

@@ -1,17 +1,18 @@
 //! Work queues: records are given to workers one by one, and again until one of them is done with it.
 //!
 //! ```text
-//!  Acquirer ─ takes as many records as there is room for, from one leader after the other ─▶ Jobs ─▶ Job ─ done, fail, dropped
+//!  Acquirer ─ takes as many records as there is room for, from one partition after the other ─▶ Jobs ─▶ Job ─ done, fail, dropped
 //!                                                                                                      │
 //!  Settler ◀─ what became of jobs, together for each leader; renews the leases of all others ◀─────────┘
 //! ```
 //! Invariants:
 //! - records that were given and are not settled, and those that are being asked for, are together never more than the
-//!   concurrency;
+//!   concurrency, and their bytes are at most one record above the limit;
 //! - a request that takes records is never given up: what nobody wants any more goes back;
 //! - a job says once what became of it, at the latest when it is dropped.
 
 mod acquirer;
+mod credit;
 mod error;
 mod job;
 mod settler;
@@ -19,9 +20,10 @@ mod settler;
 pub use error::{Failure, WorkError};
 pub use job::{Job, Jobs};
 
-use super::{Delivery, Inner, Topic, pool::lock};
-use crate::types::{GroupName, QUEUE_SETTING, TopicName, TopicPartition};
+use super::{Delivery, Inner, RequestError, Topic, pool::lock};
+use crate::types::{GroupName, NodeId, QUEUE_SETTING, TopicName, TopicPartition};
 use acquirer::Acquirer;
+use credit::{Credit, Room};
 use futures_util::future::FutureExt;
 use job::Hold;
 use std::{
@@ -29,11 +31,19 @@ use std::{
     fmt,
     panic::AssertUnwindSafe,
     sync::{Arc, Mutex},
+    time::Duration,
 };
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::Instant,
+};
 
 /// A lease lasts so long while no answer has told it, milliseconds.
 const LEASE_MS_DEFAULT: u64 = 30_000;
+/// Bytes of records that a worker holds unless it says otherwise.
+const BYTES_DEFAULT: usize = 64 << 20;
+/// Silence of a node after which others are asked who leads.
+const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 
 /// Settings of a worker; then [`run`](Self::run) or [`jobs`](Self::jobs). How often a record is tried, and how long a worker may have
 /// it, are settings of the queue.
@@ -43,6 +53,7 @@ pub struct Worker {
     group: GroupName,
     topics: Vec<TopicName>,
     concurrency: usize,
+    bytes_max: usize,
 }
 
 impl fmt::Debug for Worker {
@@ -61,7 +72,7 @@ struct Shared {
     inner: Arc<Inner>,
     group: GroupName,
     topics: Vec<Arc<Topic>>,
-    credit: Arc<Semaphore>,
+    credit: Credit,
     /// Records that jobs have, and whom to tell when a lease is lost.
     held: Mutex<BTreeMap<(TopicPartition, u64), Held>>,
     /// How long the shortest lease lasts, milliseconds: each queue has its own.
@@ -70,12 +81,15 @@ struct Shared {
 
 struct Held {
     lease: crate::api::Lease,
+    /// Start and length of the lease, in queues that keep an order. The start is when the last request that the leader confirmed was
+    /// sent, so the job ends here before the leader gives its key to another worker.
+    term: Option<(Instant, Duration)>,
     _lost: oneshot::Sender<()>,
 }
 
 impl Worker {
     pub(super) fn new(inner: Arc<Inner>, group: GroupName) -> Self {
-        Self { inner, group, topics: Vec::new(), concurrency: 1 }
+        Self { inner, group, topics: Vec::new(), concurrency: 1, bytes_max: BYTES_DEFAULT }
     }
 
     /// Only records of these topics. Default: all that have a queue for the group.
@@ -87,6 +101,13 @@ impl Worker {
     /// So many records at a time. Default: 1.
     pub fn concurrency(mut self, records: usize) -> Self {
         self.concurrency = records.clamp(1, crate::limits::QUEUE_SETTLED_MAX);
+        self
+    }
+
+    /// Limits the bytes of keys, values and headers that the worker has at a time. One record may go beyond it, so that none is too
+    /// large to be worked on. Default: 64 MiB.
+    pub fn bytes_max(mut self, bytes: usize) -> Self {
+        self.bytes_max = bytes.max(1);
         self
     }
 
@@ -129,9 +150,9 @@ impl Worker {
 
     /// The records as they come, each to be settled by whoever has it.
     pub async fn jobs(self) -> Result<Jobs, WorkError> {
-        let Self { inner, group, topics, concurrency } = self;
+        let Self { inner, group, topics, concurrency, bytes_max } = self;
         let topics = find(&inner, &group, topics).await?;
-        let credit = Arc::new(Semaphore::new(concurrency));
+        let credit = Credit::new(Room { records: concurrency, bytes: bytes_max });
         let (held, lease_ms) = (Mutex::default(), watch::Sender::new(LEASE_MS_DEFAULT));
         let shared = Arc::new(Shared { inner: inner.clone(), group, topics, credit, held, lease_ms });
         // Bounded by the credit.
@@ -144,7 +165,7 @@ impl Worker {
             drop(ended);
         }));
         inner.host.spawn(Box::pin(Acquirer::new(shared, jobs, settles).run()));
-        Ok(Jobs { taken, end })
+        Ok(Jobs { taken, failed: None, end })
     }
 }
 
@@ -176,10 +197,54 @@ fn is_queue_of(setting: &str, group: &GroupName) -> bool {
 }
 
 impl Shared {
-    fn hold(&self, partition: TopicPartition, lease: crate::api::Lease) -> oneshot::Receiver<()> {
+    /// Waits for a node's answer, until other nodes lead all these partitions. News of leaders are asked for here: nothing else does so
+    /// while the worker's credit is taken.
+    async fn while_leading<T>(
+        &self,
+        node: NodeId,
+        partitions: Vec<TopicPartition>,
+        answer: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<T, RequestError> {
+        let (cluster, mut answer) = (&self.inner.cluster, std::pin::pin!(answer));
+        loop {
+            if let Ok(answer) = tokio::time::timeout(SUSPECT_AFTER, &mut answer).await {
+                return answer.inspect_err(|_| cluster.ask());
+            }
+            if partitions.iter().all(|partition| cluster.route(*partition).is_some_and(|route| route.node != node)) {
+                return Err(RequestError::Unreachable {
+                    node: format!("node {node}"),
+                    why: "other nodes lead now".into(),
+                });
+            }
+            cluster.ask();
+        }
+    }
+
+    fn hold(
+        &self,
+        partition: TopicPartition,
+        lease: crate::api::Lease,
+        term: Option<(Instant, Duration)>,
+    ) -> oneshot::Receiver<()> {
         let (lost, hears) = oneshot::channel();
-        lock(&self.held).insert((partition, lease.first), Held { lease, _lost: lost });
+        lock(&self.held).insert((partition, lease.first), Held { lease, term, _lost: lost });
         hears
+    }
+
+    /// Notes that a renewal which was sent at this time is confirmed.
+    fn renewed(&self, partition: TopicPartition, lease: &crate::api::Lease, sent: Instant) {
+        let mut held = lock(&self.held);
+        let held = held.get_mut(&(partition, lease.first)).filter(|held| held.lease.lease == lease.lease);
+        if let Some((since, _)) = held.and_then(|held| held.term.as_mut()) {
+            *since = sent.max(*since);
+        }
+    }
+
+    /// Ends jobs whose leases were not renewed in time, and returns when the next one would end.
+    fn end_overdue(&self, now: Instant) -> Option<Instant> {
+        let (mut held, end) = (lock(&self.held), |held: &Held| held.term.map(|(since, length)| since + length));
+        held.retain(|_, held| end(held).is_none_or(|end| now < end));
+        held.values().filter_map(end).min()
     }
 
     /// Whoever has the record hears of it. It may have been given to this worker again, by another lease.

@@ -1,6 +1,6 @@
 //! Tells leaders what became of records, together what is there, and renews the leases of all others.
 
-use super::{Shared, WorkError};
+use super::{Shared, WorkError, credit::Share};
 use crate::{
     api::{
         Lease, Message, Refused, Renew, RenewPartition, Settle, SettlePartition, Settled, SettledPartition, Standing,
@@ -24,14 +24,16 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, mpsc, oneshot},
+    sync::{mpsc, oneshot},
     time::Instant,
 };
 
-/// Records of one request.
+/// Records of one request: with the longest reasons they fit into the head of a frame.
 const RECORDS_MAX: usize = 1_000;
 /// Before something is said again.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Pause before a renewal that failed is repeated.
+const RENEW_AGAIN: Duration = Duration::from_millis(200);
 /// A lease is renewed so often before it ends.
 const RENEWALS: u32 = 3;
 
@@ -44,7 +46,7 @@ pub(super) struct Settling {
     pub(super) until: Instant,
     pub(super) answer: Option<oneshot::Sender<Result<(), WorkError>>>,
     /// Free again once the broker knows.
-    pub(super) _credit: Option<OwnedSemaphorePermit>,
+    pub(super) _credit: Option<Share>,
 }
 
 type Routes = BTreeMap<TopicPartition, Route>;
@@ -52,7 +54,8 @@ type Open = BTreeMap<TopicPartition, Vec<Settling>>;
 
 enum Landed {
     Settled(NodeId, Routes, Open, Result<Settled, RequestError>),
-    Renewed(Vec<(TopicPartition, Vec<Lease>)>, Result<Settled, RequestError>),
+    /// Time at which it was sent, leases, answer.
+    Renewed(Instant, Vec<(TopicPartition, Vec<Lease>)>, Result<Settled, RequestError>),
 }
 
 /// Until nobody has a record of this worker, and all is told.
@@ -63,6 +66,8 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
     let mut came = Vec::new();
     let mut renewed_at = clock::now();
     let mut again_at: Option<Instant> = None;
+    // Times at which a renewal that failed is repeated, and at which the next lease ends.
+    let (mut retry_at, mut overdue_at) = (None::<Instant>, None::<Instant>);
     let mut shorter = shared.lease_ms.subscribe();
     loop {
         let now = clock::now();
@@ -78,13 +83,30 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
         if !is_open && open.is_empty() && flights.is_empty() {
             return;
         }
-        let renew_at = renewed_at + Duration::from_millis(*shared.lease_ms.borrow()) / RENEWALS;
+        let every = Duration::from_millis(*shared.lease_ms.borrow()) / RENEWALS;
+        let renew_at = [retry_at, overdue_at].into_iter().flatten().fold(renewed_at + every, Instant::min);
+        if renew_at <= now {
+            (renewed_at, retry_at, overdue_at) = (now, None, shared.end_overdue(now));
+            if !renew(&shared, &flights) {
+                shared.inner.cluster.ask();
+                retry_at = Some(now + RENEW_AGAIN);
+            }
+            continue;
+        }
         let wake_at = again_at.map_or(renew_at, |again_at| again_at.min(renew_at));
         tokio::select! {
             biased;
-            Some(landed) = flights.next() => if land(&shared, landed, &mut open, &mut busy) {
-                again_at = Some(clock::now() + PAUSE);
-            },
+            Some(landed) = flights.next() => {
+                let is_renewal = matches!(landed, Landed::Renewed(..));
+                match land(&shared, landed, &mut open, &mut busy) {
+                    true if is_renewal => {
+                        shared.inner.cluster.ask();
+                        retry_at.get_or_insert(clock::now() + RENEW_AGAIN);
+                    }
+                    true => again_at = Some(clock::now() + PAUSE),
+                    false => {}
+                }
+            }
             count = settles.recv_many(&mut came, RECORDS_MAX), if is_open => {
                 is_open = count > 0;
                 for settling in came.drain(..) {
@@ -94,12 +116,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
             }
             // Then leases are renewed sooner.
             _ = shorter.changed() => {}
-            () = tokio::time::sleep_until(wake_at) => {
-                if clock::now() >= renew_at {
-                    renewed_at = clock::now();
-                    renew(&shared, &flights);
-                }
-            }
+            () = tokio::time::sleep_until(wake_at) => {}
         }
     }
 }
@@ -114,7 +131,10 @@ fn tell(
     let now = clock::now();
     let (mut by_node, mut is_unled): (BTreeMap<NodeId, (Routes, Open)>, bool) = Default::default();
     let mut later = Open::new();
-    for (partition, mut settlings) in std::mem::take(open) {
+    // The partition that has waited longest comes first, since a request may not have room for all.
+    let mut waiting: Vec<_> = std::mem::take(open).into_iter().collect();
+    waiting.sort_by_key(|(_, settlings)| settlings.first().map(|settling| settling.until));
+    for (partition, mut settlings) in waiting {
         for late in settlings.extract_if(.., |settling| settling.until <= now) {
             answer(shared, late, Err(None));
         }
@@ -125,10 +145,13 @@ fn tell(
             Some(route) if !busy.contains(&route.node) => {
                 let (routes, all) = by_node.entry(route.node).or_default();
                 routes.insert(partition, route);
-                if settlings.len() > RECORDS_MAX {
-                    later.insert(partition, settlings.split_off(RECORDS_MAX));
+                let room = RECORDS_MAX - all.values().map(Vec::len).sum::<usize>();
+                if settlings.len() > room {
+                    later.insert(partition, settlings.split_off(room));
                 }
-                all.insert(partition, settlings);
+                if room > 0 {
+                    all.insert(partition, settlings);
+                }
             }
             route => {
                 is_unled |= route.is_none();
@@ -147,7 +170,8 @@ fn tell(
         let shared = shared.clone();
         busy.insert(node);
         flights.push(Box::pin(async move {
-            let settled = call(&shared, node, settle.into()).await;
+            let settled =
+                shared.while_leading(node, all.keys().copied().collect(), call(&shared, node, settle.into())).await;
             Landed::Settled(node, routes, all, settled)
         }));
     }
@@ -162,11 +186,15 @@ async fn call(shared: &Shared, node: NodeId, message: Message) -> Result<Settled
     }
 }
 
-fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Landed>>) {
+/// Renews all leases, and returns whether a leader is known for each.
+fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Landed>>) -> bool {
+    let (sent, mut is_led) = (clock::now(), true);
     let mut by_node: BTreeMap<NodeId, BTreeMap<TopicPartition, Vec<Lease>>> = BTreeMap::new();
     for ((partition, _), held) in &*lock(&shared.held) {
         if let Some(route) = shared.inner.cluster.route(*partition) {
             by_node.entry(route.node).or_default().entry(*partition).or_default().push(held.lease);
+        } else {
+            is_led = false;
         }
     }
     for (node, held) in by_node {
@@ -178,25 +206,31 @@ fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Lan
         let renew = Renew { group: shared.group.clone(), partitions: held.iter().map(partition).collect() };
         let shared = shared.clone();
         flights.push(Box::pin(async move {
-            let renewed = call(&shared, node, renew.into()).await;
-            Landed::Renewed(held.into_iter().collect(), renewed)
+            let renewed =
+                shared.while_leading(node, held.keys().copied().collect(), call(&shared, node, renew.into())).await;
+            Landed::Renewed(sent, held.into_iter().collect(), renewed)
         }));
     }
+    is_led
 }
 
 /// Takes an answer. Gives whether something has to be said again.
 fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<NodeId>) -> bool {
     let mut is_again = false;
     match landed {
-        Landed::Renewed(held, Ok(renewed)) => {
-            for ((partition, leases), SettledPartition { standing, .. }) in held.into_iter().zip(renewed.partitions) {
-                for (lease, _) in leases.iter().zip(standing).filter(|(_, standing)| *standing == Standing::Lost) {
-                    shared.let_go(partition, lease);
+        Landed::Renewed(sent, held, Ok(renewed)) => {
+            for ((partition, leases), said) in held.into_iter().zip(renewed.partitions) {
+                is_again |= said.refused.is_some_and(|refused| refused.code.is_retriable());
+                for (lease, standing) in leases.iter().zip(said.standing) {
+                    match standing {
+                        Standing::Done => shared.renewed(partition, lease, sent),
+                        Standing::Lost => shared.let_go(partition, lease),
+                        Standing::Before => {}
+                    }
                 }
             }
         }
-        // The next one may get through.
-        Landed::Renewed(_, Err(_)) => {}
+        Landed::Renewed(.., Err(error)) => is_again = error != RequestError::Closed,
         Landed::Settled(node, routes, all, settled) => {
             busy.remove(&node);
             let said = settled.map(|settled| settled.partitions).unwrap_or_default();

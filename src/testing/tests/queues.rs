@@ -1,12 +1,16 @@
 //! Work queues on three nodes, with leaders that die.
 
+mod credit;
+mod leaders;
+mod nonsense;
+
 use super::{BOUND, TestCluster};
 use crate::{
     api::{
         Acquire, Acquired, Code, DeleteRecords, Hello, Lease, Message, Refused, Settle, SettlePartition, Settled,
         Standing, Verdict,
     },
-    client::{Client, Delivery, Failure, NewTopic, Record, WorkError},
+    client::{Client, Delivery, Failure, Job, Jobs, NewTopic, QueuePartition, Record, WorkError},
     types::{GroupName, Position, TopicId, TopicName},
     wire::{Connection as _, Frame, Link},
 };
@@ -44,6 +48,57 @@ async fn produce(client: &Client, records: std::ops::Range<u32>) {
 
 fn number(record: &Delivery) -> u32 {
     std::str::from_utf8(record.value.as_deref().unwrap()).unwrap().parse().unwrap()
+}
+
+/// Kills the leader of the first partition, and starts it again once another node leads.
+async fn replace_leader(cluster: &TestCluster) {
+    let leader = cluster.leader(&jobs(), 0).await;
+    cluster.kill(leader);
+    cluster.leader(&jobs(), 0).await;
+    cluster.start(leader).await;
+}
+
+async fn worker(client: &Client, concurrency: usize) -> Jobs {
+    client.worker(workers()).concurrency(concurrency).jobs().await.unwrap()
+}
+
+async fn next(jobs: &mut Jobs) -> Job {
+    timeout(BOUND, jobs.next()).await.expect("a job comes").unwrap().unwrap()
+}
+
+/// Takes jobs until none has come for a second.
+async fn all_there(jobs: &mut Jobs) -> Vec<Job> {
+    let mut all = Vec::new();
+    while let Ok(batch) = timeout(Duration::from_secs(1), jobs.batch(usize::MAX)).await {
+        all.extend(batch.unwrap().unwrap());
+    }
+    all
+}
+
+/// Returns the queue's state in the first partition.
+async fn state(client: &Client) -> QueuePartition {
+    client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap().remove(0).state
+}
+
+async fn state_when(client: &Client, is_so: impl Fn(&QueuePartition) -> bool) -> QueuePartition {
+    let until = crate::clock::now() + BOUND;
+    loop {
+        let state = state(client).await;
+        if is_so(&state) {
+            return state;
+        }
+        assert!(crate::clock::now() < until, "{state:?}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+async fn dead_letters(client: &Client) -> Vec<Delivery> {
+    let mut all = client.read_all(&"jobs.workers.dead".parse().unwrap()).await.unwrap();
+    let mut letters = Vec::new();
+    while let Some(records) = all.next().await.unwrap() {
+        letters.extend(records);
+    }
+    letters
 }
 
 #[test]
@@ -107,7 +162,6 @@ fn what_always_fails_is_a_dead_letter_once_though_its_leaders_die() {
             }
         };
         let worker = client.worker(workers()).concurrency(4).run(work);
-        let dead: TopicName = "jobs.workers.dead".parse().unwrap();
         let settled = async {
             for partition in [0, 1, 0] {
                 let leader = cluster.leader(&jobs(), partition).await;
@@ -132,11 +186,7 @@ fn what_always_fails_is_a_dead_letter_once_though_its_leaders_die() {
             counts = timeout(BOUND, settled) => counts.expect("all are settled"),
         };
         assert_eq!(counts, (32, 8), "each left in one way");
-        let mut all = client.read_all(&dead).await.unwrap();
-        let mut letters = Vec::new();
-        while let Some(records) = all.next().await.unwrap() {
-            letters.extend(records);
-        }
+        let letters = dead_letters(&client).await;
         let mut found: Vec<_> = letters.iter().map(number).collect();
         found.sort_unstable();
         assert_eq!(found, [0, 5, 10, 15, 20, 25, 30, 35], "each once");
@@ -291,78 +341,6 @@ fn records_that_somebody_deletes_leave_the_queue() {
     });
 }
 
-#[test]
-fn what_makes_no_sense_is_answered_in_words() {
-    async fn settle(link: &mut Link, topic: TopicId, said: Lease, verdict: Verdict) -> Result<Standing, Refused> {
-        let partitions = vec![SettlePartition { topic, partition: 0, settled: vec![(said, verdict)] }];
-        match ask(link, Settle { group: workers(), partitions }).await {
-            Message::Settled(Settled { partitions }) => match &partitions[0].refused {
-                Some(refused) => Err(refused.clone()),
-                None => Ok(partitions[0].standing[0]),
-            },
-            Message::Refused(refused) => Err(refused),
-            other => panic!("{other:?}"),
-        }
-    }
-    TestCluster::builder().nodes(1).seed(27).run(|cluster| async move {
-        let client = begin(&cluster, 1, "lease=2s backoff=0", 5).await;
-        let topic = client.topic(&jobs()).await.unwrap().id;
-        let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
-        let mut link = connection.open().await.unwrap();
-        ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
-        let acquire = |group: &str, records_max| Acquire {
-            group: group.parse().unwrap(),
-            partitions: vec![(topic, 0), (topic, 7)],
-            records_max,
-            bytes_max: 0,
-            wait_ms: 0,
-        };
-        let Message::Acquired(Acquired { partitions }) = ask(&mut link, acquire("nobody", 1)).await else { panic!() };
-        let codes = partitions.iter().map(|it| it.refused.as_ref().unwrap().code);
-        assert_eq!(codes.collect::<Vec<_>>(), [Code::UnknownGroup, Code::UnknownPartition]);
-        let Message::Acquired(Acquired { partitions }) = ask(&mut link, acquire("workers", 3)).await else { panic!() };
-        let given = partitions.iter().find(|it| it.refused.is_none()).unwrap().leased[0];
-        assert_eq!((given.first, given.end, given.attempt), (0, 3, 1));
-
-        let one = |first| Lease { first, end: first + 1, ..given };
-        for (said, stands) in [
-            (one(0), Ok(Standing::Done)),
-            // Twice.
-            (one(0), Ok(Standing::Before)),
-            // Never given.
-            (one(4), Ok(Standing::Lost)),
-            (one(900), Ok(Standing::Lost)),
-            // Of somebody else.
-            (Lease { lease: given.lease + 1, ..one(1) }, Ok(Standing::Lost)),
-            (Lease { first: 2, end: 1, ..given }, Err(Code::BadRequest)),
-            (Lease { first: 0, end: u64::MAX, ..given }, Err(Code::BadRequest)),
-        ] {
-            let told = settle(&mut link, topic, said, Verdict::Accept).await;
-            assert_eq!(told.map_err(|refused| refused.code), stands, "{said:?}");
-        }
-        // All that this connection has, however much that is.
-        let all = Lease { first: 0, end: u64::MAX, lease: 0, attempt: 0 };
-        assert_eq!(settle(&mut link, topic, all, Verdict::Return).await, Ok(Standing::Done));
-        assert_eq!(settle(&mut link, topic, all, Verdict::Accept).await, Ok(Standing::Before));
-        assert_eq!(settle(&mut link, topic, one(1), Verdict::Accept).await, Ok(Standing::Lost), "it was given back");
-        // A silent worker.
-        let Message::Acquired(Acquired { partitions }) = ask(&mut link, acquire("workers", 1)).await else { panic!() };
-        let held = partitions.iter().find(|it| it.refused.is_none()).unwrap().leased[0];
-        assert_eq!((held.first, held.attempt), (1, 1));
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        assert_eq!(settle(&mut link, topic, held, Verdict::Accept).await, Ok(Standing::Lost));
-        let Message::Acquired(Acquired { partitions }) = ask(&mut link, acquire("workers", 9)).await else { panic!() };
-        let again = &partitions.iter().find(|it| it.refused.is_none()).unwrap().leased;
-        let again: Vec<_> = again.iter().map(|it| (it.first, it.end, it.attempt)).collect();
-        assert_eq!(again, [(1, 2, 2), (2, 5, 1)]);
-        // The connection ends: others get them.
-        drop((link, connection));
-        let mut jobs = client.worker(workers()).concurrency(9).jobs().await.unwrap();
-        let job = timeout(BOUND, jobs.next()).await.expect("it is given again").unwrap().unwrap();
-        assert!(job.record.redelivered);
-    });
-}
-
 /// Waits for so many records of a worker, and is done with each; gives their numbers in order.
 async fn take(client: &Client, records: usize) -> Vec<u32> {
     let mut jobs = client.worker(workers()).concurrency(20).jobs().await.unwrap();
@@ -392,6 +370,7 @@ fn partitions_that_are_added_belong_to_the_queue_and_one_that_is_made_again_begi
         };
         assert_eq!(take(&client, 10).await, (0..10).collect::<Vec<_>>());
         admin.alter_topic(&jobs(), Vec::new(), 4).await.unwrap();
+        replace_leader(&cluster).await;
         // A client that knows them all.
         let client = cluster.client().await;
         produce(&client, 10..60).await;
@@ -403,12 +382,14 @@ fn partitions_that_are_added_belong_to_the_queue_and_one_that_is_made_again_begi
         queue(None).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         queue(Some("attempts=2")).await;
+        replace_leader(&cluster).await;
         assert_eq!(take(&client, 60).await, (0..60).collect::<Vec<_>>(), "another queue of the same name");
         queue(None).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         queue(Some("start=latest")).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         produce(&client, 60..65).await;
+        replace_leader(&cluster).await;
         assert_eq!(take(&client, 5).await, (60..65).collect::<Vec<_>>(), "what was there before is not its own");
     });
 }
@@ -426,6 +407,7 @@ fn a_queue_holds_its_records_against_retention_until_they_expire() {
         take(&client, 5).await;
         let settled = state().await.start;
         set("retention.ms", "1000").await;
+        replace_leader(&cluster).await;
         tokio::time::sleep(Duration::from_secs(120)).await;
         assert_eq!((start().await, state().await.unsettled), (settled, 15), "what is settled went, the others stay");
         tokio::time::sleep(Duration::from_secs(600)).await;

@@ -1,0 +1,51 @@
+//! Credit of a worker, in records and in bytes. It is reserved before a request, and a job holds its part until it is settled.
+
+use crate::sabotage::{self, Bug};
+use tokio::sync::watch;
+
+/// Amount of credit.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Room {
+    pub(super) records: usize,
+    pub(super) bytes: usize,
+}
+
+/// Credit of one worker. Only its acquirer takes from it, one request at a time: so what is free stays free until the answer is there.
+pub(super) struct Credit {
+    pub(super) limit: Room,
+    used: watch::Sender<Room>,
+}
+
+/// Credit that one job holds; free again when it is dropped.
+pub(super) struct Share {
+    of: watch::Sender<Room>,
+    room: Room,
+}
+
+impl Credit {
+    pub(super) fn new(limit: Room) -> Self {
+        Self { limit, used: watch::Sender::default() }
+    }
+
+    /// Waits until there is room for a record, and returns all that is free.
+    pub(super) async fn free(&self) -> Room {
+        let (Room { records, bytes }, mut used) = (self.limit, self.used.subscribe());
+        let used = used.wait_for(|used| used.records < records && used.bytes < bytes).await;
+        let used = *used.expect("the sender is here");
+        Room { records: records - used.records, bytes: bytes - used.bytes }
+    }
+
+    /// Takes the share of a record that has come.
+    pub(super) fn take(&self, bytes: usize) -> Share {
+        let room = Room { records: usize::from(!sabotage::on(Bug::JobsTakeNoCredit)), bytes };
+        self.used.send_modify(|used| *used = Room { records: used.records + room.records, bytes: used.bytes + bytes });
+        Share { of: self.used.clone(), room }
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let Room { records, bytes } = self.room;
+        self.of.send_modify(|used| *used = Room { records: used.records - records, bytes: used.bytes - bytes });
+    }
+}

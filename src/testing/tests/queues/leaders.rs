@@ -1,0 +1,214 @@
+//! Each semantic of a queue by itself, with the leader killed in its middle.
+
+use super::*;
+use crate::api::EXPIRY_HEADER;
+
+fn numbers(jobs: &[Job]) -> Vec<u32> {
+    jobs.iter().map(|job| number(&job.record)).collect()
+}
+
+/// Runs a test with leases that only the leader knows, and with leases in the log.
+fn in_both_modes(queue: &str, records: u32, test: impl AsyncFn(&TestCluster, &Client)) {
+    for mode in ["any", "keyed"] {
+        TestCluster::builder().seed(40).run(async |cluster| {
+            eprintln!("mode {mode}");
+            test(&cluster, &begin(&cluster, 1, &format!("mode={mode} {queue}"), records).await).await;
+        });
+    }
+}
+
+#[test]
+fn a_batch_is_accepted_together_by_the_next_leader_and_browsing_leases_nothing() {
+    in_both_modes("", 7, async |cluster, client| {
+        let mut taken = worker(client, 5).await;
+        let oldest = next(&mut taken).await;
+        let batch = taken.batch(3).await.unwrap().unwrap();
+        assert_eq!(numbers(&batch), [1, 2, 3]);
+        let closed = taken.close();
+        replace_leader(cluster).await;
+        Job::done_all(batch).await.unwrap();
+        oldest.give_back().await.unwrap();
+        closed.await;
+        let (mut browse, mut left) = (client.browse(&workers(), &jobs()).await.unwrap(), Vec::new());
+        replace_leader(cluster).await;
+        while let Some(records) = browse.next().await.unwrap() {
+            left.extend(records.iter().map(number));
+        }
+        assert_eq!(left, [0, 4, 5, 6]);
+        let state = state(client).await;
+        assert_eq!((state.accepted, state.leased, state.attempts), (3, 0, 0));
+        assert_eq!(take(client, 4).await, left);
+    });
+}
+
+#[test]
+fn a_release_keeps_its_delay_and_its_attempts_and_a_reject_its_reason() {
+    in_both_modes("attempts=2", 2, async |cluster, client| {
+        let mut jobs = worker(client, 2).await;
+        let (released, rejected, begun) = (next(&mut jobs).await, next(&mut jobs).await, cluster.now_ms());
+        released.fail(Failure::again("later").after(Duration::from_secs(8))).await.unwrap();
+        rejected.fail(Failure::dead("hopeless")).await.unwrap();
+        replace_leader(cluster).await;
+        let again = next(&mut jobs).await;
+        assert_eq!((number(&again.record), again.record.attempt, again.record.redelivered), (0, 2, true));
+        assert!((8_000..10_000).contains(&(cluster.now_ms() - begun)), "{} ms", cluster.now_ms() - begun);
+        again.fail(Failure::again("still not")).await.unwrap();
+        replace_leader(cluster).await;
+        state_when(client, |state| state.dead == 2).await;
+        let letters = dead_letters(client).await;
+        let said: Vec<_> = letters.iter().map(|letter| facts(letter, &["offset", "attempts", "reason"])).collect();
+        assert_eq!(said, [["1", "1", "hopeless"], ["0", "2", "still not"]]);
+    });
+}
+
+#[test]
+fn a_record_past_its_own_time_to_live_reaches_no_worker() {
+    in_both_modes("", 0, async |cluster, client| {
+        let (producer, now) = (client.producer().build(), cluster.now_ms());
+        for (n, ttl_ms) in [300, 60_000, 300, 300, 60_000].into_iter().enumerate() {
+            drop(producer.send(Record::new(jobs(), n.to_string()).key("k").expires_at(now + ttl_ms)).await.unwrap());
+        }
+        producer.close().await.unwrap();
+        replace_leader(cluster).await;
+        assert_eq!(take(client, 1).await, [1]);
+        next(&mut worker(client, 1).await).await.fail(Failure::dead("hopeless")).await.unwrap();
+        let state = state_when(client, |state| state.unsettled == 0).await;
+        assert_eq!((state.accepted, state.expired, state.dead), (1, 3, 1));
+        let headers = dead_letters(client).await.remove(0).headers;
+        assert!(headers.iter().all(|header| header.name != EXPIRY_HEADER), "a replay reaches a worker");
+    });
+}
+
+#[test]
+fn an_exclusive_lease_is_extended_while_its_worker_lives_and_handed_over_when_it_expires() {
+    TestCluster::builder().seed(41).run(|cluster| async move {
+        let client = begin(&cluster, 1, "mode=exclusive lease=4s backoff=0", 2).await;
+        let first = cluster.client().await;
+        let mut held = next(&mut worker(&first, 1).await).await;
+        let mut second = worker(&client, 5).await;
+        replace_leader(&cluster).await;
+        assert!(timeout(Duration::from_secs(9), held.lost()).await.is_err(), "it is renewed");
+        first.close();
+        replace_leader(&cluster).await;
+        assert!(all_there(&mut second).await.is_empty(), "the next leader honours the lease");
+        for expected in [(0, 2), (1, 1)] {
+            let job = next(&mut second).await;
+            assert_eq!((number(&job.record), job.record.attempt), expected);
+            job.done().await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_worker_that_is_cut_off_ends_its_job_before_the_key_goes_to_another() {
+    TestCluster::builder().seed(42).run(|cluster| async move {
+        let client = begin(&cluster, 1, "mode=keyed lease=3s backoff=0", 1).await;
+        let mut job = next(&mut worker(&client, 1).await).await;
+        cluster.deafen_clients(BOUND);
+        timeout(Duration::from_millis(3_002), job.lost()).await.expect("it ends with its lease");
+        // Asked again, it says the same.
+        job.lost().await;
+    });
+}
+
+#[test]
+fn in_mode_failover_one_worker_gets_all_until_it_goes_away_or_takes_no_more() {
+    TestCluster::builder().seed(43).run(|cluster| async move {
+        let client = begin(&cluster, 1, "mode=failover lease=6s", 10).await;
+        let first = cluster.client().await;
+        let mut active = worker(&first, 1).await;
+        let mut job = next(&mut active).await;
+        let mut standby = worker(&client, 5).await;
+        replace_leader(&cluster).await;
+        for n in 1..10 {
+            job.done().await.unwrap();
+            job = next(&mut active).await;
+            assert_eq!(number(&job.record), n);
+        }
+        job.done().await.unwrap();
+        first.close();
+        produce(&client, 10..12).await;
+        let taken = all_there(&mut standby).await;
+        assert_eq!(numbers(&taken), [10], "at once when the connection ends");
+        drop(standby);
+        Job::done_all(taken).await.unwrap();
+        let third = cluster.client().await;
+        let mut last = worker(&third, 1).await;
+        assert!(all_there(&mut last).await.is_empty(), "the active one is still connected");
+        assert_eq!(number(&next(&mut last).await.record), 11);
+    });
+}
+
+#[test]
+fn a_queue_begins_at_its_offset() {
+    TestCluster::builder().seed(44).run(|cluster| async move {
+        let client = cluster.client().await;
+        client.admin().create_topic(NewTopic::new(jobs())).await.unwrap();
+        produce(&client, 0..6).await;
+        let queue = crate::client::NewQueue::new(workers(), [jobs()]).start(Position::Offset(4));
+        client.admin().ensure_queue(queue).await.unwrap();
+        replace_leader(&cluster).await;
+        assert_eq!(take(&client, 2).await, [4, 5]);
+    });
+}
+
+#[test]
+fn a_key_that_fails_without_a_pause_is_shown_as_blocked_and_others_go_on() {
+    TestCluster::builder().seed(45).run(|cluster| async move {
+        let client = begin(&cluster, 1, "mode=keyed backoff=0 attempts=1000", 1).await;
+        let mut taken = worker(&client, 1).await;
+        let (mut job, mut done) = (next(&mut taken).await, 0);
+        for end in [15, 29] {
+            produce(&client, end - 14..end).await;
+            for _ in 0..30 {
+                if number(&job.record) == 0 {
+                    job.fail(Failure::again("no")).await.unwrap();
+                } else {
+                    job.done().await.unwrap();
+                    done += 1;
+                }
+                job = next(&mut taken).await;
+            }
+            let mut states = client.admin().describe_queue(&workers(), &[jobs()], Some(7)).await.unwrap();
+            let QueuePartition { blocked, record, .. } = states.remove(0).state;
+            assert_eq!(done, end / 7 * 6);
+            assert_eq!(blocked, Some(crate::api::Blocked { keys: 1, records: (end / 7).into(), worst: 0 }));
+            assert_eq!(record.unwrap().behind, Some(0));
+            replace_leader(&cluster).await;
+        }
+    });
+}
+
+#[test]
+fn dead_records_wait_with_the_reason_while_their_topic_is_away() {
+    TestCluster::builder().seed(46).run(|cluster| async move {
+        let client = begin(&cluster, 1, "", 1).await;
+        let dead: TopicName = "jobs.workers.dead".parse().unwrap();
+        client.admin().create_topic(NewTopic::new(dead.clone()).replication_factor(1)).await.unwrap();
+        let only = cluster.leader(&dead, 0).await;
+        cluster.kill(only);
+        next(&mut worker(&client, 1).await).await.fail(Failure::dead("hopeless")).await.unwrap();
+        let state = state_when(&client, |state| state.stuck.starts_with("jobs.workers.dead takes no record")).await;
+        assert_eq!((state.dying, state.dead), (1, 0));
+        cluster.start(only).await;
+        replace_leader(&cluster).await;
+        state_when(&client, |state| state.dead == 1).await;
+        assert_eq!(dead_letters(&client).await.len(), 1);
+    });
+}
+
+/// Nothing else uses the worker's client: any other request would find the next leader for it.
+#[test]
+fn a_worker_without_room_for_more_jobs_finds_the_next_leader() {
+    for works_s in [0, 20] {
+        TestCluster::builder().seed(33).run(|cluster| async move {
+            let client = begin(&cluster, 1, "mode=exclusive lease=6s", 1).await;
+            let mut taken = client.worker(workers()).jobs().await.unwrap();
+            let mut job = taken.next().await.unwrap().unwrap();
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            cluster.kill(cluster.leader(&jobs(), 0).await);
+            assert!(timeout(Duration::from_secs(works_s), job.lost()).await.is_err(), "its lease is renewed");
+            timeout(Duration::from_secs(5), job.done()).await.expect("the next leader is told").unwrap();
+        });
+    }
+}

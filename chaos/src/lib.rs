@@ -14,6 +14,7 @@ pub mod checker;
 #[cfg(any(test, feature = "sabotage"))]
 pub mod controls;
 pub mod history;
+mod jobs;
 pub mod observe;
 pub mod real;
 pub mod sim;

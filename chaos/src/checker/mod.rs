@@ -47,6 +47,7 @@
 //! | `credit` | credit overdrawn | more was sent to a subscription than was granted |
 //! | `queues` | key overlap, key reordered | a job was given while another of its key was worked on, or first given behind a later one |
 //! | | settled then delivered | a job came again after it was acknowledged as done |
+//! | | credit exceeded, released twice | a worker had more jobs than it asked for; a scheduled job came to its topic twice |
 //! | | attempts lost | a job came with a lower number than its acknowledged failures make |
 //! | | dead-lettered twice, left in two ways, left in none or two ways | a job is not either done or a dead letter, once; or the queue's own counts differ from that |
 //! | `ages` | write gap | a producer's records waited over 10 s for an acknowledgement, while a majority of the partition's voters ran, heard each other and was reached |

@@ -25,6 +25,11 @@ struct Seen {
     /// Failures that were acknowledged.
     failures: BTreeMap<Place, u32>,
     letters: BTreeMap<Place, u64>,
+    credit: usize,
+    /// Number of jobs that each worker is at.
+    working: BTreeMap<u32, usize>,
+    /// Numbers of the scheduled jobs that came.
+    released: BTreeSet<u64>,
 }
 
 pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
@@ -43,12 +48,24 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
         }
     }
     for event in events {
+        if let What::ScheduleLeft { released } = event.what
+            && released != seen.released.len() as u64
+        {
+            let text = format!("the schedule released {released} jobs by its word, and {} came", seen.released.len());
+            found.push(anomaly("left in none or two ways", 0, text));
+        }
         let What::QueueLeft { partition, end, settled } = event.what else { continue };
         let letters = seen.letters.keys().filter(|place| place.0 == partition).count() as u64;
         let done = seen.done.keys().filter(|place| place.0 == partition).count() as u64;
         let [accepted, dead, ..] = settled;
         if settled.iter().sum::<u64>() != end {
             let text = format!("of {end} jobs {settled:?} were accepted, dead, expired and purged");
+            found.push(anomaly("left in none or two ways", partition, text));
+        }
+        let is_worked = |place: &&Place| place.0 == partition && !seen.letters.contains_key(place);
+        let worked = seen.keys.keys().filter(is_worked).count() as u64;
+        if accepted > worked {
+            let text = format!("{accepted} done by its word, and workers had {worked} that are no dead letters");
             found.push(anomaly("left in none or two ways", partition, text));
         }
         if dead != letters || accepted < done {
@@ -62,7 +79,12 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
 impl Seen {
     fn take(&mut self, event: &Event, found: &mut Vec<Anomaly>) {
         match event.what {
-            What::Queue { is_keyed, lease_ms } => self.keyed_us = is_keyed.then_some(lease_ms * 1_000),
+            What::Queue { is_keyed, credit, lease_ms } => {
+                (self.keyed_us, self.credit) = (is_keyed.then_some(lease_ms * 1_000), credit);
+            }
+            What::JobReleased { partition, job } if !self.released.insert(job) => {
+                found.push(anomaly("released twice", partition, format!("scheduled job {job} came more than once")));
+            }
             What::JobBegun { partition, offset, key, attempt } => {
                 let place = (partition, offset);
                 if let Some(done) = self.done.get(&place) {
@@ -74,10 +96,17 @@ impl Seen {
                     let text = format!("job {offset} had failed {failures} times, and came as attempt {attempt}");
                     found.push(anomaly("attempts lost", partition, text));
                 }
+                let working = self.working.entry(event.process).or_default();
+                *working += 1;
+                if *working > self.credit {
+                    let text = format!("worker {} had {working} jobs with a credit of {}", event.process, self.credit);
+                    found.push(anomaly("credit exceeded", partition, text));
+                }
                 self.keys.insert(place, key);
                 self.begin(event.at, place, key, found);
             }
             What::JobEnded { partition, offset } => {
+                self.working.entry(event.process).and_modify(|working| *working = working.saturating_sub(1));
                 let Some(key) = self.keys.get(&(partition, offset)) else { return };
                 let works = self.of_key.entry((partition, *key)).or_default().iter_mut().rev();
                 if let Some(work) = works.into_iter().find(|it| it.place.1 == offset && it.ended.is_none()) {

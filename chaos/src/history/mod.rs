@@ -266,6 +266,8 @@ pub enum What {
     Queue {
         /// Jobs of one key are given one by one, in their order.
         is_keyed: bool,
+        /// Jobs that a worker may have at a time.
+        credit: usize,
         /// A silent worker loses its jobs after so many milliseconds.
         lease_ms: u64,
     },
@@ -300,6 +302,18 @@ pub enum What {
         partition: Partition,
         /// Where.
         offset: u64,
+    },
+    /// At the end: a job that was scheduled is in the queue's topic.
+    JobReleased {
+        /// In which partition.
+        partition: Partition,
+        /// Number of the job.
+        job: u64,
+    },
+    /// At the end: the schedule's own count.
+    ScheduleLeft {
+        /// Jobs that it released.
+        released: u64,
     },
     /// At the end: a job is a dead letter.
     DeadLetter {

@@ -1,6 +1,7 @@
 //! The load on real nodes: producers that pipeline and a group of two, with everything written down. Who looks on beside them is
 //! in `readers`, the end of it all in `replicas`.
 
+mod queue;
 mod readers;
 mod replicas;
 

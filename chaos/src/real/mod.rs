@@ -286,7 +286,7 @@ async fn storm(
     without: BTreeSet<Ability>,
 ) -> (Report, Course) {
     let mut storm = Storm::new(scenario, target, &load, without);
-    let ended = under_load(scenario, &load, &mut storm, total).await;
+    let ended = under_load(scenario, target, &load, &mut storm, total).await;
     let looked = storm.look();
     let Done { gaps, faults, mut failures, .. } = storm.done;
     let mut history = load.history();
@@ -300,6 +300,7 @@ async fn storm(
         seconds: (load.end() - load.begun()).as_secs_f64(),
         faults,
         facts,
+        jobs_done: scenario.queue.map(|_| checker::jobs_done(&history.events)),
         datagrams_lost: target.own().map_or(0, |own| own.net.dropped()),
         failures,
         failovers: gaps.count(),
@@ -326,6 +327,7 @@ fn write(history: &History, path: &Path) -> anyhow::Result<()> {
 /// Producers and readers at work while the faults are done; then everything is read again.
 async fn under_load(
     scenario: &Scenario,
+    target: &Target,
     load: &Rc<Load>,
     storm: &mut Storm<'_>,
     total: Duration,
@@ -340,6 +342,9 @@ async fn under_load(
     }
     readers.spawn_local(load.clone().read(201));
     readers.spawn_local(load.clone().watch(202));
+    if let Some(mode) = scenario.queue {
+        readers.spawn_local(load.clone().work(mode, target.file()?.addresses()));
+    }
     storm.run(Instant::now() + total).await?;
     load.stop();
     while let Some(ended) = producers.join_next().await {

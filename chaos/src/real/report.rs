@@ -29,6 +29,9 @@ pub struct Report {
     pub faults: BTreeMap<&'static str, u64>,
     /// What nodes said of themselves that was judged too.
     pub facts: u64,
+    /// Jobs that workers were done with, if the run had a work queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jobs_done: Option<usize>,
     /// Datagrams between nodes that were lost on purpose.
     pub datagrams_lost: u64,
     /// Faults of the scenario that this machine does not allow: why.
@@ -80,7 +83,7 @@ impl Report {
     pub fn is_good(&self) -> bool {
         let is_whole = self.lost + self.duplicated + self.reordered + self.other == 0;
         let is_explained = !self.faults.is_empty() || self.failed + self.late == 0;
-        is_whole && is_explained && self.failures.is_empty() && self.acked > 0
+        is_whole && is_explained && self.failures.is_empty() && self.acked > 0 && self.jobs_done != Some(0)
     }
 
     /// One line.
@@ -110,6 +113,7 @@ impl Report {
         if self.facts > 0 {
             faults_done.push(format!("{} facts of nodes", self.facts));
         }
+        faults_done.extend(self.jobs_done.map(|jobs| format!("{jobs} jobs done")));
         faults_done.join(" · ")
     }
 }

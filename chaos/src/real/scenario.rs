@@ -33,6 +33,9 @@ pub struct Scenario {
     pub pause_s: f64,
     /// What lies between the nodes.
     pub network: Network,
+    /// Mode of a work queue beside the topic; no queue, if absent.
+    #[serde(default, with = "crate::jobs::by_name", skip_serializing_if = "Option::is_none")]
+    pub queue: Option<highwater::types::QueueMode>,
     /// The faults, in their order.
     #[serde(rename = "fault")]
     pub faults: Vec<Fault>,
@@ -49,6 +52,7 @@ impl Default for Scenario {
             minutes: 1.0,
             pause_s: 5.0,
             network: Network::Proxies,
+            queue: None,
             faults: Vec::new(),
         }
     }

@@ -92,7 +92,7 @@ impl<'a> Storm<'a> {
         loop {
             let faults: u64 = self.done.faults.values().sum();
             let (acked, rate) = (self.load.acks().len(), self.load.rate());
-            self.bar.set_message(format!("{acked} acknowledged · {rate}/s · {faults} faults"));
+            self.bar.set_message(format!("{acked} acknowledged · {rate}/s · faults: {faults}"));
             self.bar.tick();
             self.look()?;
             let left = until.saturating_duration_since(Instant::now());

@@ -24,6 +24,9 @@ pub struct Script {
     /// QUIC and TLS over simulated UDP.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub full: bool,
+    /// Mode of a work queue beside the topic; no queue, if absent.
+    #[serde(default, with = "crate::jobs::by_name", skip_serializing_if = "Option::is_none")]
+    pub queue: Option<highwater::types::QueueMode>,
     /// What kind of storm; the ordinary one, if absent.
     #[serde(default, skip_serializing_if = "Storm::is_ordinary")]
     pub storm: Storm,
@@ -52,6 +55,7 @@ impl Script {
             seconds: options.seconds,
             retention_ms: options.retention_ms,
             full: options.full,
+            queue: options.queue,
             storm: Storm::clone(&options.storm),
             reaches: outcome.sums.reached.keys().chain(outcome.sums.made.keys()).cloned().collect(),
             faults: outcome.faults.clone(),
@@ -117,6 +121,7 @@ impl Script {
             seconds: self.seconds,
             retention_ms: self.retention_ms,
             full: self.full,
+            queue: self.queue,
             storm: Arc::new(self.storm.clone()),
             script: (!self.faults.is_empty()).then(|| Rc::new(self.faults.clone())),
             // What the storm may draw stands in the file: a script under another seed has the same deck.

@@ -177,8 +177,8 @@ async fn live(world: &Rc<World>) -> Result<(), String> {
     tasks.spawn_local(workload.tag(admins::reset(world.clone(), 42)));
     let mut workers = tokio::task::JoinSet::new();
     if world.options.queue.is_some() {
-        tasks.spawn_local(workload.tag(jobs::produce(world.clone(), 71)));
-        for process in 72..75 {
+        tasks.spawn_local(workload.tag(jobs::produce(world.clone(), jobs::PRODUCER)));
+        for process in jobs::WORKERS {
             workers.spawn_local(workload.tag(jobs::work(world.clone(), process)));
         }
     }

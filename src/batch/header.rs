@@ -19,7 +19,7 @@ pub(super) const LENGTH_BASE: usize = 12;
 pub(super) const CHECKED_FROM: usize = 21;
 
 const CODEC_MASK: u16 = 0b111;
-const LOG_APPEND_TIME: u16 = 1 << 3;
+pub(super) const LOG_APPEND_TIME: u16 = 1 << 3;
 const TRANSACTIONAL: u16 = 1 << 4;
 const CONTROL: u16 = 1 << 5;
 
@@ -143,9 +143,9 @@ impl Header {
         self.attributes & CONTROL != 0
     }
 
-    /// Attribute bits that a producer may not set.
+    /// Attribute bits that no stored batch has.
     pub(super) const fn foreign_attributes(&self) -> u16 {
-        self.attributes & !CODEC_MASK
+        self.attributes & !(CODEC_MASK | LOG_APPEND_TIME)
     }
 
     /// Who produced it; `None` without idempotence.

@@ -74,7 +74,7 @@ impl Batch {
         }
     }
 
-    /// What admission asks of a producer's batch beyond [`parse`](Self::parse): no broker's attributes, and producer
+    /// Checks what the log asks of a batch beyond [`parse`](Self::parse): no attributes but codec and timestamp type, and producer
     /// id, epoch and sequence all given or all absent.
     pub fn check_produced(&self) -> Result<(), BatchError> {
         let header = &self.header;
@@ -142,6 +142,17 @@ impl Batch {
     /// The same records, with this as their largest timestamp: header and checksum anew.
     pub fn with_max_timestamp(&self, max_timestamp: i64) -> Self {
         self.with_header(Header { max_timestamp, ..self.header })
+    }
+
+    /// Gives all records the time at which the broker took them. Only header and checksum change.
+    pub fn with_log_append_time(&self, time: i64) -> Self {
+        let attributes = self.header.attributes | header::LOG_APPEND_TIME;
+        self.with_header(Header { attributes, max_timestamp: time, ..self.header })
+    }
+
+    /// Clears producer id, epoch and sequence. Only header and checksum change.
+    pub fn without_producer(&self) -> Self {
+        self.with_header(Header { producer_id: -1, producer_epoch: -1, base_sequence: -1, ..self.header })
     }
 
     /// The records, decompressed when the first one is asked for. Offsets count from the header's base offset.

@@ -5,7 +5,7 @@ use crate::{
     advice::Advice,
     api::{Code, Refused},
     batch::Producer,
-    controller::machine::Settings,
+    controller::machine::{ReplicaState, Settings},
     partition::{Marks, Role},
     types::{NodeId, TopicId, TopicName, TopicPartition},
 };
@@ -39,6 +39,51 @@ impl Broker {
             )),
             Role::Follower | Role::Gone => Err(self.elsewhere(partition)),
         }
+    }
+
+    /// Marks of a partition, if this node leads it or follows a leader that it hears. A follower that is cut off would leave its readers
+    /// waiting for records that others have.
+    pub fn replicated(&self, partition: TopicPartition) -> Result<Marks, Refused> {
+        let marks = self.find(partition)?.marks();
+        let follows =
+            marks.role == Role::Follower && marks.ready && marks.leader.is_some_and(|node| self.is_alive(node));
+        if follows { Ok(marks) } else { self.led(partition) }
+    }
+
+    /// Finds a healthy voter of a partition in a rack, unless this node is in that rack itself.
+    pub fn replica_in_rack(&self, partition: TopicPartition, rack: &str) -> Option<NodeId> {
+        let is_in_rack = |node| self.rack_of(node).as_deref() == Some(rack);
+        if is_in_rack(self.node()) {
+            return None;
+        }
+        let (metadata, health) = (self.controller.metadata(), self.controller.replica_health());
+        let group = metadata.group_of(partition)?;
+        let is_well = |node| {
+            self.is_alive(node)
+                && !health.is_ending(node)
+                && !health.is_full(node)
+                && !health.of(node).contains_key(&group)
+        };
+        let voters =
+            metadata.placement_of(partition)?.replicas.iter().filter(|replica| replica.state == ReplicaState::Voter);
+        voters.map(|replica| replica.node).find(|node| is_in_rack(*node) && is_well(*node))
+    }
+
+    /// Rack of a node that serves Kafka's clients.
+    pub fn rack_of(&self, node: NodeId) -> Option<String> {
+        self.controller.replica_health().rack_of(node)
+    }
+
+    /// Makes this node's rack known to the cluster.
+    pub fn announce_rack(&self) {
+        let rack = Some(self.config.node.rack.clone()).filter(|rack| !rack.is_empty());
+        self.controller.replica_health().note_rack(self.node(), rack);
+    }
+
+    /// Value of a setting that a topic has set.
+    pub fn setting(&self, topic: TopicId, name: &str) -> Option<String> {
+        let metadata = self.controller.metadata();
+        metadata.topic(topic)?.settings.iter().find(|(set, _)| *set == name).map(|(_, value)| value.to_owned())
     }
 
     /// Finds the newest epoch at or below `epoch` that wrote to a partition, and the offset at which it ended.

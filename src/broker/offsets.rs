@@ -4,7 +4,7 @@ use super::Broker;
 use crate::{
     api::{self, Code, Refused},
     limits,
-    partition::FetchError,
+    partition::{FetchError, Read},
     types::TopicPartition,
 };
 use futures_util::{FutureExt, future::join_all};
@@ -30,6 +30,16 @@ impl Broker {
             None => handle.newest_record().await,
         };
         Ok(found.map_err(|error| error.refused())?.map(|(offset, timestamp)| (offset, timestamp, epoch)))
+    }
+
+    /// Reads the largest timestamp of the batch that holds an offset.
+    pub async fn timestamp_of_batch(&self, partition: TopicPartition, offset: u64) -> Option<i64> {
+        let served = match self.find(partition).ok()?.read(offset, 1) {
+            Read::Hot(served) => served,
+            Read::Cold(served) => served.await.ok()?,
+            Read::Empty | Read::Refused(_) => return None,
+        };
+        served.first().map(|batch| batch.max_timestamp)
     }
 
     /// Looks up the offset at each position. Each leader first confirms that it still leads, after the request arrived.

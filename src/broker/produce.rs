@@ -3,7 +3,7 @@
 use super::Broker;
 use crate::{
     api::{self, Code, Refused},
-    batch::Batch,
+    batch::{Batch, BatchError},
     clock,
     metrics::{Metrics, Reason},
     partition::{Marks, Produce, ProduceError, Role},
@@ -66,8 +66,25 @@ impl Broker {
         batches: Vec<Batch>,
         permit: BytePermit,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
+        self.produce_at(produce, batches, permit, self.log_append_time(produce.topic))
+    }
+
+    /// Time that records of a topic with `LogAppendTime` get now, in milliseconds since 1970; `None` for other topics.
+    pub fn log_append_time(&self, topic: TopicId) -> Option<i64> {
+        let stamps = self.controller.metadata().topic(topic)?.settings.has_log_append_time();
+        stamps.then(|| i64::try_from(self.env.now_ms()).unwrap_or(i64::MAX))
+    }
+
+    /// Like [`produce`](Self::produce), for a caller that reports the [`log_append_time`](Self::log_append_time) to its client.
+    pub fn produce_at(
+        &self,
+        produce: &api::Produce,
+        mut batches: Vec<Batch>,
+        permit: BytePermit,
+        log_append_time: Option<i64>,
+    ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let load = Load::of(&batches);
-        let produced = match self.fits(produce, &batches) {
+        let produced = match stamp(&mut batches, log_append_time).and_then(|()| self.fits(produce, &batches)) {
             Ok(()) => self.hand_over(produce, batches, permit),
             Err(refused) => std::future::ready(Err(refused)).boxed(),
         };
@@ -216,4 +233,18 @@ impl Broker {
         }
         .boxed()
     }
+}
+
+/// Gives batches the broker's time, if there is one. Refuses a batch that claims to have it already.
+fn stamp(batches: &mut [Batch], time: Option<i64>) -> Result<(), Refused> {
+    for batch in batches {
+        if batch.header().is_log_append_time() {
+            let error = BatchError::Attributes { attributes: batch.header().attributes };
+            return Err(Refused::new(Code::BadBatch, error.to_string()));
+        }
+        if let Some(time) = time {
+            *batch = batch.with_log_append_time(time);
+        }
+    }
+    Ok(())
 }

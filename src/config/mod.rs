@@ -105,6 +105,8 @@ pub struct Node {
     pub control_advertised: Option<Address>,
     /// Time that a stopping node waits for its clients, in milliseconds.
     pub drain_ms: u64,
+    /// Rack or zone of the node; empty: none. Kafka consumers with the same `client.rack` read from its replicas.
+    pub rack: String,
 }
 
 /// All `[[listener]]` tables. None by default: a node that a program embeds opens no port unless it is told to. A file that
@@ -307,6 +309,7 @@ impl Default for Node {
             peer_advertised: None,
             control_advertised: None,
             drain_ms: limits::DRAIN_MS_DEFAULT,
+            rack: String::new(),
         }
     }
 }

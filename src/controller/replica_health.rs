@@ -40,6 +40,7 @@ struct Said {
     full: BTreeSet<NodeId>,
     levels: BTreeMap<NodeId, u32>,
     kafka: BTreeMap<NodeId, Vec<String>>,
+    racks: BTreeMap<NodeId, Option<String>>,
 }
 
 impl ReplicaHealth {
@@ -92,6 +93,16 @@ impl ReplicaHealth {
     /// Where Kafka's clients reach a node.
     pub fn kafka_of(&self, node: NodeId) -> Vec<String> {
         self.said().kafka.get(&node).cloned().unwrap_or_default()
+    }
+
+    /// Notes the rack that a node's config names.
+    pub fn note_rack(&self, node: NodeId, rack: Option<String>) {
+        self.said().racks.insert(node, rack);
+    }
+
+    /// Rack of a node, if it has one.
+    pub fn rack_of(&self, node: NodeId) -> Option<String> {
+        self.said().racks.get(&node).cloned().flatten()
     }
 
     /// A node says whether it is about to end.

@@ -19,7 +19,7 @@ mod certificates;
 mod clients;
 pub mod http;
 mod incoming;
-mod kafka;
+pub(crate) mod kafka;
 pub mod native;
 #[cfg(test)]
 mod tests;

@@ -41,6 +41,9 @@ pub(crate) struct Led {
     /// Where Kafka's clients reach the sender.
     #[serde(rename = "k", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) kafka: Vec<String>,
+    /// Rack of the sender.
+    #[serde(rename = "r", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rack: Option<String>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
@@ -61,13 +64,14 @@ fn led(controller: &Controller) -> Bytes {
     let full = controller.replica_health().is_full(controller.node());
     let room = controller.replica_health().room_of(controller.node()).unwrap_or(0);
     let kafka = controller.replica_health().kafka_of(controller.node());
-    rmp_serde::to_vec_named(&Led { groups, replica_health, ending, full, room, level: limits::FEATURE_LEVEL, kafka })
+    let (level, rack) = (limits::FEATURE_LEVEL, controller.replica_health().rack_of(controller.node()));
+    rmp_serde::to_vec_named(&Led { groups, replica_health, ending, full, room, level, kafka, rack })
         .expect("plain values in memory always encode")
         .into()
 }
 
 fn note(controller: &Controller, from: NodeId, told: &Bytes) {
-    let Ok(Led { groups, replica_health, ending, full, room, level, kafka }) = decode(told) else { return };
+    let Ok(Led { groups, replica_health, ending, full, room, level, kafka, rack }) = decode(told) else { return };
     let known = |(group, how): (u64, u8)| Some((GroupId(group), ReplicaTrouble::from_u8(how)?));
     controller.replica_health().note(from, replica_health.into_iter().filter_map(known).collect());
     controller.replica_health().note_ending(from, ending);
@@ -75,6 +79,7 @@ fn note(controller: &Controller, from: NodeId, told: &Bytes) {
     controller.replica_health().note_room(from, room);
     controller.replica_health().note_level(from, level);
     controller.replica_health().note_kafka(from, kafka);
+    controller.replica_health().note_rack(from, rack);
     let metadata = controller.metadata();
     // A wrong number would be believed for as long as this node lives: clients would be sent to the wrong leader.
     let can_be = |group: u64, epoch: u64| {

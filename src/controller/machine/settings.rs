@@ -20,15 +20,26 @@ pub const MAX_BATCH_BYTES: &str = "max.batch.bytes";
 pub const COMPRESSION: &str = "compression";
 /// How far a record's timestamp may be ahead of the broker's clock, milliseconds, or `unlimited` (also `-1`).
 const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
+/// Source of records' timestamps: the producer (`CreateTime`) or the leader's clock (`LogAppendTime`).
+const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+const LOG_APPEND_TIME: &str = "LogAppendTime";
+/// Prefix of settings that only the Kafka gateway reads. It checks their names and values.
+const KAFKA_PREFIX: &str = "kafka.";
+const KAFKA: &str = "kafka.NAME";
+/// Number of such settings per topic.
+const KAFKA_SETTINGS_MAX: usize = 32;
+/// Bytes of the name and value of each.
+const KAFKA_SETTING_BYTES_MAX: usize = 256;
 /// What keeps records for which their time has come: `queues` that have not settled them, or `none`.
 const RETENTION_HOLD: &str = "retention.hold";
 /// Bytes of a partition up to which queues do, or `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
-/// All of them, but for `queue.GROUP`.
+/// All of them, but for `queue.GROUP` and `kafka.NAME`.
 pub const NAMES: &[&str] = &[
     COMPRESSION,
     MAX_BATCH_BYTES,
     TIMESTAMP_AFTER_MAX_MS,
+    TIMESTAMP_TYPE,
     RETENTION_BYTES,
     RETENTION_HOLD,
     RETENTION_HOLD_BYTES,
@@ -36,7 +47,8 @@ pub const NAMES: &[&str] = &[
 ];
 
 /// Settings that replicas of an older release refuse, with the [`limits::FEATURE_LEVEL`] that knows them.
-const LATER: &[(&str, u32)] = &[(TIMESTAMP_AFTER_MAX_MS, 1), (RETENTION_HOLD, 2), (RETENTION_HOLD_BYTES, 2)];
+const LATER: &[(&str, u32)] =
+    &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD, 2), (RETENTION_HOLD_BYTES, 2)];
 /// The queues of a topic: a setting for each group.
 const QUEUE: &str = "queue.GROUP";
 /// Stands in a command behind the name of such a setting, by which its leader vouches that all nodes know it. Without that no replica
@@ -50,6 +62,9 @@ pub(super) fn later(said: &str) -> Option<(&'static str, u32)> {
     let name = said.strip_suffix(VOUCHED).unwrap_or(said);
     if name.starts_with(QUEUE_SETTING) {
         return Some((QUEUE, 2));
+    }
+    if name.starts_with(KAFKA_PREFIX) {
+        return Some((KAFKA, 2));
     }
     LATER.iter().find(|(later, _)| *later == name).copied()
 }
@@ -145,6 +160,11 @@ impl Settings {
         self.0.get(COMPRESSION)?.parse().ok()
     }
 
+    /// Whether records get the leader's time in place of their producer's.
+    pub fn has_log_append_time(&self) -> bool {
+        self.0.get(TIMESTAMP_TYPE).is_some_and(|value| value == LOG_APPEND_TIME)
+    }
+
     /// The topic's queue for a group.
     pub fn queue(&self, group: &GroupName) -> Option<QueueSpec> {
         self.0.get(&format!("{QUEUE_SETTING}{group}"))?.parse().ok()
@@ -187,10 +207,29 @@ impl Settings {
         Ok(())
     }
 
+    fn set_for_kafka(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
+        let Some(value) = value else {
+            self.0.remove(name);
+            return Ok(());
+        };
+        let others = self.0.keys().filter(|other| other.starts_with(KAFKA_PREFIX) && *other != name).count();
+        if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > KAFKA_SETTING_BYTES_MAX {
+            let wanted = format!(
+                "at most {KAFKA_SETTING_BYTES_MAX} bytes with its name; a topic keeps {KAFKA_SETTINGS_MAX} such settings"
+            );
+            return Err(SettingError::Value { name: KAFKA, value: value.into(), wanted });
+        }
+        self.0.insert(name.into(), value.into());
+        Ok(())
+    }
+
     /// Sets one, or goes back to its default.
     pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
         if name.starts_with(QUEUE_SETTING) {
             return self.set_queue(name, value);
+        }
+        if name.starts_with(KAFKA_PREFIX) {
+            return self.set_for_kafka(name, value);
         }
         let name = *NAMES.iter().find(|known| **known == name).ok_or_else(|| unknown(name))?;
         match value {
@@ -231,6 +270,8 @@ fn checked(name: &'static str, value: &str) -> Result<String, SettingError> {
                 }
             }
         }
+        TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
+        TIMESTAMP_TYPE => Err(refused(format!("CreateTime or {LOG_APPEND_TIME}"))),
         RETENTION_HOLD if ["queues", "none"].contains(&value) => Ok(value.into()),
         RETENTION_HOLD => Err(refused("queues or none".into())),
         _ if value == UNLIMITED || value == "-1" => Ok(UNLIMITED.into()),

@@ -1,9 +1,9 @@
 //! AlterConfigs, which sets all of a topic's settings anew, and IncrementalAlterConfigs, which changes some.
 
 use super::{
-    answer::Serve,
+    answer::{Serve, repeated},
     client::Client,
-    configs::{self, Effect, SETTINGS},
+    configs::{self, Changes, SETTINGS, Type},
     describe_configs::TOPIC,
     error::{About, ErrorCode, Refusal},
     wire::{
@@ -16,33 +16,21 @@ use crate::{api, types::TopicName};
 /// What is done to a setting, as Kafka numbers it.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
 
-/// By the broker's names; `None` goes back to the default.
-type Changes = Vec<(String, Option<String>)>;
+/// Name of a setting, operation and value.
+type Edit<'a> = (&'a str, i8, Option<&'a str>);
 
 impl Serve for AlterConfigsRequest {
     async fn serve(self, client: &Client, _: i16) -> AlterConfigsResponse {
         let mut responses = Vec::new();
         for resource in self.resources {
-            // What is not named goes back to its default.
-            let mut changes: Changes =
-                SETTINGS
-                    .iter()
-                    .filter_map(|setting| {
-                        if let Effect::Ours(ours) = setting.effect { Some((ours.to_owned(), None)) } else { None }
-                    })
-                    .collect();
-            let named = resource.configs.iter().map(|config| configs::ours(&config.name, config.value.as_deref()));
-            let changes = named.collect::<Result<Vec<_>, _>>().map(|named| {
-                for (name, value) in named.into_iter().flatten() {
-                    changes
-                        .iter_mut()
-                        .filter(|(other, _)| *other == name)
-                        .for_each(|change| change.1.clone_from(&value));
-                }
-                changes
-            });
-            let changed = alter(client, resource.resource_type, &resource.resource_name, changes, self.validate_only);
+            let named = resource.configs.iter().map(|config| (&*config.name, SET, config.value.as_deref()));
+            // Settings that are not named go back to their defaults.
+            let others = SETTINGS.iter().filter(|setting| named.clone().all(|(name, ..)| name != setting.name));
+            let edits = named.clone().chain(others.map(|setting| (setting.name, DELETE, None))).collect();
+            let changed = alter(client, resource.resource_type, &resource.resource_name, edits, self.validate_only);
             let (code, said) = told(changed.await);
             responses.push(message!(alter_configs_response::AlterConfigsResourceResponse {
                 error_code: code.into(),
@@ -59,16 +47,9 @@ impl Serve for IncrementalAlterConfigsRequest {
     async fn serve(self, client: &Client, _: i16) -> IncrementalAlterConfigsResponse {
         let mut responses = Vec::new();
         for resource in self.resources {
-            let change = |config: &super::wire::incremental_alter_configs_request::AlterableConfig| match config
-                .config_operation
-            {
-                SET => configs::ours(&config.name, config.value.as_deref()),
-                DELETE => configs::ours(&config.name, None),
-                _ => Err(format!("{} is no list that can be added to or taken from", config.name)),
-            };
-            let changes = resource.configs.iter().map(change).collect::<Result<Vec<_>, _>>();
-            let changes = changes.map(|changes| changes.into_iter().flatten().collect());
-            let changed = alter(client, resource.resource_type, &resource.resource_name, changes, self.validate_only);
+            let edits =
+                resource.configs.iter().map(|one| (&*one.name, one.config_operation, one.value.as_deref())).collect();
+            let changed = alter(client, resource.resource_type, &resource.resource_name, edits, self.validate_only);
             let (code, said) = told(changed.await);
             responses.push(message!(incremental_alter_configs_response::AlterConfigsResourceResponse {
                 error_code: code.into(),
@@ -88,22 +69,17 @@ fn told(changed: Result<(), Refusal>) -> (ErrorCode, Option<StrBytes>) {
     }
 }
 
-async fn alter(
-    client: &Client,
-    kind: i8,
-    name: &str,
-    settings: Result<Changes, String>,
-    only_checks: bool,
-) -> Result<(), Refusal> {
+async fn alter(client: &Client, kind: i8, name: &str, edits: Vec<Edit<'_>>, only_checks: bool) -> Result<(), Refusal> {
     let bad = |said| Refusal(ErrorCode::InvalidConfig, said);
-    let settings = settings.map_err(bad)?;
     if kind != TOPIC {
         let said = "settings of brokers stand in their config files: only those of topics can be changed here";
         return Err(Refusal(ErrorCode::InvalidRequest, said.into()));
     }
     let unknown = || Refusal(ErrorCode::UnknownTopicOrPartition, "there is no such topic".into());
     let topic: TopicName = name.parse().map_err(|_| unknown())?;
-    client.broker.topic_named(name).ok_or_else(unknown)?;
+    let found =
+        client.topics(Some(vec![topic.clone()])).await.map_err(|refused| Refusal::of(refused, About::Cluster))?;
+    let settings: Vec<_> = changes(&found.first().ok_or_else(unknown)?.settings, edits)?.into_iter().collect();
     for (name, value) in &settings {
         client.broker.check_setting(name, value.as_deref()).map_err(bad)?;
     }
@@ -112,4 +88,28 @@ async fn alter(
     }
     let altered = client.ask(api::AlterTopic { name: topic, settings, partitions: 0 }).await;
     altered.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))
+}
+
+/// Translates edits of a topic that has set `current`.
+fn changes(current: &[(String, String)], edits: Vec<Edit<'_>>) -> Result<Changes, Refusal> {
+    if !repeated(edits.iter().map(|(name, ..)| *name)).is_empty() {
+        return Err(Refusal(ErrorCode::InvalidRequest, "the request has a setting twice".into()));
+    }
+    let bad = |said| Refusal(ErrorCode::InvalidConfig, said);
+    let mut changes = Changes::new();
+    for (name, operation, value) in edits {
+        let setting = configs::named(name).map_err(bad)?;
+        let value = match (operation, value) {
+            (SET, _) => value.map(str::to_owned),
+            (DELETE, _) => None,
+            (APPEND | SUBTRACT, Some(items)) if setting.kind == Type::List => {
+                let before = setting.value_in(current).unwrap_or(setting.default).split(',');
+                let others = before.filter(|old| !old.is_empty() && items.split(',').all(|item| item != *old));
+                Some(others.chain((operation == APPEND).then_some(items)).collect::<Vec<_>>().join(","))
+            }
+            _ => return Err(bad(format!("{name} is no list that can be added to or taken from"))),
+        };
+        setting.change(value.as_deref(), &mut changes).map_err(bad)?;
+    }
+    Ok(changes)
 }

@@ -7,7 +7,7 @@ use super::{
 use crate::runtime::BytePermit;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use std::rc::Rc;
+use std::{collections::BTreeSet, rc::Rc};
 
 /// Why a connection ends.
 #[derive(Debug)]
@@ -44,12 +44,12 @@ pub(super) struct Reply {
 }
 
 /// A request's answer, which is polled when it is the oldest of its connection. Nothing is sent for `None`.
-pub(super) type Answer = LocalBoxFuture<'static, Result<Option<Reply>, Ended>>;
+pub(super) type PendingReply = LocalBoxFuture<'static, Result<Option<Reply>, Ended>>;
 
 /// A request of Kafka's protocol. Those with a simple answer are [`Serve`].
 pub(super) trait Api: Sized {
     /// What must keep the order of requests is done before this returns.
-    fn begin(client: &Rc<Client>, call: Call) -> Answer;
+    fn begin(client: &Rc<Client>, call: Call) -> PendingReply;
 }
 
 /// A request that is answered by one message. It begins when all before it are answered.
@@ -61,7 +61,7 @@ pub(super) trait Serve: RequestResponsePair + 'static {
 }
 
 impl<R: Serve> Api for R {
-    fn begin(client: &Rc<Client>, call: Call) -> Answer {
+    fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let client = client.clone();
         async move {
             // Not before its turn: decoded it takes more memory than its frame.
@@ -87,6 +87,19 @@ pub(super) fn reply<R: RequestResponsePair>(
 }
 
 /// Ends the connection when all that was asked before is answered.
-pub(super) fn failed(why: impl Into<Ended>) -> Answer {
+pub(super) fn failed(why: impl Into<Ended>) -> PendingReply {
     std::future::ready(Err(why.into())).boxed_local()
+}
+
+/// Drops repeated entries of a request. An answer to each repeat would let a small request take gigabytes.
+pub(super) fn distinct<T, K: Ord>(mut entries: Vec<T>, key: impl Fn(&T) -> K) -> Vec<T> {
+    let mut seen = BTreeSet::new();
+    entries.retain(|entry| seen.insert(key(entry)));
+    entries
+}
+
+/// Finds the keys that occur more than once.
+pub(super) fn repeated<K: Ord + Copy>(keys: impl Iterator<Item = K>) -> BTreeSet<K> {
+    let mut seen = BTreeSet::new();
+    keys.filter(|key| !seen.insert(*key)).collect()
 }

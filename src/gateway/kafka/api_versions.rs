@@ -1,7 +1,7 @@
 //! ApiVersions: the first request of most clients.
 
 use super::{
-    answer::{Answer, Api, Call, failed, reply},
+    answer::{Api, Call, PendingReply, failed, reply},
     apis::SERVED,
     client::Client,
     error::ErrorCode,
@@ -14,7 +14,7 @@ use std::rc::Rc;
 const NEWEST: i16 = 4;
 
 impl Api for ApiVersionsRequest {
-    fn begin(_: &Rc<Client>, call: Call) -> Answer {
+    fn begin(_: &Rc<Client>, call: Call) -> PendingReply {
         let (error, version) = match call.version {
             // Whoever asks in a newer version reads the oldest answer, and asks again.
             ..=NEWEST => match call.decode::<Self>() {

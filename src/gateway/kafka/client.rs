@@ -2,6 +2,7 @@
 
 use super::{
     error::{About, ErrorCode},
+    group_id,
     wire::StrBytes,
 };
 use crate::{
@@ -106,7 +107,7 @@ pub(super) fn who(
     instance: Option<StrBytes>,
     generation: i32,
 ) -> Result<Who, ErrorCode> {
-    let group = group.parse().map_err(|_| ErrorCode::InvalidGroupId)?;
+    let group = group_id::parse(group).map_err(|_| ErrorCode::InvalidGroupId)?;
     Ok(Who { group, member: member.to_string(), instance: instance.map(StrBytes::into_string), generation })
 }
 

@@ -1,6 +1,6 @@
 //! Settings of topics by the names that Kafka has for them.
 
-use super::wire::StrBytes;
+use std::collections::BTreeMap;
 
 /// What becomes of a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,8 +9,8 @@ pub(super) enum Effect {
     Ours(&'static str),
     /// Nothing else is served: other values are refused.
     Only,
-    /// It tunes what is not here. Any value is taken, and changes nothing.
-    None,
+    /// It tunes what is not here. The topic keeps the value as `kafka.NAME`, since tools compare it with what they set.
+    Kept,
 }
 
 /// Types of values, as DescribeConfigs numbers them.
@@ -49,35 +49,39 @@ const LONGEST: &str = "9223372036854775807";
 /// All that Kafka 4.2 has.
 pub(super) const SETTINGS: &[Setting] = &[
     setting("cleanup.policy", Type::List, "delete", Effect::Only),
-    setting("compression.gzip.level", Type::Int, "-1", Effect::None),
-    setting("compression.lz4.level", Type::Int, "9", Effect::None),
+    setting("compression.gzip.level", Type::Int, "-1", Effect::Kept),
+    setting("compression.lz4.level", Type::Int, "9", Effect::Kept),
     setting("compression.type", Type::String, "producer", Effect::Ours("compression")),
-    setting("compression.zstd.level", Type::Int, "3", Effect::None),
-    setting("delete.retention.ms", Type::Long, "86400000", Effect::None),
-    setting("file.delete.delay.ms", Type::Long, "60000", Effect::None),
-    setting("flush.messages", Type::Long, "1", Effect::None),
-    setting("flush.ms", Type::Long, LONGEST, Effect::None),
-    setting("follower.replication.throttled.replicas", Type::List, "", Effect::None),
-    setting("index.interval.bytes", Type::Int, "4096", Effect::None),
-    setting("leader.replication.throttled.replicas", Type::List, "", Effect::None),
-    setting("max.compaction.lag.ms", Type::Long, LONGEST, Effect::None),
+    setting("compression.zstd.level", Type::Int, "3", Effect::Kept),
+    setting("delete.retention.ms", Type::Long, "86400000", Effect::Kept),
+    setting("file.delete.delay.ms", Type::Long, "60000", Effect::Kept),
+    setting("flush.messages", Type::Long, "1", Effect::Kept),
+    setting("flush.ms", Type::Long, LONGEST, Effect::Kept),
+    setting("follower.replication.throttled.replicas", Type::List, "", Effect::Kept),
+    setting("index.interval.bytes", Type::Int, "4096", Effect::Kept),
+    setting("leader.replication.throttled.replicas", Type::List, "", Effect::Kept),
+    setting("local.retention.bytes", Type::Long, "-2", Effect::Kept),
+    setting("local.retention.ms", Type::Long, "-2", Effect::Kept),
+    setting("max.compaction.lag.ms", Type::Long, LONGEST, Effect::Kept),
     setting("max.message.bytes", Type::Int, "1048576", Effect::Ours("max.batch.bytes")),
     setting("message.timestamp.after.max.ms", Type::Long, "3600000", Effect::Ours("message.timestamp.after.max.ms")),
-    setting("message.timestamp.before.max.ms", Type::Long, LONGEST, Effect::None),
-    setting("message.timestamp.type", Type::String, "CreateTime", Effect::Only),
-    setting("min.cleanable.dirty.ratio", Type::Double, "0.5", Effect::None),
-    setting("min.compaction.lag.ms", Type::Long, "0", Effect::None),
+    setting("message.timestamp.before.max.ms", Type::Long, LONGEST, Effect::Kept),
+    setting("message.timestamp.type", Type::String, "CreateTime", Effect::Ours("message.timestamp.type")),
+    setting("min.cleanable.dirty.ratio", Type::Double, "0.5", Effect::Kept),
+    setting("min.compaction.lag.ms", Type::Long, "0", Effect::Kept),
     // A majority has each record before it is acknowledged, whatever this says.
-    setting("min.insync.replicas", Type::Int, "2", Effect::None),
-    setting("preallocate", Type::Boolean, "false", Effect::None),
+    setting("min.insync.replicas", Type::Int, "2", Effect::Kept),
+    setting("preallocate", Type::Boolean, "false", Effect::Kept),
+    setting("remote.log.copy.disable", Type::Boolean, "false", Effect::Kept),
+    setting("remote.log.delete.on.disable", Type::Boolean, "false", Effect::Kept),
     setting("remote.storage.enable", Type::Boolean, "false", Effect::Only),
     setting("retention.bytes", Type::Long, "-1", Effect::Ours("retention.bytes")),
     setting("retention.ms", Type::Long, "604800000", Effect::Ours("retention.ms")),
-    setting("segment.bytes", Type::Int, "134217728", Effect::None),
-    setting("segment.index.bytes", Type::Int, "10485760", Effect::None),
-    setting("segment.jitter.ms", Type::Long, "0", Effect::None),
-    setting("segment.ms", Type::Long, "604800000", Effect::None),
-    setting("unclean.leader.election.enable", Type::Boolean, "false", Effect::Only),
+    setting("segment.bytes", Type::Int, "134217728", Effect::Kept),
+    setting("segment.index.bytes", Type::Int, "10485760", Effect::Kept),
+    setting("segment.jitter.ms", Type::Long, "0", Effect::Kept),
+    setting("segment.ms", Type::Long, "604800000", Effect::Kept),
+    setting("unclean.leader.election.enable", Type::Boolean, "false", Effect::Kept),
 ];
 
 /// The word of [`Effect::Ours`] settings for no limit, which Kafka writes as −1.
@@ -85,34 +89,70 @@ const UNLIMITED: &str = "unlimited";
 /// Kafka's default for `max.message.bytes`, which tools send along: what is taken here, and the room that Kafka keeps for a header.
 const MESSAGE_BYTES_OF_KAFKA: &str = "1048588";
 
-/// A setting as the broker knows it: `None` changes nothing, a value of `None` goes back to the default.
-pub(super) fn ours(name: &str, value: Option<&str>) -> Result<Option<(String, Option<String>)>, String> {
-    let setting = SETTINGS.iter().find(|setting| setting.name == name);
-    let setting = setting.ok_or_else(|| format!("Unknown topic config name: {name}"))?;
-    match setting.effect {
-        Effect::None => Ok(None),
-        Effect::Only => match value {
-            Some(other) if other != setting.default => {
-                Err(format!("{name} cannot be {other:?} here: only {:?} is served", setting.default))
-            }
-            _ => Ok(None),
-        },
-        Effect::Ours(ours) => {
-            let value = match (name, value) {
-                ("compression.type", Some("producer")) | ("max.message.bytes", Some(MESSAGE_BYTES_OF_KAFKA)) => None,
-                ("compression.type", Some("uncompressed")) => Some("none"),
-                (_, value) => value,
-            };
-            Ok(Some((ours.to_owned(), value.map(str::to_owned))))
-        }
-    }
+/// The one kept setting that has an effect: Produce reads it.
+pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "kafka.message.timestamp.before.max.ms";
+
+/// Changes of a topic's settings by the broker's names; `None` goes back to the default.
+pub(super) type Changes = BTreeMap<String, Option<String>>;
+
+/// Finds a setting by Kafka's name.
+pub(super) fn named(name: &str) -> Result<&'static Setting, String> {
+    SETTINGS
+        .iter()
+        .find(|setting| setting.name == name)
+        .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
 }
 
-/// The value of a topic's own setting as Kafka writes it.
-pub(super) fn theirs(setting: &Setting, value: &str) -> StrBytes {
-    match (setting.name, value) {
-        (_, UNLIMITED) => "-1".into(),
-        ("compression.type", "none") => "uncompressed".into(),
-        (_, value) => value.into(),
+impl Setting {
+    fn kept_as(&self) -> String {
+        format!("kafka.{}", self.name)
+    }
+
+    /// Checks a value and adds the changes that set it; `None` goes back to the default.
+    pub(super) fn change(&self, value: Option<&str>, changes: &mut Changes) -> Result<(), String> {
+        let value = value.map(str::trim);
+        value.map_or(Ok(()), |value| self.check(value))?;
+        let (ours, kept) = match (self.effect, self.name, value) {
+            // Values that the broker's own setting lacks leave it at its default.
+            (Effect::Only | Effect::Kept, ..)
+            | (_, "compression.type", Some("producer" | "gzip" | "snappy"))
+            | (_, "max.message.bytes", Some(MESSAGE_BYTES_OF_KAFKA)) => (None, value),
+            (_, "compression.type", Some("uncompressed")) => (Some("none"), None),
+            (Effect::Ours(_), ..) => (value, None),
+        };
+        if let Effect::Ours(name) = self.effect {
+            changes.insert(name.into(), ours.map(str::to_owned));
+        }
+        changes.insert(self.kept_as(), kept.map(str::to_owned));
+        Ok(())
+    }
+
+    fn check(&self, value: &str) -> Result<(), String> {
+        let Self { name, kind, default, effect } = self;
+        let is_of_type = match kind {
+            Type::Boolean => value.to_ascii_lowercase().parse::<bool>().is_ok(),
+            Type::Int => value.parse::<i32>().is_ok(),
+            Type::Long => value.parse::<i64>().is_ok(),
+            Type::Double => value.parse::<f64>().is_ok(),
+            Type::String | Type::List => true,
+        };
+        if !is_of_type {
+            return Err(format!("Invalid value {value:.100} for configuration {name}: not of type {kind:?}"));
+        }
+        if *effect == Effect::Only && value != *default {
+            return Err(format!("{name} cannot be {value:.100} here: only {default} is served"));
+        }
+        Ok(())
+    }
+
+    /// Finds the value that a topic has set, as Kafka writes it.
+    pub(super) fn value_in<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
+        let find = |name: &str| settings.iter().find(|(set, _)| set == name).map(|(_, value)| value.as_str());
+        let ours = if let Effect::Ours(name) = self.effect { find(name) } else { None };
+        match ours {
+            Some(UNLIMITED) => Some("-1"),
+            Some("none") => Some("uncompressed"),
+            _ => ours.or_else(|| find(&self.kept_as())),
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! One connection from its first frame to its end.
 
 use super::{
-    answer::{Answer, Ended, Reply},
+    answer::{Ended, PendingReply, Reply},
     apis,
     client::Client,
     frames::Frames,
@@ -117,8 +117,8 @@ impl Outgoing {
 }
 
 /// Sends answers in the order of their requests, until there are no more or one of them ends the connection.
-async fn write(mut to: impl AsyncWrite + Unpin, mut answers: mpsc::Receiver<Answer>) -> Ended {
-    let mut next: Option<Answer> = None;
+async fn write(mut to: impl AsyncWrite + Unpin, mut answers: mpsc::Receiver<PendingReply>) -> Ended {
+    let mut next: Option<PendingReply> = None;
     loop {
         let answer = match next.take() {
             Some(answer) => answer,
@@ -207,7 +207,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_takes_nothing_is_let_go_also_when_only_the_last_bytes_are_left() {
-        let (pending, answers) = mpsc::channel::<Answer>(1);
+        let (pending, answers) = mpsc::channel::<PendingReply>(1);
         let reply = Reply { pieces: vec![Bytes::from_static(b"answer")], _permit: None };
         pending.try_send(std::future::ready(Ok(Some(reply))).boxed_local()).ok().unwrap();
         let ended = timeout(Duration::from_secs(3_600), write(Stuck, answers)).await;

@@ -44,6 +44,10 @@ async fn create(client: &Client, topic: &CreatePartitionsTopic, only_checks: boo
         let said = format!("the topic has {there} partitions, and can have more, up to {most}: not {}", topic.count);
         return Err(Refusal(ErrorCode::InvalidPartitions, said));
     };
+    if !assigned.is_empty() && assigned.len() != partitions as usize - there {
+        let said = format!("{} partitions are added, and {} are assigned", partitions as usize - there, assigned.len());
+        return Err(Refusal(ErrorCode::InvalidReplicaAssignment, said));
+    }
     if !only_checks {
         let alter = api::AlterTopic { name, settings: Vec::new(), partitions };
         client.ask(alter).await.map_err(|refused| Refusal::of(refused, About::Cluster))?;

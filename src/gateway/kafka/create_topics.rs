@@ -1,13 +1,16 @@
 //! CreateTopics.
 
 use super::{
-    answer::Serve,
+    answer::{Serve, repeated},
     client::{Client, id_of},
-    configs,
+    configs::{self, Changes, SETTINGS},
+    describe_configs,
     error::{About, ErrorCode, Refusal},
     wire::{
-        CreateTopicsRequest, CreateTopicsResponse, create_topics_request::CreatableTopic,
-        create_topics_response::CreatableTopicResult, message, uuid,
+        CreateTopicsRequest, CreateTopicsResponse,
+        create_topics_request::CreatableTopic,
+        create_topics_response::{CreatableTopicConfigs, CreatableTopicResult},
+        message, uuid,
     },
 };
 use crate::{
@@ -15,22 +18,32 @@ use crate::{
     limits,
 };
 
+/// Topics of one request: the answer for each lists all settings.
+const TOPICS_MAX: usize = 2_000;
+
+/// Settings of a topic by the broker's names.
+type Settings = Vec<(String, String)>;
+
 impl Serve for CreateTopicsRequest {
     async fn serve(self, client: &Client, version: i16) -> CreateTopicsResponse {
         let mut topics = Vec::new();
+        let twice = repeated(self.topics.iter().map(|topic| &topic.name));
         for topic in &self.topics {
-            let is_twice = self.topics.iter().filter(|other| other.name == topic.name).count() > 1;
-            let created = match is_twice {
+            let created = match twice.contains(&topic.name) {
+                _ if self.topics.len() > TOPICS_MAX => {
+                    Err(Refusal(ErrorCode::InvalidRequest, format!("a request creates {TOPICS_MAX} topics at most")))
+                }
                 true => Err(Refusal(ErrorCode::InvalidRequest, "the request has the topic twice".into())),
                 false => create(client, topic, self.validate_only).await,
             };
             topics.push(match created {
-                Ok(created) => message!(CreatableTopicResult {
+                Ok((created, settings)) => message!(CreatableTopicResult {
                     name: topic.name.clone(),
                     topic_id: uuid(created.id),
                     num_partitions: i32::try_from(created.partitions).unwrap_or(-1),
                     replication_factor: i16::try_from(created.replication_factor).unwrap_or(-1),
-                    configs: (version >= 5).then(Vec::new),
+                    configs: (version >= 5).then(|| shown(client, &settings)),
+                    error_message: None,
                 }),
                 Err(Refusal(code, said)) => message!(CreatableTopicResult {
                     name: topic.name.clone(),
@@ -46,8 +59,33 @@ impl Serve for CreateTopicsRequest {
     }
 }
 
-async fn create(client: &Client, topic: &CreatableTopic, only_checks: bool) -> Result<api::TopicCreated, Refusal> {
+fn shown(client: &Client, settings: &Settings) -> Vec<CreatableTopicConfigs> {
+    let all = SETTINGS.iter().map(|setting| describe_configs::shown(client, settings, setting, false));
+    all.map(|one| {
+        message!(CreatableTopicConfigs { name: one.name, value: one.value, config_source: one.config_source })
+    })
+    .collect()
+}
+
+fn settings(client: &Client, topic: &CreatableTopic) -> Result<Settings, String> {
+    let mut changes = Changes::new();
+    for config in &topic.configs {
+        configs::named(&config.name)?.change(config.value.as_deref(), &mut changes)?;
+    }
+    changes.iter().try_for_each(|(name, value)| client.broker.check_setting(name, value.as_deref()))?;
+    Ok(changes.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
+}
+
+async fn create(
+    client: &Client,
+    topic: &CreatableTopic,
+    only_checks: bool,
+) -> Result<(api::TopicCreated, Settings), Refusal> {
     let name = topic.name.parse().map_err(|error| Refusal(ErrorCode::InvalidTopicException, format!("{error}")))?;
+    // Clients that create their topics at every start expect this answer also while a node is down.
+    if client.broker.topic_named(&topic.name).is_some() {
+        return Err(Refusal(ErrorCode::TopicAlreadyExists, format!("Topic '{}' already exists.", topic.name)));
+    }
     let assigned = topic.assignments.iter().map(|one| one.broker_ids.as_slice()).collect::<Vec<_>>();
     let replicas = check_assignments(client, &assigned)?;
     let numbers = match replicas {
@@ -74,21 +112,17 @@ async fn create(client: &Client, topic: &CreatableTopic, only_checks: bool) -> R
         let said = format!("{replication_factor} replicas need as many nodes, and {nodes} are there");
         return Err(Refusal(ErrorCode::InvalidReplicationFactor, said));
     }
-    let mut settings = Vec::new();
-    for config in &topic.configs {
-        let value = config.value.as_deref();
-        let ours = configs::ours(&config.name, value).map_err(|said| Refusal(ErrorCode::InvalidConfig, said))?;
-        settings.extend(ours.and_then(|(name, value)| Some((name, value?))));
-    }
+    let settings = settings(client, topic).map_err(|said| Refusal(ErrorCode::InvalidConfig, said))?;
     if only_checks {
-        return match client.broker.topic_named(&topic.name) {
-            Some(_) => Err(Refusal(ErrorCode::TopicAlreadyExists, format!("Topic '{}' already exists.", topic.name))),
-            None => Ok(api::TopicCreated { partitions, replication_factor, ..api::TopicCreated::default() }),
-        };
+        let defaults = client.broker.new_topics();
+        let or = |asked, default| if asked == 0 { default } else { asked };
+        let partitions = or(partitions, defaults.0);
+        let replication_factor = or(replication_factor, defaults.1.min(u32::try_from(nodes).unwrap_or(u32::MAX)));
+        return Ok((api::TopicCreated { partitions, replication_factor, ..api::TopicCreated::default() }, settings));
     }
-    let create = api::CreateTopic { name, id: None, partitions, replication_factor, settings };
+    let create = api::CreateTopic { name, id: None, partitions, replication_factor, settings: settings.clone() };
     match client.ask(create).await {
-        Ok(Message::TopicCreated(created)) => Ok(created),
+        Ok(Message::TopicCreated(created)) => Ok((created, settings)),
         Ok(_) => Err(Refusal(ErrorCode::UnknownServerError, "the topic was answered with something else".into())),
         Err(refused) => Err(Refusal::of(refused, About::Cluster)),
     }
@@ -100,7 +134,7 @@ pub(super) fn check_assignments(client: &Client, partitions: &[&[i32]]) -> Resul
     let Some(first) = partitions.first() else { return Ok(None) };
     let nodes: Vec<i32> = client.nodes().into_keys().map(id_of).collect();
     let is_sound = |one: &&[i32]| {
-        let twice = (1..one.len()).any(|at| one[..at].contains(&one[at]));
+        let twice = !repeated(one.iter()).is_empty();
         !twice && !one.is_empty() && one.len() == first.len() && one.iter().all(|node| nodes.contains(node))
     };
     match partitions.iter().all(is_sound) {

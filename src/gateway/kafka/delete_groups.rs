@@ -4,6 +4,7 @@ use super::{
     answer::Serve,
     client::Client,
     error::{About, ErrorCode},
+    group_id,
     wire::{DeleteGroupsRequest, DeleteGroupsResponse, delete_groups_response::DeletableGroupResult, message},
 };
 use crate::api;
@@ -12,7 +13,7 @@ impl Serve for DeleteGroupsRequest {
     async fn serve(self, client: &Client, _: i16) -> DeleteGroupsResponse {
         let mut results = Vec::new();
         for group_id in self.groups_names {
-            let code = match group_id.parse() {
+            let code = match group_id::parse(&group_id) {
                 Ok(group) => match client.ask(api::DeleteGroup { group }).await {
                     Ok(_) => ErrorCode::None,
                     Err(refused) => ErrorCode::of(&refused, About::Group),

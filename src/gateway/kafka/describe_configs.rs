@@ -1,9 +1,9 @@
 //! DescribeConfigs: settings of topics by Kafka's names, and what tools look for in a broker.
 
 use super::{
-    answer::Serve,
+    answer::{Serve, distinct},
     client::Client,
-    configs::{self, Effect, SETTINGS, Setting, Type},
+    configs::{SETTINGS, Setting, Type},
     error::ErrorCode,
     wire::{
         DescribeConfigsRequest, DescribeConfigsResponse, StrBytes,
@@ -12,7 +12,6 @@ use super::{
         message,
     },
 };
-use crate::api::TopicMetadata;
 
 pub(super) const TOPIC: i8 = 2;
 pub(super) const BROKER: i8 = 4;
@@ -25,7 +24,9 @@ const DEFAULT: i8 = 5;
 impl Serve for DescribeConfigsRequest {
     async fn serve(self, client: &Client, version: i16) -> DescribeConfigsResponse {
         let mut results = Vec::new();
-        for resource in self.resources {
+        for resource in distinct(self.resources, |one| {
+            (one.resource_type, one.resource_name.clone(), one.configuration_keys.clone())
+        }) {
             let DescribeConfigsResource { resource_type, resource_name, configuration_keys, .. } = resource;
             // No names, like no list of them, stand for all.
             let configuration_keys = configuration_keys.filter(|keys| !keys.is_empty());
@@ -33,17 +34,20 @@ impl Serve for DescribeConfigsRequest {
                 |name: &str| configuration_keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *name));
             let found = match resource_type {
                 TOPIC => of_topic(client, &resource_name, self.include_synonyms).await,
-                BROKER if is_here(client, &resource_name) => Ok(of_broker(client)),
+                // No name asks for dynamic defaults of all brokers, of which there are none.
+                BROKER if resource_name.is_empty() => Ok(Vec::new()),
+                BROKER if *resource_name == *client.broker.node().to_string() => Ok(of_broker(client)),
                 BROKER => Err((ErrorCode::InvalidRequest, "a broker tells its own settings alone: ask that one")),
                 _ => Err((ErrorCode::InvalidRequest, "only topics and brokers have settings here")),
             };
             results.push(match found {
                 Ok(mut configs) => {
                     configs.retain(|config| is_wanted(&config.name));
+                    configs.shrink_to_fit();
                     if version < 3 {
                         configs.iter_mut().for_each(|config| config.config_type = 0);
                     }
-                    message!(DescribeConfigsResult { resource_type, resource_name, configs })
+                    message!(DescribeConfigsResult { resource_type, resource_name, configs, error_message: None })
                 }
                 Err((code, said)) => message!(DescribeConfigsResult {
                     error_code: code.into(),
@@ -57,11 +61,6 @@ impl Serve for DescribeConfigsRequest {
     }
 }
 
-/// No name is every broker's default.
-fn is_here(client: &Client, name: &str) -> bool {
-    name.is_empty() || name.parse() == Ok(client.broker.node().0)
-}
-
 async fn of_topic(
     client: &Client,
     name: &str,
@@ -71,12 +70,13 @@ async fn of_topic(
     let name = name.parse().map_err(|_| (ErrorCode::InvalidTopicException, "no topic can have this name"))?;
     let topics = client.topics(Some(vec![name])).await.unwrap_or_default();
     let topic = topics.first().ok_or(unknown)?;
-    Ok(SETTINGS.iter().map(|setting| shown(client, topic, setting, with_synonyms)).collect())
+    Ok(SETTINGS.iter().map(|setting| shown(client, &topic.settings, setting, with_synonyms)).collect())
 }
 
-fn shown(
+/// Describes one setting of a topic that has set `settings`.
+pub(super) fn shown(
     client: &Client,
-    topic: &TopicMetadata,
+    settings: &[(String, String)],
     setting: &Setting,
     with_synonyms: bool,
 ) -> DescribeConfigsResourceResult {
@@ -87,11 +87,7 @@ fn shown(
         _ => setting.default.into(),
     };
     let source = if *default == *setting.default { DEFAULT } else { OF_NODE };
-    let own = match setting.effect {
-        Effect::Ours(ours) => topic.settings.iter().find(|(name, _)| name == ours),
-        Effect::Only | Effect::None => None,
-    };
-    let own = own.map(|(_, value)| configs::theirs(setting, value));
+    let own = setting.value_in(settings).map(StrBytes::from);
     let synonym = |value: &StrBytes, source| {
         message!(DescribeConfigsSynonym { name: setting.name.into(), value: Some(value.clone()), source })
     };

@@ -1,9 +1,10 @@
 //! DescribeGroups: members with what they say of themselves.
 
 use super::{
-    answer::Serve,
+    answer::{Serve, distinct},
     client::Client,
     error::{About, ErrorCode},
+    group_id, operations,
     wire::{
         DescribeGroupsRequest, DescribeGroupsResponse, StrBytes,
         describe_groups_response::{DescribedGroup, DescribedGroupMember},
@@ -18,15 +19,18 @@ const TELLS_UNKNOWN: i16 = 6;
 impl Serve for DescribeGroupsRequest {
     async fn serve(self, client: &Client, version: i16) -> DescribeGroupsResponse {
         let mut groups = Vec::new();
-        for group in self.groups {
-            groups.push(describe(client, version, group).await);
+        for group in distinct(self.groups, StrBytes::clone) {
+            let mut described = describe(client, version, group).await;
+            described.authorized_operations =
+                operations::allowed(client, operations::GROUP, self.include_authorized_operations);
+            groups.push(described);
         }
         message!(DescribeGroupsResponse { groups })
     }
 }
 
 async fn describe(client: &Client, version: i16, group_id: StrBytes) -> DescribedGroup {
-    let found = match group_id.parse() {
+    let found = match group_id::parse(&group_id) {
         Ok(group) => {
             client.broker.groups().describe_classic(group).await.map_err(|error| ErrorCode::of(&error, About::Group))
         }

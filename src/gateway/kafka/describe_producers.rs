@@ -11,11 +11,14 @@ use super::{
     },
 };
 use crate::types::TopicPartition;
+use std::collections::BTreeSet;
 
 impl Serve for DescribeProducersRequest {
     async fn serve(self, client: &Client, _: i16) -> DescribeProducersResponse {
         let mut topics = Vec::new();
-        for topic in self.topics {
+        let mut seen = BTreeSet::new();
+        for mut topic in self.topics {
+            topic.partition_indexes.retain(|index| seen.insert((topic.name.clone(), *index)));
             let mut partitions = Vec::new();
             for partition_index in topic.partition_indexes {
                 let found = producers(client, &topic.name, partition_index).await;

@@ -5,6 +5,7 @@ use super::{
     client::{Client, epoch_of},
     error::ErrorCode,
     metadata::{Nodes, Replicas},
+    operations,
     wire::{
         DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, StrBytes,
         describe_topic_partitions_response::{
@@ -63,6 +64,7 @@ impl Serve for DescribeTopicPartitionsRequest {
                 topic_id: uuid(topic.id),
                 is_internal: name.starts_with(RESERVED_PREFIX),
                 partitions,
+                topic_authorized_operations: operations::allowed(client, operations::TOPIC, true),
             }));
             if end < topic.partitions.len() {
                 let partition_index = i32::try_from(end).unwrap_or(i32::MAX);
@@ -89,5 +91,8 @@ fn of_partition(
         replica_nodes: all,
         isr_nodes: sound,
         offline_replicas: offline,
+        // Java's admin client fails on null here.
+        eligible_leader_replicas: Some(Vec::new()),
+        last_known_elr: Some(Vec::new()),
     })
 }

@@ -3,15 +3,16 @@
 mod encode;
 
 use super::{
-    answer::{Answer, Api, Call, Ended, Reply},
-    client::{Client, epoch_of, offset_of},
+    answer::{Api, Call, Ended, PendingReply, Reply},
+    client::{Client, epoch_of, id_of, offset_of},
     error::{About, ErrorCode},
+    offset_for_leader_epoch::end_of_epoch,
     wire::{FetchRequest, fetch_request::FetchPartition},
 };
 use crate::{
     api::{self, Code, OffsetQuery, Refused},
     runtime::{BytePermit, ReplySlot},
-    types::{Position, TopicId, TopicPartition},
+    types::{NodeId, Position, TopicId, TopicPartition},
 };
 use bytes::Bytes;
 use encode::{Part, Topic};
@@ -26,7 +27,7 @@ const LINK: u64 = 1;
 const REST_MS: u16 = 100;
 
 impl Api for FetchRequest {
-    fn begin(client: &Rc<Client>, call: Call) -> Answer {
+    fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let client = client.clone();
         async move {
             let (request, version, correlation) = (call.decode::<Self>()?, call.version, call.correlation);
@@ -42,8 +43,8 @@ impl Api for FetchRequest {
 type Found = BTreeMap<TopicPartition, (api::FetchedPartition, Vec<Bytes>)>;
 
 async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRequest) -> Result<Option<Reply>, Ended> {
-    if request.session_id != 0 {
-        // None was ever given out: the client begins anew, without one.
+    if request.session_id != 0 && request.session_epoch > 0 {
+        // No session is ever opened: an incremental fetch makes its client begin anew with a full one.
         let pieces = encode::answer(correlation, version, 0, ErrorCode::FetchSessionIdNotFound, &mut [])?;
         return Ok(Some(Reply { pieces, _permit: None }));
     }
@@ -59,12 +60,14 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
         let mut parts = Vec::new();
         for partition in topic.partitions {
             let mut part = Part { partition: partition.partition, ..Part::default() };
-            match want(client, version, id, &partition).await {
+            match want(client, version, id, &partition, &request.rack_id, &mut part).await {
                 Ok(wanted) => {
-                    part.of = Some(TopicPartition { topic: wanted.topic, partition: wanted.partition });
+                    part.of = Some(wanted.clone());
                     wants.push(wanted);
                 }
-                Err(Unread { code, lasts }) => {
+                Err(Unread::Diverged { epoch, end }) => (part.diverging, wait_ms_max) = (Some((epoch, end)), 0),
+                Err(Unread::Nearer(node)) => (part.preferred_replica, wait_ms_max) = (id_of(node), 0),
+                Err(Unread::Refused { code, lasts }) => {
                     part.error = code;
                     wait_ms_max = wait_ms_max.min(if lasts { REST_MS.into() } else { 0 });
                 }
@@ -98,50 +101,84 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
 }
 
 /// Why a partition is not read.
-struct Unread {
-    code: ErrorCode,
-    /// Who asks again at once is told the same, and Java's clients do.
-    lasts: bool,
+enum Unread {
+    Refused {
+        code: ErrorCode,
+        /// A request that is repeated at once gets the same answer, and Java's clients repeat at once.
+        lasts: bool,
+    },
+    /// The client has read beyond the offset at which its last epoch ended in this log (KIP-595).
+    Diverged { epoch: i32, end: i64 },
+    /// A follower in the client's rack serves it (KIP-392).
+    Nearer(NodeId),
 }
 
 impl From<ErrorCode> for Unread {
     fn from(code: ErrorCode) -> Self {
-        Self { code, lasts: false }
+        Self::Refused { code, lasts: false }
     }
 }
 
 impl From<Refused> for Unread {
     fn from(refused: Refused) -> Self {
         let lasts = matches!(refused.code, Code::NotReady | Code::NoQuorum | Code::Offline);
-        Self { code: ErrorCode::of(&refused, About::Partition), lasts }
+        Self::Refused { code: ErrorCode::of(&refused, About::Partition), lasts }
     }
 }
 
-/// Where to read, or why not.
+/// Decides where to read, and notes the partition's marks in its part of the answer.
 async fn want(
     client: &Client,
     version: i16,
     topic: Option<TopicId>,
     partition: &FetchPartition,
+    rack: &str,
+    part: &mut Part,
 ) -> Result<api::FetchPartition, Unread> {
     let unknown = if version >= BY_ID { ErrorCode::UnknownTopicId } else { ErrorCode::UnknownTopicOrPartition };
     let topic = topic.ok_or(unknown)?;
     let index = u32::try_from(partition.partition).map_err(|_| ErrorCode::UnknownTopicOrPartition)?;
     let at = TopicPartition { topic, partition: index };
-    let marks = client.broker.led(at)?;
+    let marks = if rack.is_empty() { client.broker.led(at) } else { client.broker.replicated(at) }?;
     check_epoch(partition.current_leader_epoch, marks.epoch)?;
+    (part.high_watermark, part.log_start) = (offset_of(marks.high_watermark), offset_of(marks.log_start));
     let offset = u64::try_from(partition.fetch_offset).map_err(|_| ErrorCode::OffsetOutOfRange)?;
-    if offset > marks.high_watermark {
-        // A leader that is none any more may not know of it yet: only a round of the quorum tells.
-        let query = OffsetQuery { topic, partition: index, at: Position::Offset(offset) };
-        let listed = client.broker.list_offsets(api::ListOffsets { partitions: vec![query] }).await;
-        if let Some(refused) = listed.partitions.into_iter().find_map(|found| found.refused) {
-            return Err(refused.into());
+    if offset < marks.log_start {
+        return Err(ErrorCode::OffsetOutOfRange.into());
+    }
+    let from_follower = !rack.is_empty() && marks.leader != Some(client.broker.node());
+    if !from_follower {
+        check_position(client, at, (partition.last_fetched_epoch, offset)).await?;
+        let nearer = (!rack.is_empty()).then(|| client.broker.replica_in_rack(at, rack)).flatten();
+        if let Some(node) = nearer.filter(|node| client.nodes().contains_key(node)) {
+            return Err(Unread::Nearer(node));
         }
     }
-    // None of its own would be no limit.
+    // A limit of 0 would mean none to the session.
     let bytes_max = u32::try_from(partition.partition_max_bytes).unwrap_or(0).max(1);
-    Ok(api::FetchPartition { topic, partition: index, offset, bytes_max, from_follower: false })
+    Ok(api::FetchPartition { topic, partition: index, offset, bytes_max, from_follower })
+}
+
+/// Checks that a client's offset, and the epoch of the record before it, belong to the leader's log.
+async fn check_position(client: &Client, at: TopicPartition, (last_epoch, offset): (i32, u64)) -> Result<(), Unread> {
+    let mut is_beyond = false;
+    if offset > client.broker.led(at)?.high_watermark {
+        // A deposed leader may not know it yet: only a round of the quorum tells.
+        let query = OffsetQuery { topic: at.topic, partition: at.partition, at: Position::Offset(offset) };
+        let listed = client.broker.list_offsets(api::ListOffsets { partitions: vec![query] }).await;
+        match listed.partitions.into_iter().find_map(|found| found.refused) {
+            Some(refused) if refused.code != Code::OffsetOutOfRange => return Err(refused.into()),
+            refused => is_beyond = refused.is_some(),
+        }
+    }
+    // Epochs begin at 1; clients that track none send −1 or leave the field at 0.
+    if last_epoch > 0 {
+        let (epoch, end) = end_of_epoch(client, at, last_epoch).await?.ok_or(ErrorCode::OffsetOutOfRange)?;
+        if end < offset_of(offset) {
+            return Err(Unread::Diverged { epoch, end });
+        }
+    }
+    if is_beyond { Err(ErrorCode::OffsetOutOfRange.into()) } else { Ok(()) }
 }
 
 /// Compares the epoch that a client knows with the leader's; −1 is none.
@@ -179,7 +216,8 @@ async fn poll(client: &Client, fetch: api::Fetch) -> Result<(Found, Option<ByteP
 }
 
 fn fill(client: &Client, version: i16, part: &mut Part, found: &mut Found) {
-    let Some(at) = part.of else { return };
+    let Some(wanted) = part.of.take() else { return };
+    let at = TopicPartition { topic: wanted.topic, partition: wanted.partition };
     // Taken, as a request may name a partition many times: its records are sent once.
     if let Some((fetched, records)) = found.remove(&at) {
         (part.high_watermark, part.log_start) = (offset_of(fetched.high_watermark), offset_of(fetched.log_start));
@@ -188,12 +226,16 @@ fn fill(client: &Client, version: i16, part: &mut Part, found: &mut Found) {
             part.error = ErrorCode::of(refused, About::Partition);
         }
     } else {
-        match client.broker.led(at) {
+        match if wanted.from_follower { client.broker.replicated(at) } else { client.broker.led(at) } {
             Ok(marks) => {
                 (part.high_watermark, part.log_start) = (offset_of(marks.high_watermark), offset_of(marks.log_start));
             }
             Err(refused) => part.error = ErrorCode::of(&refused, About::Partition),
         }
+    }
+    if wanted.from_follower && part.error == ErrorCode::None && offset_of(wanted.offset) > part.high_watermark {
+        // Only the leader can tell a follower that lags from an offset that is out of range.
+        part.error = ErrorCode::NotLeaderOrFollower;
     }
     if part.error == ErrorCode::UnknownTopicOrPartition && version >= BY_ID && client.broker.name_of(at.topic).is_none()
     {

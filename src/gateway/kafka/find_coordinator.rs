@@ -4,6 +4,7 @@ use super::{
     answer::Serve,
     client::{Client, Endpoint, id_of},
     error::{About, ErrorCode, Refusal},
+    group_id,
     wire::{
         FindCoordinatorRequest, FindCoordinatorResponse, StrBytes, find_coordinator_response::Coordinator, message,
     },
@@ -56,7 +57,7 @@ async fn find(client: &Client, kind: i8, key: &str) -> Result<(i32, Endpoint), R
         }
         _ => return Err(Refusal(ErrorCode::InvalidRequest, "only consumer groups have a coordinator".into())),
     }
-    let group = key.parse().map_err(|error| Refusal(ErrorCode::InvalidGroupId, format!("{error}")))?;
+    let group = group_id::parse(key).map_err(|error| Refusal(ErrorCode::InvalidGroupId, format!("{error}")))?;
     let said = |refused| Refusal::of(refused, About::Group);
     let found = match client.ask(FindGroup { group }).await.map_err(said)? {
         Message::GroupFound(found) => found.node,

@@ -4,6 +4,7 @@ use super::{
     answer::Serve,
     client::{Client, group_code},
     error::ErrorCode,
+    group_id,
     wire::{JoinGroupRequest, JoinGroupResponse, StrBytes, join_group_response::JoinGroupResponseMember, message},
 };
 use crate::broker::classic::{Join, Wrong};
@@ -29,7 +30,9 @@ impl Serve for JoinGroupRequest {
                 member_id: member,
             })
         };
-        let Ok(group) = self.group_id.parse() else { return refused(ErrorCode::InvalidGroupId, self.member_id) };
+        let Ok(group) = group_id::parse(&self.group_id) else {
+            return refused(ErrorCode::InvalidGroupId, self.member_id);
+        };
         let ms = |ms: i32| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
         let session = ms(self.session_timeout_ms);
         let name = if client.caller.client.is_empty() { "member" } else { &client.caller.client };

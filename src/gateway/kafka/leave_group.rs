@@ -4,6 +4,7 @@ use super::{
     answer::Serve,
     client::{Client, group_code},
     error::{About, ErrorCode},
+    group_id,
     wire::{LeaveGroupRequest, LeaveGroupResponse, StrBytes, leave_group_response::MemberResponse, message},
 };
 
@@ -13,7 +14,7 @@ const MANY: i16 = 3;
 impl Serve for LeaveGroupRequest {
     async fn serve(self, client: &Client, version: i16) -> LeaveGroupResponse {
         let refused = |code: ErrorCode| message!(LeaveGroupResponse { error_code: code.into() });
-        let Ok(group) = self.group_id.parse() else { return refused(ErrorCode::InvalidGroupId) };
+        let Ok(group) = group_id::parse(&self.group_id) else { return refused(ErrorCode::InvalidGroupId) };
         let members: Vec<_> = match version {
             ..MANY => vec![(self.member_id.into_string(), None)],
             MANY.. => {

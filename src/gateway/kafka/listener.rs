@@ -66,6 +66,7 @@ impl Gateway {
         let address = socket.local_addr().map_err(refused)?;
         let admits = if needs_tls { "who shows a certificate for this cluster" } else { "everybody who reaches it" };
         tracing::info!(listener = %address, admits, manage = listener.manage, "listening for clients of Kafka");
+        self.0.broker.announce_rack();
         let shared = Shared { tls, needs_tls, manages: listener.manage, listener: place };
         self.0.env.spawn(self.clone().accept_kafka(socket, shared));
         Ok(address)

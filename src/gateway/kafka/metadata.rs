@@ -1,9 +1,10 @@
 //! Metadata: nodes, topics, and who leads their partitions.
 
 use super::{
-    answer::Serve,
+    answer::{Serve, distinct},
     client::{Client, Endpoint, epoch_of, id_of},
     error::{About, ErrorCode},
+    operations,
     wire::{
         MetadataRequest, MetadataResponse, StrBytes, message,
         metadata_response::{MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
@@ -17,38 +18,49 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
+/// The first version that finds topics by their ids.
+const BY_ID: i16 = 12;
+
 /// Nodes as clients reach them.
 pub(super) type Nodes = BTreeMap<NodeId, Endpoint>;
 
 impl Serve for MetadataRequest {
     async fn serve(self, client: &Client, version: i16) -> MetadataResponse {
         let nodes = client.nodes();
-        let topics = match self.topics {
+        let mut topics = match self.topics {
             // An empty list was the word for all.
             Some(asked) if version > 0 || !asked.is_empty() => {
                 let mut wanted = Vec::new();
                 for topic in asked {
                     wanted.push(match (topic.name, TopicId(topic.topic_id.to_bytes())) {
-                        (Some(name), _) => Wanted::Named(name),
-                        (None, id) => Wanted::Id(id),
+                        // Java's admin client sends an empty name beside the id.
+                        (name, id) if version >= BY_ID && (name.is_none() || id.0 != [0; 16]) => Wanted::Id(id),
+                        (name, _) => Wanted::Named(name.unwrap_or_default()),
                     });
                 }
-                some(client, &nodes, wanted, self.allow_auto_topic_creation).await
+                some(client, &nodes, distinct(wanted, Wanted::clone), self.allow_auto_topic_creation).await
             }
             _ => client.topics(None).await.unwrap_or_default().iter().map(|topic| shown(topic, &nodes)).collect(),
         };
+        let allowed = operations::allowed(client, operations::TOPIC, self.include_topic_authorized_operations);
+        topics.iter_mut().for_each(|topic| topic.topic_authorized_operations = allowed);
+        let cluster_authorized_operations =
+            operations::allowed(client, operations::CLUSTER, self.include_cluster_authorized_operations);
         let broker = |(node, endpoint): (&NodeId, &Endpoint)| {
-            message!(MetadataResponseBroker { node_id: id_of(*node), host: endpoint.host.clone(), port: endpoint.port })
+            let (Endpoint { host, port }, rack) = (endpoint.clone(), client.broker.rack_of(*node).map(StrBytes::from));
+            message!(MetadataResponseBroker { node_id: id_of(*node), host, port, rack })
         };
         message!(MetadataResponse {
             brokers: nodes.iter().map(broker).collect(),
             cluster_id: Some(cluster_id(client)),
             controller_id: controller(client, &nodes),
             topics,
+            cluster_authorized_operations,
         })
     }
 }
 
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Wanted {
     Named(StrBytes),
     Id(TopicId),

@@ -8,11 +8,11 @@
 //! - A count or length that a client claims allocates nothing: memory grows with the bytes that came.
 //! - Bytes of a frame are taken from a pool before they are kept. While there is no room the connection is not read, as in Kafka, and
 //!   closed when there is none for long.
-//! - What is not in [`apis::SERVED`] is not told to clients; who asks for it all the same is disconnected, as by Kafka.
-//! - Batches go into the log as they came, and out of it as slices.
+//! - Only [`apis::SERVED`] is advertised. [`apis::REFUSED`] gets an error code; any other request closes its connection, as in Kafka.
+//! - Records go into the log as they came, and out of it as slices. Only a batch's header may be rewritten.
 //! - Requests that change the cluster pass the same rights and leave the same line in the log as native ones ([`client::Client::ask`]).
 //!
-//! Not here: transactions, logins, share groups, quotas.
+//! Not here: transactions, logins, share groups, quotas. `README.md` in this folder is the manual.
 
 mod alter_configs;
 mod answer;
@@ -32,10 +32,14 @@ mod describe_groups;
 mod describe_log_dirs;
 mod describe_producers;
 mod describe_topic_partitions;
+mod elect_leaders;
 mod error;
 mod fetch;
 mod find_coordinator;
 mod frames;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod fuzz;
+mod group_id;
 mod heartbeat;
 mod init_producer_id;
 mod join_group;
@@ -43,13 +47,16 @@ mod leave_group;
 mod list_config_resources;
 mod list_groups;
 mod list_offsets;
+mod list_partition_reassignments;
 mod listener;
 mod metadata;
 mod offset_commit;
 mod offset_delete;
 mod offset_fetch;
 mod offset_for_leader_epoch;
+mod operations;
 mod produce;
 mod records;
 mod sync_group;
-mod wire;
+mod unserved;
+pub(super) mod wire;

@@ -4,6 +4,7 @@ use super::{
     answer::Serve,
     client::Client,
     error::{About, ErrorCode},
+    group_id,
     wire::{
         OffsetDeleteRequest, OffsetDeleteResponse, message,
         offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
@@ -27,7 +28,7 @@ impl Serve for OffsetDeleteRequest {
             });
             topics.push(message!(OffsetDeleteResponseTopic { name: topic.name, partitions: of_topic.collect() }));
         }
-        let code = match self.group_id.parse() {
+        let code = match group_id::parse(&self.group_id) {
             Ok(group) => match client.ask(api::DeleteOffsets { group, partitions }).await {
                 Ok(_) => ErrorCode::None,
                 Err(refused) => ErrorCode::of(&refused, About::Group),

@@ -1,9 +1,10 @@
 //! OffsetFetch: what a group has committed, whoever did.
 
 use super::{
-    answer::Serve,
+    answer::{Serve, distinct},
     client::{Client, offset_of},
     error::{About, Asked, ErrorCode},
+    group_id,
     wire::{
         OffsetFetchRequest, OffsetFetchResponse, StrBytes, message,
         offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics},
@@ -18,7 +19,7 @@ use crate::{
     broker::CommittedOffset,
     types::{TopicId, TopicPartition},
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The first version that asks for many groups.
 const MANY: i16 = 8;
@@ -29,7 +30,7 @@ impl Serve for OffsetFetchRequest {
     async fn serve(self, client: &Client, version: i16) -> OffsetFetchResponse {
         if version >= MANY {
             let mut groups = Vec::new();
-            for group in self.groups {
+            for group in distinct(self.groups, |group| group.group_id.clone()) {
                 groups.push(of_group(client, version, group).await);
             }
             return message!(OffsetFetchResponse { groups });
@@ -73,7 +74,7 @@ fn told(
 }
 
 async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup) -> OffsetFetchResponseGroup {
-    let committed = match asked.group_id.parse() {
+    let committed = match group_id::parse(&asked.group_id) {
         Ok(group) => client.broker.groups().committed(group).await.map_err(|error| ErrorCode::of(&error, About::Group)),
         Err(_) => Err(ErrorCode::InvalidGroupId),
     };
@@ -102,6 +103,7 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
             metadata: Some(found.map(|one| StrBytes::from(one.metadata.as_str())).unwrap_or_default()),
         })
     };
+    let mut seen = BTreeSet::new();
     let topics = match asked.topics {
         Some(topics) => topics
             .into_iter()
@@ -110,7 +112,9 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
                     ..BY_ID => client.broker.topic_named(&topic.name),
                     BY_ID.. => Some(TopicId(topic.topic_id.to_bytes())),
                 };
-                let partitions = topic.partition_indexes.into_iter().map(|index| partition(id, index)).collect();
+                let indexes =
+                    topic.partition_indexes.into_iter().filter(|index| id.is_none() || seen.insert((id, *index)));
+                let partitions = indexes.map(|index| partition(id, index)).collect();
                 message!(OffsetFetchResponseTopics { name: topic.name, topic_id: topic.topic_id, partitions })
             })
             .collect(),

@@ -12,7 +12,7 @@ use super::{
     },
 };
 use crate::{
-    api::{ListOffsets, OffsetQuery},
+    api::{ListOffsets, OffsetQuery, Refused},
     types::{Position, TopicPartition},
 };
 
@@ -43,21 +43,27 @@ async fn end(client: &Client, topic: &str, asked: &OffsetForLeaderPartition) -> 
     let topic = client.broker.topic_named(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let partition = u32::try_from(asked.partition).map_err(|_| ErrorCode::UnknownTopicOrPartition)?;
     let at = TopicPartition { topic, partition };
-    let marks = client.broker.led(at).map_err(|refused| ErrorCode::of(&refused, About::Partition))?;
-    check_epoch(asked.current_leader_epoch, marks.epoch)?;
-    let Ok(epoch) = u64::try_from(asked.leader_epoch) else { return Ok((-1, -1)) };
+    let said = |refused| ErrorCode::of(&refused, About::Partition);
+    check_epoch(asked.current_leader_epoch, client.broker.led(at).map_err(said)?.epoch)?;
+    Ok(end_of_epoch(client, at, asked.leader_epoch).await.map_err(said)?.unwrap_or((-1, -1)))
+}
+
+/// Finds the newest epoch at or below `asked`, and the offset at which it ended. `None` for an epoch that has not begun.
+pub(super) async fn end_of_epoch(
+    client: &Client,
+    at: TopicPartition,
+    asked: i32,
+) -> Result<Option<(i32, i64)>, Refused> {
+    let marks = client.broker.led(at)?;
+    let Ok(epoch) = u64::try_from(asked) else { return Ok(None) };
     if epoch > marks.epoch {
-        // An epoch that has not been is none, and the client begins anew. A leader that is none any more may not have heard of it: only a
-        // round of the quorum tells.
-        let query = OffsetQuery { topic, partition, at: Position::Latest };
+        // A deposed leader may not have heard of it: only a round of the quorum tells.
+        let query = OffsetQuery { topic: at.topic, partition: at.partition, at: Position::Latest };
         let listed = client.broker.list_offsets(ListOffsets { partitions: vec![query] }).await;
-        let refused = listed.partitions.into_iter().find_map(|found| found.refused);
-        return refused.map_or(Ok((-1, -1)), |refused| Err(ErrorCode::of(&refused, About::Partition)));
+        return listed.partitions.into_iter().find_map(|found| found.refused).map_or(Ok(None), Err);
     }
-    let found =
-        client.broker.end_of_epoch(at, epoch).await.map_err(|refused| ErrorCode::of(&refused, About::Partition))?;
-    // Where retention left nothing, there is nothing that another log could have.
-    Ok(found.map_or((asked.leader_epoch, offset_of(marks.high_watermark)), |(epoch, end)| {
-        (epoch_of(epoch), offset_of(end))
-    }))
+    let found = if epoch < marks.epoch { client.broker.end_of_epoch(at, epoch).await? } else { None };
+    // The current epoch ends with the log, whether it wrote or not; so does any epoch of a log that retention emptied.
+    let (epoch, end) = found.unwrap_or((epoch, marks.high_watermark));
+    Ok(Some((epoch_of(epoch), offset_of(end))))
 }

@@ -1,62 +1,57 @@
-//! Produce. Read by hand: a list of partitions takes more memory than it has bytes, and each is done with as soon as it was read.
+//! Produce: one batch for each partition. Nothing is appended unless the whole request decodes.
 
 use super::{
-    answer::{Answer, Api, Call, Ended, failed, reply},
+    answer::{Api, Call, Ended, PendingReply, failed, reply},
     client::{Client, offset_of},
+    configs::TIMESTAMP_BEFORE_MAX_MS,
     error::{About, ErrorCode},
     records::{self, Wrong},
     wire::{
-        self, DecodeError, Decoder, ProduceRequest, ProduceResponse, StrBytes, Uuid, message,
+        ProduceRequest, ProduceResponse, StrBytes, Uuid, message,
+        produce_request::{PartitionProduceData, TopicProduceData},
         produce_response::{PartitionProduceResponse, TopicProduceResponse},
     },
 };
 use crate::{
     api::{self, Refused},
-    limits,
+    batch::Batch,
     runtime::BytePermit,
     types::{AckLevel, TopicId, TopicPartition},
 };
-use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use std::rc::Rc;
 
-/// The first version whose fields are compact and may be tagged.
-const FLEXIBLE: i16 = 9;
+pub(super) mod decode;
+
 /// The first version that names topics by their ids.
 const BY_ID: i16 = 13;
 /// What an offset or time is when it is not known.
 const UNKNOWN: i64 = -1;
 
-/// One partition of a request: decided, or on its way.
-enum Part {
-    Wrong(Wrong),
-    Produced(TopicPartition, BoxFuture<'static, Result<api::Produced, Refused>>),
+/// A batch that was handed to its partition.
+struct Pending {
+    partition: TopicPartition,
+    log_append_time: Option<i64>,
+    produced: BoxFuture<'static, Result<api::Produced, Refused>>,
 }
 
 struct Topic {
     name: StrBytes,
     id: Uuid,
-    parts: Vec<(i32, Part)>,
-}
-
-/// What holds for all partitions of a request.
-struct Terms {
-    version: i16,
-    timeout_ms: u32,
-    ack: AckLevel,
-    /// All are refused for this.
-    wrong: Option<Wrong>,
+    parts: Vec<(i32, Result<Pending, Wrong>)>,
 }
 
 impl Api for ProduceRequest {
     /// Batches are handed to their partitions before this returns, so that requests that come one behind the other keep their order.
-    fn begin(client: &Rc<Client>, call: Call) -> Answer {
+    fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let Call { version, correlation, frame, mut permit, .. } = call;
-        let (acks, topics) = match read(client, version, frame, &mut permit) {
-            Ok(read) => read,
+        let mut request = match decode::request(frame, version) {
+            Ok(request) => request,
             Err(error) => return failed(format!("Produce of version {version} does not decode: {error}")),
         };
-        let client = client.clone();
+        let topics = std::mem::take(&mut request.topic_data).into_iter();
+        let topics: Vec<_> = topics.map(|asked| topic(client, version, &request, asked, &mut permit)).collect();
+        let (client, acks) = (client.clone(), request.acks);
         async move {
             let mut responses = Vec::new();
             let mut failed = false;
@@ -69,6 +64,8 @@ impl Api for ProduceRequest {
                 }
                 responses.push(message!(TopicProduceResponse { name, topic_id: id, partition_responses }));
             }
+            // Bytes of refused batches count until here: the topics' names keep the whole frame in memory.
+            drop(permit);
             match acks {
                 // The end of the connection is all that such a client can be told.
                 0 if failed => Err(Ended("records of a producer that waits for no answer were refused".into())),
@@ -80,114 +77,87 @@ impl Api for ProduceRequest {
     }
 }
 
-fn read(
-    client: &Client,
-    version: i16,
-    frame: Bytes,
-    permit: &mut BytePermit,
-) -> Result<(i16, Vec<Topic>), DecodeError> {
-    let flexible = version >= FLEXIBLE;
-    let mut from = wire::decoder(frame)?;
-    wire::pass_header(&mut from, flexible)?;
-    let transaction = if flexible { from.read_compact_nullable_string()? } else { from.read_nullable_string()? };
-    let acks = from.read_i16()?;
-    let timeout_ms = u32::try_from(from.read_i32()?).unwrap_or(0);
-    let wrong = match (transaction, acks) {
-        (Some(_), _) => {
-            Some(Wrong(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not served".to_owned()))
-        }
-        (None, -1..=1) => None,
-        (None, _) => Some(Wrong(ErrorCode::InvalidRequiredAcks, format!("acks is 0, 1 or -1, not {acks}"))),
-    };
-    // Who waits for the leader is told an offset, which is sure when a majority has the records.
-    let ack = if acks == 0 { AckLevel::None } else { AckLevel::Quorum };
-    let terms = Terms { version, timeout_ms, ack, wrong };
-    let count = if flexible { from.read_compact_array_len()? } else { from.read_array_len()? };
-    let mut partitions = 0;
-    let topics = from.read_vec(count, |from| topic(client, &terms, from, permit, &mut partitions))?;
-    Ok((acks, topics))
-}
-
 fn topic(
     client: &Client,
-    terms: &Terms,
-    from: &mut Decoder,
+    version: i16,
+    request: &ProduceRequest,
+    asked: TopicProduceData,
     permit: &mut BytePermit,
-    partitions: &mut usize,
-) -> Result<Topic, DecodeError> {
-    let flexible = terms.version >= FLEXIBLE;
-    let (name, id) = match terms.version {
-        ..FLEXIBLE => (from.read_string()?, Uuid::ZERO),
-        FLEXIBLE..BY_ID => (from.read_compact_string()?, Uuid::ZERO),
-        BY_ID.. => (StrBytes::default(), from.read_uuid()?),
+) -> Topic {
+    let id = TopicId(asked.topic_id.to_bytes());
+    let found = match version {
+        ..BY_ID => client.broker.topic_named(&asked.name).ok_or(ErrorCode::UnknownTopicOrPartition),
+        BY_ID.. => client.broker.name_of(id).map(|_| id).ok_or(ErrorCode::UnknownTopicId),
     };
-    let topic = match terms.version {
-        ..BY_ID => client.broker.topic_named(&name),
-        BY_ID.. => Some(TopicId(id.to_bytes())).filter(|id| client.broker.name_of(*id).is_some()),
+    let found = match (&request.transactional_id, request.acks) {
+        (Some(_), _) => Err(Wrong(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not served".into())),
+        (None, -1..=1) => found.map_err(|code| Wrong(code, "there is no such topic".into())),
+        (None, acks) => Err(Wrong(ErrorCode::InvalidRequiredAcks, format!("acks is 0, 1 or -1, not {acks}"))),
     };
-    let offset = from.offset();
-    let count = if flexible { from.read_compact_array_len()? } else { from.read_array_len()? };
-    *partitions += count.get();
-    // As many as a node has replicas: more are no request.
-    from.check_collection_limit("partitions", *partitions, offset)?;
-    if *partitions > limits::PARTITIONS_PER_SESSION_MAX as usize {
-        return Err(DecodeError::LengthOverflow { kind: "partitions", offset });
-    }
-    let parts = from.read_vec(count, |from| {
-        let index = from.read_i32()?;
-        let records = if flexible { from.read_compact_nullable_bytes()? } else { from.read_nullable_bytes()? };
-        if flexible {
-            from.read_tagged_fields()?;
-        }
-        Ok((index, produce(client, terms, topic, index, records, permit)))
-    })?;
-    if flexible {
-        from.read_tagged_fields()?;
-    }
-    Ok(Topic { name, id, parts })
+    let part = |part: PartitionProduceData| {
+        (part.index, found.clone().and_then(|topic| produce(client, version, request, topic, part, permit)))
+    };
+    Topic { name: asked.name, id: asked.topic_id, parts: asked.partition_data.into_iter().map(part).collect() }
 }
 
 fn produce(
     client: &Client,
-    terms: &Terms,
-    topic: Option<TopicId>,
-    index: i32,
-    records: Option<Bytes>,
+    version: i16,
+    request: &ProduceRequest,
+    topic: TopicId,
+    part: PartitionProduceData,
     permit: &mut BytePermit,
-) -> Part {
-    if let Some(wrong) = &terms.wrong {
-        return Part::Wrong(wrong.clone());
+) -> Result<Pending, Wrong> {
+    let unknown = |_| Wrong(ErrorCode::UnknownTopicOrPartition, "there is no such partition".into());
+    let partition = u32::try_from(part.index).map_err(unknown)?;
+    let batch = records::checked(part.records, version)?;
+    let log_append_time = client.broker.log_append_time(topic);
+    if log_append_time.is_none() {
+        check_timestamps(client, topic, &batch).map_err(|said| Wrong(ErrorCode::InvalidTimestamp, said))?;
     }
-    let unknown = if terms.version >= BY_ID { ErrorCode::UnknownTopicId } else { ErrorCode::UnknownTopicOrPartition };
-    let Some(topic) = topic else { return Part::Wrong(Wrong(unknown, "there is no such topic".into())) };
-    let Ok(partition) = u32::try_from(index) else {
-        return Part::Wrong(Wrong(ErrorCode::UnknownTopicOrPartition, "there is no such partition".into()));
-    };
-    let batch = match records::checked(records, terms.version) {
-        Ok(batch) => batch,
-        Err(wrong) => return Part::Wrong(wrong),
-    };
-    if let Err(refused) = client.broker.check_timestamp(topic, batch.header().max_timestamp) {
-        return Part::Wrong(Wrong(ErrorCode::InvalidTimestamp, refused.message));
-    }
-    let request = api::Produce { topic, partition, ack: terms.ack, timeout_ms: terms.timeout_ms };
+    // An answer to acks=1 has an offset, which is sure only when a majority has the records.
+    let ack = if request.acks == 0 { AckLevel::None } else { AckLevel::Quorum };
+    let produce = api::Produce { topic, partition, ack, timeout_ms: u32::try_from(request.timeout_ms).unwrap_or(0) };
     let permit = permit.split(batch.bytes_len().into());
-    Part::Produced(TopicPartition { topic, partition }, client.broker.produce(&request, vec![batch], permit))
+    let produced = client.broker.produce_at(&produce, vec![batch], permit, log_append_time);
+    Ok(Pending { partition: TopicPartition { topic, partition }, log_append_time, produced })
 }
 
-async fn answer(client: &Client, version: i16, index: i32, part: Part) -> PartitionProduceResponse {
+/// Checks a producer's timestamps against the topic's bounds (KIP-937).
+fn check_timestamps(client: &Client, topic: TopicId, batch: &Batch) -> Result<(), String> {
+    client.broker.check_timestamp(topic, batch.header().max_timestamp).map_err(|refused| refused.message)?;
+    let age_max = client.broker.setting(topic, TIMESTAMP_BEFORE_MAX_MS).and_then(|ms| ms.parse().ok());
+    let Some(oldest) = age_max.and_then(|ms| client.env.now_ms().checked_sub(ms)) else { return Ok(()) };
+    match batch
+        .records()
+        .flatten()
+        .find(|record| record.timestamp != UNKNOWN && record.timestamp < oldest.cast_signed())
+    {
+        Some(record) => {
+            Err(format!("timestamp {} is older than message.timestamp.before.max.ms allows", record.timestamp))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending, Wrong>) -> PartitionProduceResponse {
     let (wrong, log_start) = match part {
-        Part::Wrong(wrong) => (wrong, None),
-        Part::Produced(partition, produced) => {
+        Err(wrong) => (wrong, None),
+        Ok(Pending { partition, log_append_time, produced }) => {
             let produced = produced.await;
             // Clients compare it with what they sent last when the partition does not know them any more.
             let log_start = client.broker.led(partition).ok().map(|marks| offset_of(marks.log_start));
             match produced {
                 Ok(produced) => {
+                    let time = match log_append_time.and(produced.base_offset) {
+                        // A retry is told the time of the first attempt.
+                        Some(offset) if produced.duplicate => client.broker.timestamp_of_batch(partition, offset).await,
+                        _ => log_append_time,
+                    };
                     return message!(PartitionProduceResponse {
                         index,
                         base_offset: produced.base_offset.map_or(UNKNOWN, offset_of),
-                        log_append_time_ms: UNKNOWN,
+                        log_append_time_ms: time.unwrap_or(UNKNOWN),
                         log_start_offset: log_start.unwrap_or(UNKNOWN),
                     });
                 }

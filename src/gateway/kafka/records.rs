@@ -2,7 +2,7 @@
 
 use super::error::ErrorCode;
 use crate::{
-    batch::{self, Batch, BatchError, Compression, RecordsError},
+    batch::{self, Batch, BatchError, Compression, Header, RecordsError},
     limits,
 };
 use bytes::Bytes;
@@ -28,6 +28,10 @@ pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Wro
     if batches.next().is_some() {
         return Err(invalid("a partition is given one record batch by a request, here are more"));
     }
+    // Kafka ignores epoch and sequence without a producer id; kafkajs and others send 0 there.
+    let Header { producer_id, producer_epoch, base_sequence, .. } = *batch.header();
+    let has_leftovers = producer_id == -1 && (producer_epoch, base_sequence) != (-1, -1);
+    let batch = if has_leftovers { batch.without_producer() } else { batch };
     let header = batch.header();
     if header.is_log_append_time() {
         let said = "a producer does not set the timestamp type to LogAppendTime";
@@ -68,7 +72,7 @@ const _: () = assert!(MAGIC_AT < batch::HEADER_LEN && limits::BATCH_BYTES_MAX as
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch::{Builder, Header};
+    use crate::batch::Builder;
 
     fn batch() -> Bytes {
         let mut builder = Builder::new(Compression::None);
@@ -116,6 +120,27 @@ mod tests {
         assert_eq!(code(with(|header| header.records_count = i32::MAX), 13), E::InvalidRecord);
         let many = with(|header| (header.records_count, header.last_offset_delta) = (3, 2));
         assert_eq!(code(many, 13), E::InvalidRecord, "fewer records than counted");
+    }
+
+    #[test]
+    fn epoch_and_sequence_mean_nothing_without_a_producer_id() {
+        let sent = with(|header| (header.producer_epoch, header.base_sequence) = (0, 0));
+        assert_eq!(checked(Some(sent), 7).unwrap().into_bytes(), batch());
+        assert_eq!(code(with(|header| header.producer_id = 5), 7), ErrorCode::InvalidRecord);
+    }
+
+    #[test]
+    fn thousands_of_headers_whose_names_are_no_text_are_read_without_a_timestamp() {
+        // Zigzag varints: a record of 12,295 bytes, without key and value, with 4,096 headers.
+        let record = [&[0x8e, 0xc0, 0x01, 0, 0, 0, 1, 1, 0x80, 0x40][..], &[2, 0xff, 1].repeat(4_096)].concat();
+        let mut header = *Batch::parse(batch()).unwrap().header();
+        (header.records_count, header.last_offset_delta) = (1, 0);
+        (header.base_timestamp, header.max_timestamp) = (-1, -1);
+        header.batch_length = i32::try_from(record.len() + batch::HEADER_LEN - 12).unwrap();
+        header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[21..]), &record);
+        let taken = checked(Some([&header.to_bytes()[..], &record].concat().into()), 13).unwrap();
+        let read = taken.records().next().unwrap().unwrap();
+        assert_eq!((read.timestamp, read.headers.len(), read.headers[0].name.as_str()), (-1, 4_096, "\u{fffd}"));
     }
 
     #[test]

@@ -1,12 +1,11 @@
 //! The codec: messages of Kafka's protocol as a library has them, with limits on what they decode to.
 
-pub(super) use kafka_wire::*;
-pub(super) use kafka_wire_core::{ApiVersion, DecodeError, DecodeLimits, Decoder, Encoder, StrBytes, Uuid};
+pub(in crate::gateway) use kafka_wire::*;
+pub(in crate::gateway) use kafka_wire_core::{ApiVersion, DecodeError, DecodeLimits, Decoder, Encoder, StrBytes, Uuid};
 
 use crate::types::TopicId;
 use bytes::{BufMut, Bytes, BytesMut};
-use kafka_wire_core::KafkaDecode;
-pub(super) use kafka_wire_core::KafkaEncode;
+pub(in crate::gateway) use kafka_wire_core::{KafkaDecode, KafkaEncode};
 
 /// Entries of one list of a request. The smallest takes 2 bytes in a frame and 100 in memory.
 const ENTRIES_MAX: usize = 50_000;
@@ -21,7 +20,7 @@ macro_rules! message {
         message
     }};
 }
-pub(super) use message;
+pub(in crate::gateway) use message;
 
 /// A decoder of a request's frame.
 pub(super) fn decoder(frame: Bytes) -> Result<Decoder, DecodeError> {

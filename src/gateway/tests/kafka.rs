@@ -1,11 +1,19 @@
 //! Kafka's protocol, byte by byte.
 
+mod admin;
+mod bad_input;
+mod records;
+
 use super::{
     Alone, Broker, Builder, Compression, Controller, Event, Gateway, Groups, Instant, Leaders, Metrics, NodeId,
     Partitions, Pools, Role, World, batch, config, local, settle, simulated, world,
 };
 use crate::{
     auth::Caller,
+    gateway::kafka::{
+        fuzz,
+        wire::{self, KafkaDecode as _},
+    },
     runtime::{Arbiters, Phase, Phases},
 };
 use bytes::{BufMut, BytesMut};
@@ -46,6 +54,33 @@ impl Client {
         self.stream.write_i32(i32::try_from(frame.len()).unwrap()).await.unwrap();
         // A refused frame closes the connection before it is taken whole.
         let _ = self.stream.write_all(&frame).await;
+    }
+
+    /// Sends a frame that has its header.
+    async fn send_frame(&mut self, frame: &[u8]) {
+        self.stream.write_i32(i32::try_from(frame.len()).unwrap()).await.unwrap();
+        self.stream.write_all(frame).await.unwrap();
+    }
+
+    /// Sends a request and decodes all of its answer.
+    async fn ask<R: wire::RequestResponsePair>(&mut self, version: i16, request: R) -> R::Response {
+        self.send_frame(&fuzz::frame(R::API_KEY.value(), version, &request)).await;
+        let version = wire::ApiVersion::new(version);
+        let body = self.receive().await.expect("an answer").1.split_off(R::is_flexible(version).into());
+        let mut decoder = wire::Decoder::new(body.into(), wire::DecodeLimits::default()).unwrap();
+        let response = R::Response::decode(&mut decoder, version).unwrap();
+        decoder.finish().unwrap();
+        response
+    }
+
+    /// Edits a setting of the topic (operation 0 sets it), and returns the error code.
+    async fn alter(&mut self, name: &str, config_operation: i8, value: &str) -> i16 {
+        use wire::{incremental_alter_configs_request::*, message};
+        let configs =
+            vec![message!(AlterableConfig { name: name.into(), config_operation, value: Some(value.into()) })];
+        let resources =
+            vec![message!(AlterConfigsResource { resource_type: 2, resource_name: "orders".into(), configs })];
+        self.ask(1, message!(IncrementalAlterConfigsRequest { resources })).await.responses[0].error_code
     }
 
     /// Correlation id and the rest of the next answer; `None` when the connection was closed.

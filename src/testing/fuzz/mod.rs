@@ -10,6 +10,7 @@ use crate::{
     api::{self, Kind, Message},
     batch::{self, Batch, Builder, Compression, HEADER_LEN, Producer, Record, RecordHeader},
     config::Config,
+    gateway::kafka,
     limits,
     types::{AckLevel, GroupName, NodeId, ProducerId, TopicId},
     wire::{self, Frame, Header},
@@ -25,6 +26,7 @@ pub fn targets() -> Vec<Target> {
         Target { name: "wire_frame", run: wire_frame, seeds: wire_seeds, allocates_max: 256 * KIB },
         // The records of a batch, in a buffer that doubles.
         Target { name: "record_batch", run: record_batch, seeds: batch_seeds, allocates_max: 80 * MIB },
+        Target { name: "kafka_request", run: kafka::fuzz::request, seeds: kafka::fuzz::seeds, allocates_max: MIB },
         Target { name: "config", run: config, seeds: config_seeds, allocates_max: MIB },
     ];
     own.into_iter().chain(machines::TARGETS.iter().copied()).chain([services::TARGET]).chain(raft_targets()).collect()

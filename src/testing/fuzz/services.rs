@@ -124,7 +124,7 @@ fn led(data: &[u8]) {
     let answer = decoded::<Led>(&answer).expect("what was encoded decodes");
     let leads: Vec<_> = controller.leaders().led_by(HERE).iter().map(|(group, epoch)| (group.0, *epoch)).collect();
     assert_eq!(answer.groups, leads);
-    let Some(Led { groups, replica_health, ending, full, room: _, level: _, kafka: _ }) = decoded::<Led>(data) else {
+    let Some(Led { groups, replica_health, ending, full, .. }) = decoded::<Led>(data) else {
         assert!(
             after == before
                 && controller.replica_health().of(PEER).is_empty()
@@ -244,6 +244,7 @@ fn seeds() -> Vec<Vec<u8>> {
         room: 0,
         level: 0,
         kafka: vec!["127.0.0.1:9092".into()],
+        rack: None,
     };
     let registers = RegisterNode { node: PEER, directory: DirectoryId(0x22), addresses: Addresses::default() };
     let Raw { kind, body } = Command::RegisterNode(registers).encode();

@@ -1,11 +1,11 @@
 //! The answer to Fetch in pieces: what is around the records, and the records as they lie in memory.
 
 use crate::{
+    api::FetchPartition,
     gateway::kafka::{
         error::ErrorCode,
         wire::{StrBytes, Uuid},
     },
-    types::TopicPartition,
 };
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -23,16 +23,29 @@ pub(super) struct Topic {
 pub(super) struct Part {
     pub(super) partition: i32,
     /// Absent where it was refused before anything was read.
-    pub(super) of: Option<TopicPartition>,
+    pub(super) of: Option<FetchPartition>,
     pub(super) error: ErrorCode,
     pub(super) high_watermark: i64,
     pub(super) log_start: i64,
+    /// Node that the client is to read from; −1 is this one.
+    pub(super) preferred_replica: i32,
+    /// Epoch and end offset up to which the client has read this log.
+    pub(super) diverging: Option<(i32, i64)>,
     pub(super) records: Vec<Bytes>,
 }
 
 impl Default for Part {
     fn default() -> Self {
-        Self { partition: 0, of: None, error: ErrorCode::None, high_watermark: -1, log_start: -1, records: Vec::new() }
+        Self {
+            partition: 0,
+            of: None,
+            error: ErrorCode::None,
+            high_watermark: -1,
+            log_start: -1,
+            preferred_replica: -1,
+            diverging: None,
+            records: Vec::new(),
+        }
     }
 }
 
@@ -95,13 +108,18 @@ impl Writer {
             false => self.head.put_i32(-1),
         }
         if self.version >= 11 {
-            // No other replica is better.
-            self.head.put_i32(-1);
+            self.head.put_i32(part.preferred_replica);
         }
         self.len(part.records.iter().map(Bytes::len).sum())?;
         if !part.records.is_empty() {
             self.pieces.push(self.head.split().freeze());
             self.pieces.append(&mut part.records);
+        }
+        if let Some((epoch, end)) = part.diverging.filter(|_| self.is_flexible()) {
+            // One tagged field: tag 0, of 13 bytes. Its last byte is its own empty list of tags.
+            self.head.put_slice(&[1, 0, 13]);
+            self.head.put_i32(epoch);
+            self.head.put_i64(end);
         }
         self.no_tags();
         Ok(())
@@ -168,6 +186,7 @@ mod tests {
                 high_watermark: 9,
                 log_start: if version < 5 { -1 } else { 3 },
                 records: records.to_vec(),
+                preferred_replica: if version < 11 { -1 } else { 2 },
                 ..Part::default()
             };
             let parts = vec![part(0, ErrorCode::None, &records), part(1, ErrorCode::NotLeaderOrFollower, &[])];
@@ -179,7 +198,7 @@ mod tests {
                     last_stable_offset: part.high_watermark,
                     log_start_offset: part.log_start,
                     aborted_transactions: None,
-                    preferred_read_replica: -1,
+                    preferred_read_replica: part.preferred_replica,
                     records: Some(part.records.concat().into()),
                 })
             };

@@ -1,0 +1,74 @@
+//! Body of the fuzz target `kafka_request`: the decoder of every request in every version.
+
+pub(crate) use super::apis::DECODERS;
+use super::{
+    apis::PRODUCE,
+    produce, records,
+    wire::{self, ApiVersion, KafkaRequest, ProduceRequest},
+};
+use bytes::{BufMut, Bytes, BytesMut};
+use std::ops::RangeInclusive;
+
+/// Decoder of one kind of request.
+pub(crate) struct RequestDecoder {
+    pub(crate) key: i16,
+    pub(crate) versions: RangeInclusive<i16>,
+    /// Encodes the frame of a request without entries, if the codec has the version.
+    pub(crate) empty: fn(i16, i16) -> Option<Bytes>,
+    /// Decodes a frame and encodes it again; `None` if it does not decode.
+    pub(crate) recode: fn(i16, i16, Bytes) -> Option<Bytes>,
+}
+
+impl RequestDecoder {
+    pub(super) const fn of<R: KafkaRequest + Default>(key: i16, versions: RangeInclusive<i16>) -> Self {
+        Self {
+            key,
+            versions,
+            empty: |key, version| R::supports(ApiVersion::new(version)).then(|| frame(key, version, &R::default())),
+            recode: |key, version, bytes| Some(frame(key, version, &wire::decode::<R>(bytes, version).ok()?)),
+        }
+    }
+}
+
+/// Encodes a request with its header, without the length in front.
+pub(crate) fn frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Bytes {
+    let mut frame = BytesMut::new();
+    frame.put_i16(key);
+    frame.put_i16(version);
+    // Correlation id 0, and no client id.
+    frame.put_slice(&[0, 0, 0, 0, 0xff, 0xff]);
+    let version = ApiVersion::new(version);
+    if R::is_flexible(version) {
+        frame.put_u8(0);
+    }
+    request.encode_into(&mut frame, version).expect("the request has only fields of its version");
+    frame.freeze()
+}
+
+/// Takes a frame without its length. Promises: a request that decodes encodes to one that decodes to the same; the gateway's decoder
+/// of Produce agrees with the codec's; native clients can read every batch that Produce takes.
+pub(crate) fn request(data: &[u8]) {
+    let [_, key, _, version, ..] = *data else { return };
+    let (key, version, bytes) = (i16::from(key), i16::from(version), Bytes::copy_from_slice(data));
+    let Some(decoder) = DECODERS.iter().find(|one| one.key == key && one.versions.contains(&version)) else { return };
+    if let Some(again) = (decoder.recode)(key, version, bytes.clone()) {
+        assert_eq!((decoder.recode)(key, version, again.clone()), Some(again));
+    }
+    if key == PRODUCE && (decoder.empty)(key, version).is_some() {
+        let parts = |request: ProduceRequest| -> Vec<_> {
+            let parts = request.topic_data.into_iter().flat_map(|topic| topic.partition_data);
+            parts.map(|part| (part.index, part.records)).collect()
+        };
+        let ours = produce::decode::request(bytes.clone(), version).ok().map(parts);
+        assert_eq!(ours, wire::decode(bytes, version).ok().map(parts));
+        for batch in ours.into_iter().flatten().filter_map(|(_, bytes)| records::checked(bytes, version).ok()) {
+            assert!(batch.records().all(|record| record.is_ok()));
+        }
+    }
+}
+
+/// Makes a request of each kind and version.
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let of = |one: &'static RequestDecoder| one.versions.clone().filter_map(|version| (one.empty)(one.key, version));
+    DECODERS.iter().flat_map(of).map(Vec::from).collect()
+}

@@ -1,0 +1,31 @@
+//! Authorized operations (KIP-430): what the connection's listener allows, as a bit for each of Kafka's ACL operations.
+
+use super::client::Client;
+
+const READ: i32 = 1 << 3;
+const WRITE: i32 = 1 << 4;
+const CREATE: i32 = 1 << 5;
+const DELETE: i32 = 1 << 6;
+const ALTER: i32 = 1 << 7;
+const DESCRIBE: i32 = 1 << 8;
+const CLUSTER_ACTION: i32 = 1 << 9;
+const DESCRIBE_CONFIGS: i32 = 1 << 10;
+const ALTER_CONFIGS: i32 = 1 << 11;
+const IDEMPOTENT_WRITE: i32 = 1 << 12;
+/// Operations that need a listener with `manage`.
+const MANAGING: i32 = CREATE | DELETE | ALTER | CLUSTER_ACTION | ALTER_CONFIGS;
+
+/// Operations that each kind of resource has.
+pub(super) const TOPIC: i32 = READ | WRITE | CREATE | DELETE | ALTER | DESCRIBE | DESCRIBE_CONFIGS | ALTER_CONFIGS;
+pub(super) const GROUP: i32 = READ | DELETE | DESCRIBE;
+pub(super) const CLUSTER: i32 =
+    CREATE | ALTER | DESCRIBE | CLUSTER_ACTION | DESCRIBE_CONFIGS | ALTER_CONFIGS | IDEMPOTENT_WRITE;
+
+/// Picks the operations that a client may use; `i32::MIN` if it did not ask.
+pub(super) fn allowed(client: &Client, operations: i32, is_asked: bool) -> i32 {
+    match (is_asked, client.caller.manages) {
+        (false, _) => i32::MIN,
+        (true, true) => operations,
+        (true, false) => operations & !MANAGING,
+    }
+}

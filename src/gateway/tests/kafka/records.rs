@@ -1,0 +1,154 @@
+//! Produce and Fetch: timestamps, sequences and leader epochs.
+
+use super::{Builder, Client, Compression, batch, local, settle, world};
+use crate::{
+    api::Code,
+    batch::{self, Batch, Producer},
+    gateway::{
+        kafka::wire::{
+            fetch_request::{FetchPartition, FetchRequest, FetchTopic},
+            fetch_response::PartitionData,
+            message,
+            produce_request::{PartitionProduceData, ProduceRequest, TopicProduceData},
+            produce_response::PartitionProduceResponse,
+        },
+        tests::set_role,
+    },
+    types::ProducerId,
+};
+use bytes::Bytes;
+use std::time::Duration;
+
+impl Client {
+    async fn produce(&mut self, records: Bytes) -> PartitionProduceResponse {
+        let partition_data = vec![message!(PartitionProduceData { records: Some(records) })];
+        let topic_data = vec![message!(TopicProduceData { name: "orders".into(), partition_data })];
+        let mut answer = self.ask(12, message!(ProduceRequest { acks: -1, topic_data })).await;
+        answer.responses[0].partition_responses.remove(0)
+    }
+
+    pub(super) async fn fetch(&mut self, mut partition: FetchPartition, rack: &str) -> PartitionData {
+        partition.partition_max_bytes = 1 << 20;
+        let topics = vec![message!(FetchTopic { topic: "orders".into(), partitions: vec![partition] })];
+        self.ask(12, message!(FetchRequest { topics, rack_id: rack.into() })).await.responses[0].partitions.remove(0)
+    }
+}
+
+fn stamped(timestamp: i64) -> Batch {
+    let mut builder = Builder::new(Compression::None);
+    builder.push(timestamp, None, Some(b"value"), &[]).unwrap();
+    builder.build().unwrap()
+}
+
+fn sequenced(epoch: u16, sequence: u32) -> Bytes {
+    stamped(1_000).with_producer(Producer { id: ProducerId(7), epoch, sequence }).into_bytes()
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_append_time_replaces_the_timestamps_of_all_producers() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        assert_eq!(client.produce(batch(1)).await.log_append_time_ms, -1);
+        assert_eq!(client.alter("message.timestamp.type", 0, "LogAppendTime").await, 0);
+        let now = world.gateway.0.env.now_ms().cast_signed();
+        assert_eq!(client.produce(sequenced(0, 0)).await.log_append_time_ms, now);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(client.produce(sequenced(0, 0)).await.log_append_time_ms, now, "a retry");
+        assert_eq!(client.produce(stamped(i64::MAX).into_bytes()).await.error_code, 0);
+        let mut native = world.client().await;
+        native.ask(world.produce(0), Some(batch(1))).await;
+        let forged = stamped(1).with_log_append_time(1).into_bytes();
+        assert_eq!(native.refused(world.produce(0), Some(forged)).await.0, Code::BadBatch);
+        let batches = batch::split(client.fetch(FetchPartition::default(), "").await.records.unwrap());
+        let times: Vec<_> =
+            batches.flat_map(|batch| batch.unwrap().records()).map(|one| one.unwrap().timestamp).collect();
+        assert_eq!(times, [1_000, now, now + 1_000, now + 1_000]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn create_time_is_held_to_the_bounds_of_the_topic() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        assert_eq!(client.alter("message.timestamp.before.max.ms", 0, "500").await, 0);
+        let now = world.gateway.0.env.now_ms().cast_signed();
+        for (timestamp, code) in [(now - 501, 32), (now - 500, 0), (-1, 0), (now + 3_600_000, 0), (now + 3_600_001, 32)]
+        {
+            assert_eq!(client.produce(stamped(timestamp).into_bytes()).await.error_code, code, "{timestamp} at {now}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn sequence_errors_have_kafkas_codes() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        for (what, epoch, sequence, code, offset) in [
+            ("an unknown producer", 0, 3, 59, -1),
+            ("the first", 0, 0, 0, 0),
+            ("the next", 0, 1, 0, 1),
+            ("a retry", 0, 0, 0, 0),
+            ("a gap", 0, 3, 45, -1),
+            ("a new epoch above sequence 0", 1, 2, 45, -1),
+            ("a new epoch", 1, 0, 0, 2),
+            ("a fenced epoch", 0, 2, 47, -1),
+        ] {
+            let answer = client.produce(sequenced(epoch, sequence)).await;
+            assert_eq!((answer.error_code, answer.base_offset), (code, offset), "{what}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fetch_is_checked_against_leader_epochs() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        // Epoch 1 has offsets 0 to 2, epoch 3 has 3 to 5, and epoch 5 none.
+        for term in [3, 5] {
+            client.produce(batch(3)).await;
+            set_role(&world.keepers[0], term - 1, false);
+            settle().await;
+            set_role(&world.keepers[0], term, true);
+            settle().await;
+        }
+        for (last_fetched_epoch, fetch_offset, code, diverging) in [
+            (1, 3, 0, (-1, -1)),
+            (1, 4, 0, (1, 3)),
+            (2, 4, 0, (1, 3)),
+            (3, 9, 0, (3, 6)),
+            (5, 6, 0, (-1, -1)),
+            (6, 6, 1, (-1, -1)),
+            (-1, 9, 1, (-1, -1)),
+        ] {
+            let part = client.fetch(message!(FetchPartition { last_fetched_epoch, fetch_offset }), "").await;
+            let told = (part.error_code, (part.diverging_epoch.epoch, part.diverging_epoch.end_offset));
+            assert_eq!(told, (code, diverging), "offset {fetch_offset} behind epoch {last_fetched_epoch}");
+        }
+        for (current_leader_epoch, code) in [(4, 74), (5, 0), (6, 75)] {
+            assert_eq!(client.fetch(message!(FetchPartition { current_leader_epoch }), "").await.error_code, code);
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_does_not_hear_its_leader_sends_readers_of_its_rack_away() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        client.produce(batch(1)).await;
+        let part = client.fetch(FetchPartition::default(), "a").await;
+        assert_eq!((part.preferred_read_replica, part.records.unwrap().len()), (-1, batch(1).len()));
+        set_role(&world.keepers[0], 2, false);
+        settle().await;
+        assert_eq!(client.fetch(FetchPartition::default(), "a").await.error_code, 6);
+    })
+    .await;
+}

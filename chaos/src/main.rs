@@ -2,10 +2,13 @@
 
 #![allow(clippy::print_stdout, reason = "a command speaks on stdout")]
 
+use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 #[cfg(feature = "sabotage")]
 use highwater_chaos::controls;
 use highwater_chaos::{
+    checker,
+    history::History,
     observe, real,
     sim::{self, Many, Script},
     soak,
@@ -47,6 +50,11 @@ enum Command {
         /// Files, as `sim --keep` writes them
         #[arg(required = true)]
         scripts: Vec<PathBuf>,
+    },
+    /// Judge a history that another client wrote down
+    Check {
+        /// One event of JSON per line, as `sim --history` writes them
+        history: PathBuf,
     },
     /// Plant each known bug and see that histories give it away
     #[cfg(feature = "sabotage")]
@@ -115,6 +123,7 @@ fn main() -> ExitCode {
         Command::Serve { config, facts } => serve(&config, facts.as_deref()),
         Command::Sim(sim) => simulate(&sim),
         Command::Soak(args) => soak::run(&args, say),
+        Command::Check { history } => check(&history),
         Command::Replay { scripts } => replay(&scripts),
         #[cfg(feature = "sabotage")]
         Command::Controls(args) => controls::all(&args, say),
@@ -196,4 +205,16 @@ fn replay(scripts: &[PathBuf]) -> anyhow::Result<bool> {
         good &= script.replay(say)?;
     }
     Ok(good)
+}
+
+fn check(path: &Path) -> anyhow::Result<bool> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let events = serde_json::Deserializer::from_str(&text).into_iter().collect::<Result<_, _>>();
+    let verdict =
+        checker::check(&History { events: events.with_context(|| format!("{} is no history", path.display()))? });
+    verdict.lines().for_each(say);
+    let checker::Verdict { sent, acked, read, ref anomalies, .. } = verdict;
+    say(format!("{sent} sent, {acked} acknowledged, {read} read at the end, {} anomalies", anomalies.len()));
+    anyhow::ensure!(read > 0 || !verdict.is_clean(), "the history has no final read, so no loss could show");
+    Ok(verdict.is_clean())
 }

@@ -1,81 +1,99 @@
-// franz-go. See ../run for what is asked of it.
+// franz-go. ../driver/clients.py describes the verbs.
 package main
 
 import (
+	"bufio"
 	"context"
 	"fmt"
+	"log"
 	"os"
-	"strconv"
+	"os/signal"
 	"strings"
+	"syscall"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-func must(err error) {
+var ctx = context.Background()
+
+func check(err error) {
 	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
+		log.Fatal(err)
 	}
 }
 
-func number(text string) int {
-	n, err := strconv.Atoi(text)
-	must(err)
-	return n
+func must[T any](value T, err error) T {
+	check(err)
+	return value
 }
 
-func produce(servers, topic, codec string, count int, name string) {
+func connect(options ...kgo.Opt) *kgo.Client {
+	return must(kgo.NewClient(append(options, kgo.SeedBrokers(strings.Split(os.Args[2], ",")...))...))
+}
+
+func produce(topic, codec, mode string) {
 	codecs := map[string]kgo.CompressionCodec{
 		"none": kgo.NoCompression(), "gzip": kgo.GzipCompression(), "snappy": kgo.SnappyCompression(),
 		"lz4": kgo.Lz4Compression(), "zstd": kgo.ZstdCompression(),
 	}
-	client, err := kgo.NewClient(kgo.SeedBrokers(strings.Split(servers, ",")...), kgo.ProducerBatchCompression(codecs[codec]))
-	must(err)
-	headers := []kgo.RecordHeader{{Key: "h", Value: []byte("1")}, {Key: "h", Value: []byte("2")}}
-	var records []*kgo.Record
-	for i := 0; i < count; i++ {
-		value := fmt.Sprintf("%s %s %d %s", name, codec, i, strings.Repeat(".", 50))
-		records = append(records, &kgo.Record{Topic: topic, Key: []byte(fmt.Sprintf("k%d", i)), Value: []byte(value), Headers: headers})
+	options := []kgo.Opt{kgo.ProducerBatchCompression(codecs[codec])}
+	if mode != "idempotent" {
+		options = append(options, kgo.DisableIdempotentWrite())
 	}
-	must(client.ProduceSync(context.Background(), records...).FirstErr())
-	client.Close()
+	client := connect(options...)
+	defer client.Close()
+	headers := []kgo.RecordHeader{{Key: "h", Value: []byte("1")}, {Key: "h", Value: []byte("2")}}
+	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
+		key, value, _ := strings.Cut(lines.Text(), "|")
+		record := &kgo.Record{Topic: topic, Key: []byte(key), Value: []byte(value), Headers: headers}
+		client.Produce(ctx, record, func(_ *kgo.Record, err error) { check(err) })
+	}
+	check(client.Flush(ctx))
 }
 
-func consume(servers, topic, group string, count int) {
-	client, err := kgo.NewClient(kgo.SeedBrokers(strings.Split(servers, ",")...), kgo.ConsumerGroup(group), kgo.ConsumeTopics(strings.Split(topic, ",")...),
-		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()), kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll())
-	must(err)
-	got, idle := 0, time.Now().Add(20*time.Second)
-	for time.Now().Before(idle) && (count == 0 || got < count) {
-		most := 500
-		if count > 0 {
-			most = min(most, count-got)
-		}
-		wait, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
-		records := client.PollRecords(wait, most).Records()
-		cancel()
-		for _, record := range records {
-			got++
-			idle = time.Now().Add(20 * time.Second)
-			if count == 0 {
-				idle = time.Now().Add(4 * time.Second)
+func consume(topics, group string) {
+	const often = 500 * time.Millisecond
+	client := connect(kgo.ConsumerGroup(group), kgo.ConsumeTopics(strings.Split(topics, ",")...),
+		kgo.HeartbeatInterval(often), kgo.AutoCommitInterval(often), kgo.FetchMaxWait(often))
+	defer client.Close()
+	running, stop := signal.NotifyContext(ctx, syscall.SIGTERM)
+	defer stop()
+	for running.Err() == nil {
+		fetches := client.PollFetches(running)
+		fetches.EachError(func(topic string, partition int32, err error) { log.Println(topic, partition, err) })
+		for _, record := range fetches.Records() {
+			var headers []string
+			for _, header := range record.Headers {
+				headers = append(headers, header.Key+"="+string(header.Value))
 			}
-			fmt.Printf("%s\t%s\t%d\n", record.Value, record.Key, len(record.Headers))
+			fmt.Printf("%d|%s|%s|%s\n", record.Partition, strings.Join(headers, ","), record.Key, record.Value)
 		}
-		if len(records) > 0 {
-			must(client.CommitRecords(context.Background(), records...))
-		}
-		client.AllowRebalance()
 	}
-	client.Close()
+}
+
+func admin(name string) {
+	client := kadm.NewClient(connect())
+	defer client.Close()
+	must(client.CreateTopic(ctx, 2, 3, nil, name+"-new"))
+	check(must(client.UpdatePartitions(ctx, 2, name+"-kept")).Error())
+	must(client.DeleteTopic(ctx, name+"-old"))
+	fmt.Println(must(client.ListTopics(ctx)).Names())
+	for _, config := range must(client.DescribeTopicConfigs(ctx, name+"-kept"))[0].Configs {
+		fmt.Println(config.Key, config.MaybeValue())
+	}
+	fmt.Println(must(client.ListGroups(ctx)).Groups())
+	must(client.DeleteGroup(ctx, name+"-idle"))
 }
 
 func main() {
-	a := os.Args
-	if a[1] == "produce" {
-		produce(a[2], a[3], a[4], number(a[5]), a[6])
-	} else {
-		consume(a[2], a[3], a[4], number(a[5]))
+	switch words := os.Args[3:]; os.Args[1] {
+	case "produce":
+		produce(words[0], words[1], words[2])
+	case "consume":
+		consume(words[0], words[1])
+	default:
+		admin(words[0])
 	}
 }

@@ -1,42 +1,43 @@
-// kafkajs. See ../run for what is asked of it.
-const { Kafka, CompressionTypes, CompressionCodecs, logLevel } = require('kafkajs')
+// kafkajs.
+const { Kafka, CompressionTypes, CompressionCodecs, ConfigResourceTypes } = require('kafkajs')
+const { brokers, input, terminated, run } = require('./program')
 CompressionCodecs[CompressionTypes.Snappy] = require('kafkajs-snappy')
 
-const [verb, servers, topic, ...rest] = process.argv.slice(2)
-const kafka = new Kafka({ brokers: servers.split(','), logLevel: logLevel.NOTHING, retry: { retries: 15, maxRetryTime: 3000 } })
+const retry = { retries: 100, maxRetryTime: 1000 }
+const kafka = new Kafka({ brokers, retry, connectionTimeout: 10000, logCreator: () => entry => console.error(JSON.stringify(entry.log)) })
 
-async function produce(codec, count, name) {
+async function produce(topic, codec, mode) {
   const compression = { none: CompressionTypes.None, gzip: CompressionTypes.GZIP, snappy: CompressionTypes.Snappy }[codec]
-  if (compression === undefined) process.exit(64) // it has no such codec
-  const producer = kafka.producer({ idempotent: true })
+  const producer = kafka.producer({ idempotent: mode === 'idempotent', retry })
   await producer.connect()
-  const message = i => ({ key: `k${i}`, value: `${name} ${codec} ${i} ${'.'.repeat(50)}`, headers: { h: ['1', '2'] } })
-  await producer.send({ topic, compression, acks: -1, messages: [...Array(Number(count)).keys()].map(message) })
+  for await (const some of input()) {
+    await producer.send({ topic, compression, messages: some.map(one => ({ ...one, headers: { h: ['1', '2'] } })) })
+  }
   await producer.disconnect()
 }
 
-async function consume(group, count) {
-  count = Number(count)
-  const consumer = kafka.consumer({ groupId: group })
-  let got = 0, idle = Date.now() + 20000
+async function consume(topics, groupId) {
+  const consumer = kafka.consumer({ groupId, heartbeatInterval: 500, maxWaitTimeInMs: 500, retry: { retries: 5 } })
   await consumer.connect()
-  await consumer.subscribe({ topic, fromBeginning: true })
+  await consumer.subscribe({ topics: topics.split(','), fromBeginning: true })
   await consumer.run({
-    autoCommit: false,
-    eachBatch: async ({ batch, heartbeat }) => {
-      const taken = batch.messages.slice(0, count ? count - got : undefined)
-      if (taken.length === 0) return
-      got += taken.length
-      idle = Date.now() + (count ? 20000 : 4000)
-      for (const { value, key, headers } of taken) console.log([value, key, Object.values(headers).flat().length].join('\t'))
-      const offset = String(BigInt(taken.at(-1).offset) + 1n)
-      await consumer.commitOffsets([{ topic, partition: batch.partition, offset }])
-      await heartbeat()
-    },
+    eachMessage: async ({ partition, message: { key, value, headers } }) =>
+      console.log([partition, headers.h.map(one => `h=${one}`), key, value].join('|')),
   })
-  while (Date.now() < idle && (count === 0 || got < count)) await new Promise(done => setTimeout(done, 50))
+  await terminated()
   await consumer.disconnect()
 }
 
-const verbs = { produce, consume }
-verbs[verb](...rest).then(() => process.exit(0), error => { console.error(error.message); process.exit(1) })
+async function admin(name) {
+  const client = kafka.admin()
+  await client.connect()
+  await client.createTopics({ topics: [{ topic: `${name}-new`, numPartitions: 2 }] })
+  await client.createPartitions({ topicPartitions: [{ topic: `${name}-kept`, count: 2 }] })
+  await client.deleteTopics({ topics: [`${name}-old`] })
+  const resources = [{ type: ConfigResourceTypes.TOPIC, name: `${name}-kept`, configNames: ['retention.ms'] }]
+  const configs = (await client.describeConfigs({ resources })).resources[0].configEntries
+  console.log(JSON.stringify([await client.listTopics(), configs, await client.listGroups()]))
+  await client.deleteGroups([`${name}-idle`])
+}
+
+run({ produce, consume, admin })

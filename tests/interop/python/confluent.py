@@ -1,35 +1,46 @@
-"""confluent-kafka, which is librdkafka. See ../run for what is asked of it."""
-import sys, time
+"""confluent-kafka, which is librdkafka. ../driver/clients.py describes the verbs."""
+import signal
+import sys
+
 from confluent_kafka import Consumer, Producer
-
-HEADERS = [("h", b"1"), ("h", b"2")]
-
-
-def produce(servers, topic, codec, count, name):
-    config = {"bootstrap.servers": servers, "compression.type": codec, "enable.idempotence": True, "linger.ms": 20}
-    producer, failed = Producer(config), []
-    for i in range(int(count)):
-        done = lambda error, _: failed.append(error) if error else None
-        producer.produce(topic, f"{name} {codec} {i} {'.' * 50}", f"k{i}", headers=HEADERS, on_delivery=done)
-    left = producer.flush(30)
-    if left or failed:
-        sys.exit(f"{left} records without an answer, {len(failed)} failed: {failed[:1]}")
+from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
 
 
-def consume(servers, topic, group, count):
-    config = {"bootstrap.servers": servers, "group.id": group, "auto.offset.reset": "earliest", "enable.auto.commit": False}
-    consumer, count, got, idle = Consumer(config), int(count), 0, time.time() + 20
-    consumer.subscribe(topic.split(","))
-    while time.time() < idle and (count == 0 or got < count):
-        messages = consumer.consume(min(count - got, 100) if count else 100, 0.2)
-        for message in messages:
-            if message.error():
-                sys.exit(str(message.error()))
-            print(message.value().decode(), message.key().decode(), len(message.headers() or []), sep="\t")
-        if messages:
-            got, idle = got + len(messages), time.time() + (4 if count == 0 else 20)
-            consumer.commit(asynchronous=False)
+def produce(servers, topic, codec, mode):
+    producer = Producer({"bootstrap.servers": servers, "compression.type": codec, "enable.idempotence": mode == "idempotent"})
+    errors = []
+    for line in sys.stdin:
+        key, value = line.strip().split("|")
+        producer.produce(topic, value, key, headers=[("h", b"1"), ("h", b"2")], on_delivery=lambda error, _: errors.append(error))
+    producer.flush()
+    sys.exit(next(filter(None, errors), 0))
+
+
+def consume(servers, topics, group):
+    config = {"auto.offset.reset": "earliest", "heartbeat.interval.ms": 500, "auto.commit.interval.ms": 500}
+    consumer, signals = Consumer({"bootstrap.servers": servers, "group.id": group, **config}), []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    consumer.subscribe(topics.split(","))
+    while not signals:
+        if (message := consumer.poll(0.2)) is None:
+            continue
+        if message.error():
+            sys.exit(str(message.error()))
+        headers = ",".join(f"{name}={value.decode()}" for name, value in message.headers())
+        print(f"{message.partition()}|{headers}|{message.key().decode()}|{message.value().decode()}")
     consumer.close()
 
 
-{"produce": produce, "consume": consume}[sys.argv[1]](*sys.argv[2:])
+def admin(servers, name):
+    client = AdminClient({"bootstrap.servers": servers})
+    result = lambda futures: next(iter(futures.values())).result()
+    result(client.create_topics([NewTopic(f"{name}-new", 2)]))
+    result(client.create_partitions([NewPartitions(f"{name}-kept", 2)]))
+    result(client.delete_topics([f"{name}-old"]))
+    print(*client.list_topics().topics)
+    print(result(client.describe_configs([ConfigResource("topic", f"{name}-kept")]))["retention.ms"].value)
+    print(*(group.group_id for group in client.list_consumer_groups().result().valid))
+    result(client.delete_consumer_groups([f"{name}-idle"]))
+
+
+{"produce": produce, "consume": consume, "admin": admin}[sys.argv[1]](*sys.argv[2:])

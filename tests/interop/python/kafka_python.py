@@ -1,31 +1,44 @@
-"""kafka-python. See ../run for what is asked of it."""
-import sys, time
-from kafka import KafkaConsumer, KafkaProducer
+"""kafka-python. ../driver/clients.py describes the verbs."""
+import logging
+import signal
+import sys
 
-HEADERS = [("h", b"1"), ("h", b"2")]
+from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer
+from kafka.admin import ConfigResource, ConfigResourceType
 
 
-def produce(servers, topic, codec, count, name):
-    codec_or_none = None if codec == "none" else codec
-    producer = KafkaProducer(bootstrap_servers=servers.split(","), compression_type=codec_or_none, acks="all", linger_ms=20)
-    value = lambda i: f"{name} {codec} {i} {'.' * 50}".encode()
-    sent = [producer.send(topic, value(i), f"k{i}".encode(), headers=HEADERS) for i in range(int(count))]
-    for record in sent:
-        record.get(30)
+def produce(servers, topic, codec, mode):
+    codec = None if codec == "none" else codec
+    producer = KafkaProducer(bootstrap_servers=servers, compression_type=codec, enable_idempotence=mode == "idempotent")
+    pairs = (line.strip().split(b"|") for line in sys.stdin.buffer)
+    for sent in [producer.send(topic, value, key, headers=[("h", b"1"), ("h", b"2")]) for key, value in pairs]:
+        sent.get()
     producer.close()
 
 
-def consume(servers, topic, group, count):
-    config = dict(bootstrap_servers=servers.split(","), group_id=group, auto_offset_reset="earliest", enable_auto_commit=False)
-    consumer, count, got, idle = KafkaConsumer(*topic.split(","), **config), int(count), 0, time.time() + 20
-    while time.time() < idle and (count == 0 or got < count):
-        most = min(count - got, 500) if count else 500
-        for records in consumer.poll(200, max_records=most).values():
+def consume(servers, topics, group):
+    config = dict(auto_offset_reset="earliest", heartbeat_interval_ms=500, auto_commit_interval_ms=500)
+    consumer, signals = KafkaConsumer(*topics.split(","), bootstrap_servers=servers, group_id=group, **config), []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    while not signals:
+        for records in consumer.poll(1000).values():
             for record in records:
-                got, idle = got + 1, time.time() + (4 if count == 0 else 20)
-                print(record.value.decode(), record.key.decode(), len(record.headers), sep="\t")
-            consumer.commit()
+                headers = ",".join(f"{name}={value.decode()}" for name, value in record.headers)
+                print(f"{record.partition}|{headers}|{record.key.decode()}|{record.value.decode()}")
     consumer.close()
 
 
-{"produce": produce, "consume": consume}[sys.argv[1]](*sys.argv[2:])
+def admin(servers, name):
+    with KafkaAdminClient(bootstrap_servers=servers) as client:
+        client.create_topics({f"{name}-new": {"num_partitions": 2}})
+        client.create_partitions({f"{name}-kept": 2})
+        client.delete_topics([f"{name}-old"])
+        print(*client.list_topics())
+        configs = client.describe_configs([ConfigResource(ConfigResourceType.TOPIC, f"{name}-kept")])
+        print(configs["topic"][f"{name}-kept"]["retention.ms"]["value"])
+        print(*client.list_groups())
+        client.delete_groups([f"{name}-idle"])
+
+
+logging.basicConfig(level=logging.INFO)
+{"produce": produce, "consume": consume, "admin": admin}[sys.argv[1]](sys.argv[2].split(","), *sys.argv[3:])

@@ -154,6 +154,7 @@ impl Broker {
         let Some(topic) = metadata.topic(produce.topic) else { return Ok(()) };
         let newest = batches.iter().map(|batch| batch.header().max_timestamp).max();
         self.check_timestamp(produce.topic, newest.unwrap_or(-1))?;
+        self.check_schedule(produce.topic, batches)?;
         let most = topic.settings.batch_bytes_max() as usize;
         match batches.iter().map(|batch| batch.bytes().len()).max() {
             Some(len) if len > most => Err(Refused::new(

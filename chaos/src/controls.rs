@@ -1,17 +1,15 @@
 //! Negative controls: each plants one bug in the product and has the general checker look at histories. What it does not find
 //! there counts as not found, whatever panicked on the way; only a livelock is caught by itself.
 //!
-//! A control is a kept script in `chaos/controls`, named like its bug: a seed, and the storm that goes for the weakness or the
-//! faults one by one. The same seed is run without the bug first, and must be clean. Where the kept seed shows the bug no longer,
-//! since the product took another course, the next ones are tried; its line says so, and the last one counts them. A control runs in
-//! a process of its own, since a bug stays planted for good. It says which run it begins, so that one without an end is told, as a
-//! livelock, and killed.
+//! A control is a script in `chaos/controls`, named like its bug: the storm that goes for the weakness, or the faults one by one. Seeds
+//! are tried until a history shows the bug; that seed must be clean without it. A control runs in a process of its own, since a bug is
+//! planted in all of it. It says which run it begins, so that one without an end is told, as a livelock, and killed.
 
 use crate::sim::{self, LIVELOCK, Options, Script};
 use anyhow::Context as _;
-use highwater_raft::sabotage::Bug;
 #[cfg(feature = "sabotage")]
-use highwater_raft::sabotage::plant as switch_on;
+use highwater_raft::sabotage;
+use highwater_raft::sabotage::Bug;
 use serde::{Deserialize, Serialize};
 use std::{
     io::{self, BufRead as _, BufReader},
@@ -27,7 +25,7 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/controls");
 /// What a search without a number tries: five times what the hardest control took, and as many as CI's `sim --plant` has.
 const SEARCH: &str = "100";
 
-/// From the kept seed on: so many are tried.
+/// Most seeds that a control tries.
 const TRIES: u64 = 40;
 
 /// Virtual seconds of storm of a control at most: two runs of it, without the bug and with it, take a few seconds.
@@ -42,7 +40,7 @@ const RUN_MAX: Duration = Duration::from_secs(60);
 pub struct Args {
     /// Only these
     pub only: Vec<String>,
-    /// Instead of the kept seeds: from seed 1 on, at most so many
+    /// From seed 1 on, at most so many; default: 40
     #[arg(long, value_name = "RUNS", num_args = 0..=1, require_equals = true, default_missing_value = SEARCH)]
     pub search: Option<u64>,
     /// Without the bugs: from seed 1 on, so many, of which each must be clean
@@ -61,7 +59,7 @@ pub struct Args {
 pub struct One {
     /// Which
     name: String,
-    /// The first seed instead of the kept one
+    /// The first seed instead of the script's
     #[arg(long)]
     seed: Option<u64>,
     /// At most so many
@@ -136,12 +134,17 @@ impl Found {
 /// # Errors
 /// When there is none of this name.
 pub fn plant(name: &str) -> anyhow::Result<()> {
-    switch_on(find(name)?);
+    switch(find(name)?, true);
     Ok(())
 }
 
+#[cfg(feature = "sabotage")]
+fn switch(bug: Bug, on: bool) {
+    if on { sabotage::plant(bug) } else { sabotage::remove(bug) }
+}
+
 #[cfg(not(feature = "sabotage"))]
-fn switch_on(bug: Bug) {
+fn switch(bug: Bug, _: bool) {
     unreachable!("this build has no switch for {}", bug.name());
 }
 
@@ -151,8 +154,8 @@ fn find(name: &str) -> anyhow::Result<Bug> {
     bug.with_context(|| format!("there is no bug {name}: there are {}", names()))
 }
 
-/// Runs one control in this process: its kept seed, without the bug and with it; or from a seed on until a history shows it
-/// or `runs` are over. Prints what was found.
+/// Runs one control in this process: seeds until a history shows the bug or `runs` are over, then that seed without the bug. Prints what
+/// was found.
 ///
 /// # Errors
 /// When there is no such control, or this build cannot replay.
@@ -167,24 +170,12 @@ pub fn one(args: &One, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     let mut run = |found: &mut Found, seed, planted| {
         let seconds = begun.elapsed().as_secs_f64();
         say(serde_json::to_string(&Found { run: Some(Run { seed, planted }), seconds, ..found.clone() })?);
+        switch(bug, planted);
         let outcome = sim::run(&Options { seed, ..script.options() }).map_err(anyhow::Error::msg)?;
-        found.runs += 1;
+        found.runs += u64::from(planted || args.clean);
         anyhow::Ok(outcome)
     };
-    if args.clean || args.seed.is_none() {
-        let runs = if args.clean { args.runs } else { 1 };
-        for seed in first..first + runs {
-            let outcome = run(&mut found, seed, false)?;
-            if !outcome.is_good() {
-                let lines = outcome.verdict.lines().chain(outcome.stuck.clone()).chain(outcome.failures.clone());
-                found.wrong.extend(lines.map(|line| format!("seed {seed}: {line}")));
-            }
-            last = Some(outcome);
-        }
-    }
     if !args.clean {
-        switch_on(bug);
-        found.runs = 0;
         for seed in first..first + args.runs {
             let outcome = run(&mut found, seed, true)?;
             found.beside += outcome.failures.len();
@@ -196,6 +187,15 @@ pub fn one(args: &One, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
                 found.seed = seed;
                 break;
             }
+        }
+    }
+    let clean = if args.clean { first..first + args.runs } else { found.seed.map_or(0..0, |seed| seed..seed + 1) };
+    for seed in clean {
+        let outcome = run(&mut found, seed, false)?;
+        let lines = outcome.verdict.lines().chain(outcome.stuck.clone()).chain(outcome.failures.clone());
+        found.wrong.extend(lines.map(|line| format!("seed {seed}: {line}")));
+        if args.clean {
+            last = Some(outcome);
         }
     }
     found.seconds = begun.elapsed().as_secs_f64();
@@ -251,8 +251,7 @@ pub fn all(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
         }
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::null()).spawn()
     };
-    let kept = args.search.is_none() && args.clean.is_none();
-    let (mut caught, mut good, mut others, mut longest) = (Vec::new(), 0, 0, 0.0_f64);
+    let (mut caught, mut good) = (Vec::new(), 0);
     for some in chosen.chunks(args.jobs.max(1)) {
         let running = some.iter().map(|bug| start(*bug)).collect::<Result<Vec<_>, _>>()?;
         let ended: Vec<_> = std::thread::scope(|scope| {
@@ -263,11 +262,6 @@ pub fn all(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
             let (word, status) = ended?;
             let found = Found::of(&word, status).with_context(|| bug.name())?;
             say(line(*bug, &found, args.clean.is_some()));
-            if let Some(seed) = found.seed.filter(|_| kept && found.runs > 1) {
-                say(format!("  THE KEPT SEED {} DOES NOT SHOW IT: keep seed {seed} instead", seed + 1 - found.runs));
-                others += 1;
-            }
-            longest = longest.max(found.seconds);
             found.wrong.iter().for_each(|wrong| say(format!("  without the bug, {wrong}")));
             caught.extend(found.seed.map(|_| found.runs));
             good += usize::from(found.wrong.is_empty() && (args.clean.is_some() || found.seed.is_some()));
@@ -278,10 +272,6 @@ pub fn all(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     let (of, seconds) = (chosen.len(), begun.elapsed().as_secs());
     say(match args.clean {
         Some(runs) => format!("{good}/{of} clean without their bug over {runs} seeds; {seconds} s"),
-        None if kept => format!(
-            "{}/{of} caught, {others} of them not on their kept seeds; {seconds} s, {longest:.1} s the longest",
-            caught.len()
-        ),
         None => format!("{}/{of} caught; median seeds to catch {median}; {seconds} s", caught.len()),
     });
     Ok(good == of)

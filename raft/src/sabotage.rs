@@ -56,6 +56,12 @@ bugs! {
     GenerationUnchecked = "generation-unchecked",
     /// What was delivered to a subscription does not count.
     CreditOvershot = "credit-overshot",
+    /// Retention goes by the node's wall clock, whatever the other nodes' clocks say.
+    ClockBelieved = "clock-believed",
+    /// Peers let in a node whose disk went back to an older copy.
+    OldDiskVotes = "old-disk-votes",
+    /// A lack of file descriptors counts as a failed disk.
+    NoFilesFatal = "no-files-fatal",
     /// A producer sets no timer for a batch whose linger ends between two looks at the clock.
     LingerForgotten = "linger-forgotten",
     /// A consumer gives up a fetch whose answer is still arriving.
@@ -99,7 +105,12 @@ mod switches {
 
     static PLANTED: AtomicU64 = AtomicU64::new(0);
 
-    /// Plants a bug, for the rest of the process.
+    /// Takes a planted bug out again.
+    pub fn remove(bug: Bug) {
+        PLANTED.fetch_and(!(1 << bug as u32), Relaxed);
+    }
+
+    /// Plants a bug in the whole process.
     pub fn plant(bug: Bug) {
         PLANTED.fetch_or(1 << bug as u32, Relaxed);
     }
@@ -111,7 +122,7 @@ mod switches {
     }
 }
 #[cfg(feature = "sabotage")]
-pub use switches::{on, plant};
+pub use switches::{on, plant, remove};
 
 /// Whether a bug is planted.
 #[cfg(not(feature = "sabotage"))]

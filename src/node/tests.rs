@@ -9,15 +9,13 @@ use crate::{
     },
     partition::{Handle, Produce, ProduceError, Produced, Read, Role, Served},
     runtime::{BytePermit, Env, ReplySlot, TaskSet},
+    testing::{Outage, Server},
     types::{AckLevel, Position, TopicId, TopicPartition},
     wire,
 };
-use highwater_raft::{
-    BootId,
-    testing::{
-        disk::{SimDisk, SimLimits},
-        network::{Hub, Timing},
-    },
+use highwater_raft::testing::{
+    disk::{SimDisk, SimLimits},
+    network::{Hub, Timing},
 };
 use std::collections::BTreeMap;
 use tokio::{task::LocalSet, time::Instant};
@@ -41,19 +39,11 @@ const EPOCH_MS: u64 = 1_700_000_000_000;
 /// From the death of a leader to the next acknowledgement: suspicion, election, and a write.
 const NO_LEADER_MAX: Duration = Duration::from_secs(2);
 
-struct Slot {
-    config: Config,
-    node: Option<Node>,
-    tasks: TaskSet,
-    env: Env,
-    disk: Arc<SimDisk>,
-    lives: u64,
-}
-
 struct World {
     hub: Hub,
     seed: u64,
-    slots: Vec<Slot>,
+    slots: Vec<Server>,
+    lives: u64,
     began: Instant,
     /// What all clocks jumped so far: a node that comes back has the time of the others.
     jumped_ms: std::cell::Cell<i64>,
@@ -86,43 +76,24 @@ impl World {
             config.log.free_bytes_min = 1 << 20;
             set(&mut config);
             let env = Env::simulated(seed + u64::from(id), EPOCH_MS, TaskSet::default());
-            Slot {
-                config,
-                node: None,
-                tasks: TaskSet::default(),
-                env: env.clone(),
-                disk: SimDisk::new(env, SimLimits::default()),
-                lives: 0,
-            }
+            Server::new(config, env, SimLimits::default(), Some(hub.clone()))
         };
         let slots = (1..=nodes).map(slot).collect();
-        Self { hub, seed, slots, began: Instant::now(), jumped_ms: Default::default() }
+        Self { hub, seed, slots, lives: 0, began: Instant::now(), jumped_ms: Default::default() }
     }
 
     async fn start(&mut self, n: usize) {
-        let slot = &mut self.slots[n];
-        slot.lives += 1;
-        slot.tasks = TaskSet::default();
+        self.lives += 1;
+        let tasks = TaskSet::default();
         let now_ms = EPOCH_MS + u64::try_from(self.began.elapsed().as_millis()).unwrap();
-        let env = Env::simulated(self.seed * 1_000 + slot.lives * 10 + n as u64, now_ms, slot.tasks.clone());
+        let env = Env::simulated(self.seed * 1_000 + self.lives, now_ms, tasks.clone());
         env.jump_clock(self.jumped_ms.get());
-        if slot.lives > 1 {
-            slot.disk = slot.disk.restart_losing_unsynced(env.clone());
-        }
-        slot.env = env.clone();
-        let boot = BootId(env.random_u64());
-        let network = self.hub.join(slot.config.node.id.into(), boot, &env);
-        let builder = Node::builder(slot.config.clone()).env(env.clone()).boot(boot);
-        let builder = builder.disk(slot.disk.clone()).network(network);
-        slot.node = Some(slot.tasks.tag(builder.start()).await.unwrap());
+        let node = tasks.tag(self.slots[n].boot(env, tasks.clone()).start()).await.unwrap();
+        self.slots[n].serve(node);
     }
 
     fn crash(&mut self, n: usize) {
-        let slot = &mut self.slots[n];
-        self.hub.cut(slot.config.node.id.into());
-        slot.disk.crash();
-        slot.tasks.crash();
-        slot.node = None;
+        self.slots[n].end(Outage::PowerLost);
     }
 
     /// Moves the wall clocks of all nodes.
@@ -136,7 +107,7 @@ impl World {
     }
 
     fn alive(&self) -> impl Iterator<Item = &Node> {
-        self.slots.iter().filter_map(|slot| slot.node.as_ref())
+        self.slots.iter().filter_map(|slot| slot.node.as_deref())
     }
 
     async fn topic(&self, name: &str, partitions: u32, copies: u32) -> TopicId {

@@ -1,16 +1,14 @@
 //! The cluster of a test: places with disks that outlive the lives in them, a network, and clients that stand outside.
 
-use super::link::{self, SimDialer};
+use super::{Outage, Server, link::SimDialer};
 use crate::{
     client::{Client, Host},
     config::Config,
     node::Node,
     types::{NodeId, TopicName},
-    wire::LinkClosed,
 };
 use futures_util::future::BoxFuture;
 use highwater_raft::{
-    BootId,
     env::{Env, TaskSet},
     testing::{
         disk::{SimDisk, SimLimits},
@@ -119,15 +117,6 @@ impl Drop for End {
     }
 }
 
-/// How a node's life ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outage {
-    /// The process dies; what it wrote is with the operating system.
-    Killed,
-    /// The machine loses power: what was written and not synced is lost, in part or whole, or torn.
-    PowerLost,
-}
-
 /// See the [module](super). Clones are the same cluster.
 #[derive(Clone)]
 pub struct TestCluster(Rc<Inner>);
@@ -143,23 +132,11 @@ struct Inner {
 }
 
 struct Place {
-    disk: Arc<SimDisk>,
-    ended: Option<Outage>,
-    starting: Option<Starting>,
-    life: Option<Life>,
+    server: Server,
+    /// A start goes on for as long as this is there.
+    starting: Option<oneshot::Sender<()>>,
     /// Why the last life ended by itself.
     stopped: Option<String>,
-}
-
-/// A life that has no node yet. Its start goes on for as long as this is there.
-struct Starting {
-    tasks: TaskSet,
-    _goes_on: oneshot::Sender<()>,
-}
-
-struct Life {
-    tasks: TaskSet,
-    node: Rc<Node>,
 }
 
 impl TestCluster {
@@ -190,7 +167,7 @@ impl TestCluster {
 
     /// The node, if it lives.
     pub fn node(&self, node: NodeId) -> Option<Rc<Node>> {
-        self.0.places.borrow().get(&node)?.life.as_ref().map(|life| life.node.clone())
+        self.0.places.borrow().get(&node)?.server.node.clone()
     }
 
     /// Who leads a partition, and lives.
@@ -256,7 +233,7 @@ impl TestCluster {
 
     /// A node's disk: fill it up, stall it, fail it, flip its bits.
     pub fn disk(&self, node: NodeId) -> Arc<SimDisk> {
-        self.0.places.borrow()[&node].disk.clone()
+        self.0.places.borrow()[&node].server.disk.clone()
     }
 
     /// Why a node stopped by itself, if it did and was not started again: after a storage error, for example.
@@ -270,9 +247,9 @@ impl Inner {
         let env = Env::simulated(config.seed, EPOCH_MS, TaskSet::default());
         let hub = Hub::new(env.random_u64(), Timing::default());
         let place = |node| {
-            let disk =
-                SimDisk::new(Env::simulated(env.random_u64(), EPOCH_MS, TaskSet::default()), SimLimits::default());
-            (NodeId(node), Place { disk, ended: None, starting: None, life: None, stopped: None })
+            let own = Env::simulated(env.random_u64(), EPOCH_MS, TaskSet::default());
+            let server = Server::new(config.of(NodeId(node)), own, SimLimits::default(), Some(hub.clone()));
+            (NodeId(node), Place { server, starting: None, stopped: None })
         };
         let places = RefCell::new((1..=u32::from(config.nodes)).map(place).collect());
         Self { env, hub, begun: Instant::now(), config, places, dialers: RefCell::default() }
@@ -287,48 +264,28 @@ impl Inner {
         let now_ms = EPOCH_MS + u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(0);
         let env = Env::simulated(self.env.random_u64(), now_ms, tasks.clone());
         let (goes_on, ended) = oneshot::channel();
-        let disk = {
+        let builder = {
             let mut places = self.places.borrow_mut();
             let place = places.get_mut(&id).ok_or("there is no such node")?;
-            if place.life.is_some() {
+            if place.server.node.is_some() {
                 return Ok(());
             }
             if place.starting.is_some() {
                 return Err("it is being started already".into());
             }
-            place.starting = Some(Starting { tasks: tasks.clone(), _goes_on: goes_on });
-            place.stopped = None;
-            match place.ended {
-                Some(Outage::Killed) => place.disk = place.disk.restart_keeping_unsynced(env.clone()),
-                Some(Outage::PowerLost) => place.disk = place.disk.restart_losing_unsynced(env.clone()),
-                None => {}
-            }
-            place.disk.clone()
+            (place.starting, place.stopped) = (Some(goes_on), None);
+            place.server.boot(env, tasks.clone())
         };
-        let boot = BootId(self.env.random_u64());
-        let network = self.hub.join(id.into(), boot, &env);
-        let builder = Node::builder(self.config.of(id)).env(env).boot(boot).disk(disk).network(network);
-        let builder = builder.native_address(format!("node-{id}"));
         let started = tokio::select! {
             biased;
             _ = ended => return Ok(()),
             started = tasks.tag(builder.start()) => started,
         };
-        if let Some(place) = self.places.borrow_mut().get_mut(&id) {
-            place.starting = None;
-        }
-        let node = match started {
-            Ok(node) => Rc::new(node),
-            Err(error) => {
-                tasks.crash();
-                self.hub.cut(id.into());
-                return Err(error.to_string());
-            }
-        };
-        let door = Rc::downgrade(&node);
-        let closed = move || LinkClosed(format!("node {id} is down"));
-        link::set_door(id.0, Some(Box::new(move || Ok(door.upgrade().ok_or_else(closed)?.local()))));
-        let (runs, cluster) = (node.clone(), Rc::downgrade(self));
+        let node = started.inspect_err(|_| self.end(id, Outage::Killed)).map_err(|error| error.to_string())?;
+        let mut places = self.places.borrow_mut();
+        let place = places.get_mut(&id).ok_or("there is no such node")?;
+        place.starting = None;
+        let (runs, cluster) = (place.server.serve(node), Rc::downgrade(self));
         tasks.spawn_local(async move {
             if let (Err(error), Some(cluster)) = (runs.run().await, cluster.upgrade()) {
                 // Not from within: a task cannot end itself.
@@ -336,16 +293,13 @@ impl Inner {
                 tokio::task::spawn_local(async move { cluster.gave_up(id, &life, error.to_string()) });
             }
         });
-        if let Some(place) = self.places.borrow_mut().get_mut(&id) {
-            place.life = Some(Life { tasks, node });
-        }
         Ok(())
     }
 
     /// A life ended by itself, unless it was ended meanwhile: then another one may have begun.
     fn gave_up(&self, id: NodeId, life: &Weak<Node>, why: String) {
-        let is_it = |known: &Life| std::ptr::eq(Rc::as_ptr(&known.node), life.as_ptr());
-        if !self.places.borrow()[&id].life.as_ref().is_some_and(is_it) {
+        let is_it = |known: &Rc<Node>| std::ptr::eq(Rc::as_ptr(known), life.as_ptr());
+        if !self.places.borrow()[&id].server.node.as_ref().is_some_and(is_it) {
             return;
         }
         self.end(id, Outage::Killed);
@@ -354,23 +308,14 @@ impl Inner {
         }
     }
 
-    /// Links first, then the disk, then whatever ran: nothing that was sent after the end arrives.
+    /// Ends a node that lives or starts, and the connections of clients to it.
     fn end(&self, id: NodeId, outage: Outage) {
-        let (tasks, ended) = {
-            let mut places = self.places.borrow_mut();
-            let Some(place) = places.get_mut(&id) else { return };
-            let (life, starting) = (place.life.take(), place.starting.take());
-            let tasks = life.as_ref().map(|life| &life.tasks).or(starting.as_ref().map(|starting| &starting.tasks));
-            let Some(tasks) = tasks.cloned() else { return };
-            self.hub.cut(id.into());
-            place.disk.crash();
-            place.ended = Some(outage);
-            (tasks, (life, starting))
-        };
-        link::set_door(id.0, None);
-        tasks.crash();
-        drop(ended);
-        self.dialers().iter().for_each(|dialer| dialer.cut(id.0));
+        if let Some(place) = self.places.borrow_mut().get_mut(&id)
+            && (place.starting.take().is_some() || place.server.node.is_some())
+        {
+            place.server.end(outage);
+            self.dialers().iter().for_each(|dialer| dialer.cut(id.0));
+        }
     }
 
     /// A new client's way to the nodes; those of clients that are gone are forgotten.

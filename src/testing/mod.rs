@@ -69,10 +69,14 @@ mod cluster;
 pub mod fuzz;
 pub mod link;
 pub mod quic;
+mod server;
 #[cfg(test)]
 mod tests;
 
-pub use cluster::{Builder, Outage, TestCluster};
+pub use cluster::{Builder, TestCluster};
+pub use server::Outage;
+#[doc(hidden)]
+pub use server::Server;
 
 /// Whether the same seed gives the same run in this build.
 pub const REPLAYS: bool = cfg!(tokio_unstable);

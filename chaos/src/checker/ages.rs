@@ -14,6 +14,8 @@ const READ_US: u64 = 5_000_000;
 const GROUP_US: u64 = 30_000_000;
 /// Longest time without an acknowledgement while a producer's records wait for one.
 const WRITE_US: u64 = 10_000_000;
+/// The same while nothing is wrong and the partition acknowledges the records of others.
+const BEHIND_US: u64 = 2_000_000;
 /// So much later than its producer's patience a record may have its outcome.
 const OUTCOME_US: u64 = 1_000_000;
 /// After a fault whatever is sent may fail for so long …
@@ -168,18 +170,33 @@ impl Ages {
         self.judge_producer(now, whose, found);
         let Some(producer) = self.producers.get_mut(&whose) else { return };
         let Some(sent) = producer.open.remove(&value) else { return };
+        let from = sent.max(producer.last);
         if ok {
             producer.last = now;
         }
         let (process, partition) = whose;
         let patience = self.patience.get(&process).copied().unwrap_or(u64::MAX);
         found.extend(late_outcome(now - sent, patience, process, partition));
+        if ok && self.is_left_behind(partition, from, now) {
+            let text =
+                format!("process {process} waited {} for an acknowledgement while others had theirs", secs(now - from));
+            found.push(anomaly("left behind", partition, text));
+        }
         let led = self.votes.groups.get(partition as usize).and_then(|group| self.led.get(group)?.back().copied());
         let settled = (self.reach.changed + FAULT_US).max(led.unwrap_or(0) + LEADER_US);
         if !ok && settled <= sent && self.since(whose).is_some() {
             let text = format!("process {process}: a record failed after {}, with nothing wrong", secs(now - sent));
             found.push(anomaly("failed for nothing", partition, text));
         }
+    }
+
+    /// Whether, with nothing wrong, the partition acknowledged something in each quarter of the last [`BEHIND_US`] of a wait.
+    fn is_left_behind(&self, partition: Partition, from: u64, now: u64) -> bool {
+        let acked = self.acked.get(&partition).map_or(&[][..], Vec::as_slice);
+        let count = |quarters| acked.partition_point(|(_, at)| *at < now - quarters * BEHIND_US / 4);
+        now - from > BEHIND_US
+            && self.reach.calm().is_some_and(|calm| calm + FAULT_US <= from)
+            && (0..4).all(|quarter| count(quarter) > count(quarter + 1))
     }
 
     /// A reader was given what stands up to an offset.

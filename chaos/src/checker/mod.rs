@@ -32,6 +32,7 @@
 //! | `promises` | durable entries lost | a replica started with less than it had said is on disk |
 //! | | state ahead of its log | a replica started with a state of entries that its log does not have |
 //! | | damaged by itself | a node finds its files damaged, and nobody touched them |
+//! | | stopped by itself | a node ended, and nothing was wrong with its disk |
 //! | `groups` | group lost | a group never got a record of the final read |
 //! | | group unmarked | a group got an offset twice and the later delivery did not say so |
 //! | | ownership overlaps | a member was told to consume what another had been told and had not given up |
@@ -51,6 +52,7 @@
 //! | | attempts lost | a job came with a lower number than its acknowledged failures make |
 //! | | dead-lettered twice, left in two ways, left in none or two ways | a job is not either done or a dead letter, once; or the queue's own counts differ from that |
 //! | `ages` | write gap | a producer's records waited over 10 s for an acknowledgement, while a majority of the partition's voters ran, heard each other and was reached |
+//! | | left behind | a producer had no acknowledgement for 2 s in which others had theirs all along, with nothing wrong |
 //! | | outcome late | a record had no outcome a second after its producer's patience was over |
 //! | | failed for nothing | a record failed, and neither a fault nor a change of leader came shortly before it was sent |
 //! | | read late | a reader was given nothing for 5 s, a group for 30 s, while something acknowledged waited for it and it could have been read |

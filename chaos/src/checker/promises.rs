@@ -1,5 +1,5 @@
 //! What a replica said is on its disk is there when it starts again, its state does not hold more than its log, and a loss of
-//! power damages nothing.
+//! power damages nothing. A node with a sound disk does not stop.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, What};
@@ -21,6 +21,10 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
             What::Tampered => {
                 tampered.insert(node);
                 promises.retain(|_, promise| promise.node != node);
+                continue;
+            }
+            What::Stopped { why, disk_failed: false } if !tampered.contains(&node) => {
+                found.push(anomaly("stopped by itself", 0, format!("node {node}, whose disk is sound: {why}")));
                 continue;
             }
             _ => continue,

@@ -189,8 +189,10 @@ fn retention_takes_nothing_young() {
     let trimmed = |to: u64| saw(1, marks(to, 2, 20));
     assert_eq!(run(vec![(9_000_000, trimmed(1)), (14_000_000, trimmed(2))]), NONE);
     assert_eq!(run(vec![(9_000_000, trimmed(2))]), ["trimmed too early"], "the second is 4 s old");
-    assert_eq!(run(vec![(9_000_000, What::Jumped), (9_000_000, trimmed(2))]), NONE);
-    assert_eq!(run(vec![(9_000_000, trimmed(2)), (9_000_000, What::Jumped)]), ["trimmed too early"]);
+    let wrong = |ahead_ms| run(vec![(9_000_000, What::Clock { ahead_ms }), (9_000_000, trimmed(2))]);
+    assert_eq!([wrong(5_000), wrong(-5_000)], [NONE, NONE]);
+    assert_eq!(wrong(1_000), ["trimmed too early"], "a second explains no four");
+    assert_eq!(wrong(600_000), ["trimmed too early"], "no other node confirms that clock");
     let last = |start, records| What::Final { partition: 0, start, records };
     assert_eq!(run(vec![(9_000_000, last(1, vec![(1, 11)]))]), NONE);
     assert_eq!(run(vec![(9_000_000, last(2, vec![]))]), ["trimmed too early"]);
@@ -351,6 +353,9 @@ fn promises_are_kept() {
     let faulty = saw(1, Fact::Faulty { group: 1, replica: 1, why: "entry 7 is missing".into() });
     assert_eq!(kinds(vec![faulty.clone()]), ["damaged by itself"]);
     assert_eq!(kinds(vec![What::Tampered, faulty]), NONE);
+    let stopped = |disk_failed| kinds(vec![What::Stopped { why: "storage failed".into(), disk_failed }]);
+    assert_eq!(stopped(false), ["stopped by itself"]);
+    assert_eq!(stopped(true), NONE);
 }
 
 #[test]

@@ -1,21 +1,49 @@
 //! Retention takes only what is older than the topic keeps: whenever a log start moves, the youngest record below it is.
 //!
-//! By clocks that do not jump. Whatever a leader with another clock takes is gone for good reasons, so nothing is judged from the
-//! first jump on.
+//! Clocks that are a little ahead, or behind, make records older by as much. A single node whose clock is far ahead changes nothing, as
+//! no other confirms it.
 
 use super::{Anomaly, anomaly, facts::Facts};
 use crate::history::{Event, Fact, Partition, What};
-use std::{collections::BTreeMap, ops::Range};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 /// Clocks of producers and nodes that do not jump differ by less.
 const SLACK_US: u64 = 1_000_000;
+/// Nodes do not believe a clock that is further than this from theirs.
+const BELIEVED_MS: i64 = 61_000;
+
+/// The errors that wall clocks have had so far, in milliseconds.
+#[derive(Default)]
+struct Clocks {
+    behind: i64,
+    /// Node and error.
+    ahead: BTreeSet<(u32, i64)>,
+}
+
+impl Clocks {
+    /// Microseconds by which a record may seem older than it is.
+    fn slack_us(&self) -> u64 {
+        let most_but =
+            |node| self.ahead.iter().filter(|(of, _)| *of != node).map(|(_, ms)| *ms).max().unwrap_or(0).max(0);
+        let believed = self.ahead.iter().filter(|(node, ms)| *ms <= most_but(*node) + BELIEVED_MS);
+        SLACK_US + believed.map(|(_, ms)| *ms).max().unwrap_or(0).max(0).abs_diff(self.behind) * 1_000
+    }
+}
 
 pub(super) fn check(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
     let Some(keeps) = facts.keeps_us else { return };
     let mut starts: BTreeMap<Partition, u64> = BTreeMap::new();
+    let mut clocks = Clocks::default();
     for event in events {
         let (partition, start) = match &event.what {
-            What::Jumped => return,
+            What::Clock { ahead_ms } => {
+                clocks.behind = clocks.behind.min(*ahead_ms);
+                clocks.ahead.insert((event.process, *ahead_ms));
+                continue;
+            }
             // Of other topics nothing goes within a run: their logs start at 0.
             What::Saw { fact: Fact::Marks { partition, log_start, .. }, .. } => (*partition, *log_start),
             What::Final { partition, start, .. } => (*partition, *start),
@@ -27,7 +55,7 @@ pub(super) fn check(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
         }
         let gone = std::mem::replace(before, start)..start;
         if let Some((sent, offset)) = youngest(facts, partition, gone)
-            && event.at.saturating_sub(sent) + SLACK_US < keeps
+            && event.at.saturating_sub(sent) + clocks.slack_us() < keeps
         {
             let text = format!(
                 "offset {offset} was sent at {sent} µs and is below the log start {start} at {} µs; records are kept for {} ms",

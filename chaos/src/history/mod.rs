@@ -342,8 +342,18 @@ pub enum What {
         /// When, microseconds.
         asked: u64,
     },
-    /// A node's wall clock jumped. `process` is the node.
-    Jumped,
+    /// A node's wall clock is wrong from now on. `process` is the node.
+    Clock {
+        /// Its distance from the true time; negative when it is behind.
+        ahead_ms: i64,
+    },
+    /// A node ended without being told to. `process` is the node.
+    Stopped {
+        /// The reason that it gave.
+        why: String,
+        /// Its disk had failed or been full before.
+        disk_failed: bool,
+    },
     /// A fault was made (for reports; the checker does not look).
     Fault {
         /// Which, in words.

@@ -198,6 +198,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
             biased;
             error = listening.failed() => Some(error),
             () = over => None,
+            () = ask_for_leaders(&client), if world.farthest() > 0 => None,
         };
         world.note(process, What::Rests);
         match ended {
@@ -215,6 +216,16 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
     }
     LISTENS.set(None);
     client.close();
+}
+
+/// Asks for metadata for ever, as other users of the same client do: it may hear of a new leader before the old one's last delivery.
+async fn ask_for_leaders(client: &Client) {
+    let absent = "absent".parse().expect("a good name");
+    loop {
+        // The look-up of a topic that is not known refreshes the metadata of all.
+        let _ = client.topic(&absent).await;
+        tokio::time::sleep(AGAIN).await;
+    }
 }
 
 pub(super) fn below(world: &World, limit: u64) -> u32 {

@@ -1,8 +1,6 @@
-//! Faults as data: what a storm draws from its seed, what a script holds, and how each is made.
+//! Faults as data: what a storm draws from its seed, and what a script holds.
 
-use super::{net::Rough, world::World};
 use serde::{Deserialize, Serialize};
-use std::{rc::Rc, time::Duration};
 
 /// A node, by its number or by its role when [`Fault::Choose`] was made last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,54 +24,6 @@ pub enum Role {
     Second,
 }
 
-/// Who has which role in a partition.
-#[derive(Default)]
-pub(super) struct Chosen {
-    partition: u32,
-    /// The leader's life.
-    life: Option<u64>,
-    nodes: Vec<u32>,
-}
-
-impl Chosen {
-    fn node(&self, who: Who) -> Option<u32> {
-        match who {
-            Who::Node(node) => Some(node),
-            Who::Role(role) => self.nodes.get(role as usize).copied(),
-        }
-    }
-
-    /// The leader first; nobody when there is none.
-    fn choose(&mut self, world: &World, partition: u32, draw: u64) -> bool {
-        *self = Chosen { partition, ..Chosen::default() };
-        let Some((life, leader)) = world.leading(partition) else { return false };
-        let mut nodes: Vec<u32> = world.voters_of(partition).into_iter().filter(|node| *node != leader).collect();
-        if !draw.is_multiple_of(2) {
-            nodes.reverse();
-        }
-        nodes.insert(0, leader);
-        world.fault(format!("roles in partition {partition}: {nodes:?}"));
-        (self.life, self.nodes) = (Some(life), nodes);
-        true
-    }
-
-    async fn change(&mut self, world: &World, ms: u64) -> bool {
-        for _ in 0..ms {
-            if let Some((life, leader)) = world.leading(self.partition)
-                && Some(life) != self.life
-                && let Some(place) = self.nodes.iter().position(|node| *node == leader)
-            {
-                self.life = Some(life);
-                self.nodes.swap(0, place);
-                world.fault(format!("roles now: {:?}", self.nodes));
-                return true;
-            }
-            wait(1).await;
-        }
-        false
-    }
-}
-
 /// How a node goes down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -84,6 +34,8 @@ pub enum Loss {
     Power,
     /// The disk with all that is on it.
     Disk,
+    /// All that it wrote since its [backup](Fault::BackUp), which takes the place of its disk.
+    SinceBackup,
 }
 
 /// One fault. Times are virtual milliseconds; nodes count from 1.
@@ -198,6 +150,13 @@ pub enum Fault {
         /// Whose.
         node: u32,
         /// For how long.
+        ms: u64,
+    },
+    /// A node has no file descriptor left for a while (`EMFILE`).
+    NoFiles {
+        /// Id of the node.
+        node: u32,
+        /// Duration of the shortage.
         ms: u64,
     },
     /// The next sync of a disk fails: the node stops, and is started again.
@@ -333,6 +292,11 @@ pub enum Fault {
         /// So many times as long; 1: as usual again.
         times: u32,
     },
+    /// A backup of a node's disk is taken.
+    BackUp {
+        /// Owner of the disk.
+        node: Who,
+    },
     /// A node that is down starts.
     Up {
         /// Which.
@@ -368,7 +332,7 @@ impl Fault {
         "transfer",
     ];
 
-    fn name(&self) -> &'static str {
+    pub(super) fn name(&self) -> &'static str {
         match self {
             Fault::Crash { .. } => "crash",
             Fault::Kill { .. } => "kill",
@@ -403,6 +367,8 @@ impl Fault {
             Fault::Down { .. } => "down",
             Fault::Drag { .. } => "drag",
             Fault::Up { .. } => "up",
+            Fault::NoFiles { .. } => "no_files",
+            Fault::BackUp { .. } => "back_up",
         }
     }
 }
@@ -415,313 +381,4 @@ pub struct Step {
     /// What is done then.
     #[serde(flatten)]
     pub fault: Fault,
-}
-
-/// Below QUIC a connection that breaks is one that hears nothing for so long.
-const GAP_MS: u64 = 700;
-/// The quota of a processor is given anew so often.
-const BEAT_MS: u64 = 100;
-/// How long a replica stays out that failed twice, and its return.
-const STAYS_OUT: Duration = Duration::from_secs(12);
-/// How long it may take until another replica is in the place of one that is damaged.
-const RECOVERS: Duration = Duration::from_secs(20);
-
-pub(super) async fn wait(ms: u64) {
-    tokio::time::sleep(Duration::from_millis(ms)).await;
-}
-
-/// Makes a fault; returns when it is over. It counts when it did something.
-pub(super) async fn make(world: &Rc<World>, chosen: &mut Chosen, fault: &Fault) -> bool {
-    world.fault(serde_json::to_string(fault).unwrap_or_default());
-    let bit = bite(world, chosen, fault.clone()).await;
-    if bit {
-        world.sums.borrow_mut().make(fault.name());
-    }
-    bit
-}
-
-async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
-    match fault {
-        Fault::Crash { node, down_ms } => crash(world, node, down_ms).await,
-        Fault::CrashLeader { partition, down_ms } => match world.leader_of(partition) {
-            Some(node) => crash(world, node, down_ms).await,
-            None => {
-                wait(down_ms).await;
-                false
-            }
-        },
-        Fault::Kill { node, down_ms } => {
-            let bit = world.kill(node);
-            wait(down_ms).await;
-            world.start(node).await;
-            bit
-        }
-        Fault::Blackout { down_ms } => {
-            until_unsynced(world, 1).await;
-            let down = world.everybody().filter(|node| world.crash(*node)).count();
-            world.sums.borrow_mut().blackouts += u64::from(down > 1);
-            wait(down_ms).await;
-            for node in world.everybody() {
-                world.start(node).await;
-            }
-            down > 1
-        }
-        Fault::Alone { node, clients, ms } => {
-            world.isolate(node);
-            if clients {
-                world.part_clients(node, true);
-            }
-            let pairs = others(world, &[node]).into_iter().map(|other| (node, other)).collect();
-            let bit = parted(world, pairs, ms).await;
-            world.part_clients(node, false);
-            bit
-        }
-        Fault::OneWay { from, to, ms } => {
-            world.block(from, to);
-            parted(world, vec![(from, to)], ms).await
-        }
-        Fault::Bridge { node, ms } => {
-            let others = others(world, &[node]);
-            let (left, right) = others.split_at(others.len() / 2);
-            let pairs: Vec<_> = left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))).collect();
-            pairs.iter().for_each(|(a, b)| world.partition(*a, *b));
-            parted(world, pairs, ms).await
-        }
-        Fault::Break { from, to } => {
-            if world.options.full {
-                // QUIC mends what is shorter.
-                world.partition(from, to);
-                world.part_clients(from, true);
-                let bit = parted(world, vec![(from, to)], GAP_MS).await;
-                world.part_clients(from, false);
-                return bit;
-            }
-            world.net.break_connection(from, to);
-            world.cut_clients(from);
-            world.lives(from) && world.lives(to)
-        }
-        Fault::Slow { jitter_ms, break_one_in, ms } => {
-            let usual = world.options.storm.usual();
-            world.net.be(Rough { jitter_ms: usual.jitter_ms.max(jitter_ms), break_one_in, ..usual });
-            world.is_rough(0, 0, true);
-            wait(ms).await;
-            world.net.be(usual);
-            world.is_rough(0, 0, false);
-            jitter_ms > usual.jitter_ms || break_one_in > 0
-        }
-        Fault::LinkQuality { from, to, jitter_ms, lost, twice, late, ms } => {
-            let rough = Rough { jitter_ms, lost, twice, late, ..Rough::default() };
-            world.net.be_between(from, to, rough);
-            // Frames have one quality for all.
-            let (from, to) = if world.options.full { (from, to) } else { (0, 0) };
-            world.is_rough(from, to, true);
-            wait(ms).await;
-            world.net.be_between(from, to, world.options.storm.usual());
-            world.is_rough(from, to, false);
-            // Frames are late at most.
-            jitter_ms > 0 || world.options.full && lost + twice + late > 0
-        }
-        Fault::Pause { node, ms } => {
-            let Some(tasks) = world.tasks_of(node) else { return false };
-            tasks.pause();
-            world.is_ill(node, true);
-            wait(ms).await;
-            tasks.resume();
-            world.is_ill(node, false);
-            true
-        }
-        Fault::Together { faults } => {
-            // Each with roles of its own.
-            let alone = async |fault: &Fault| Box::pin(make(world, &mut Chosen::default(), fault)).await;
-            let bit = futures_util::future::join_all(faults.iter().map(alone)).await;
-            bit.into_iter().filter(|bit| *bit).count() > 1
-        }
-        Fault::Stall { node, ms } => {
-            world.on_disk(node, |disk| disk.stall(Duration::from_millis(ms)));
-            world.is_ill_for(node, Duration::from_millis(ms));
-            world.lives(node)
-        }
-        Fault::Full { node, ms } => {
-            let refused = || world.failures_of(node).full;
-            let before = refused();
-            world.on_disk(node, |disk| disk.fill_up(true));
-            world.is_ill(node, true);
-            wait(ms).await;
-            world.on_disk(node, |disk| disk.fill_up(false));
-            world.is_ill(node, false);
-            refused() > before
-        }
-        // They count when the disk does it: `World::count_failures`.
-        Fault::SyncError { node } => {
-            world.on_disk(node, |disk| disk.fail_next_sync());
-            false
-        }
-        Fault::WriteError { node } => {
-            world.on_disk(node, |disk| disk.fail_next_write());
-            false
-        }
-        Fault::ReadError { node } => {
-            world.on_disk(node, |disk| disk.fail_next_read());
-            world.is_ill_for(node, RECOVERS);
-            false
-        }
-        Fault::Jump { node, by_ms } => world.jump(node, by_ms),
-        Fault::Flip { node, within, draw, down_ms } => {
-            let bit = world.flip(node, &within, draw);
-            world.is_ill_for(node, RECOVERS);
-            world.crash(node);
-            wait(down_ms).await;
-            world.start(node).await;
-            bit
-        }
-        Fault::Wipe { node, down_ms } => {
-            let bit = world.crash(node);
-            world.wipe(node);
-            wait(down_ms).await;
-            world.start(node).await;
-            bit
-        }
-        Fault::WipeNext { draw, within_ms, down_ms } => {
-            for _ in 0..within_ms {
-                if let Some(node) = world.next_to_lose(draw) {
-                    world.fault(format!("node {node} is next to lose its disk"));
-                    return Box::pin(bite(world, chosen, Fault::Wipe { node, down_ms })).await;
-                }
-                wait(1).await;
-            }
-            false
-        }
-        Fault::Deaf { process, ms } => world.deafen(process, Duration::from_millis(ms)).await,
-        Fault::Transfer { partition, unreachable } => transfer(world, partition, unreachable).await,
-        Fault::Stutter { node, stand_ms, ms } => {
-            let mut bit = false;
-            for _ in 0..ms / BEAT_MS {
-                if let Some(tasks) = world.tasks_of(node) {
-                    tasks.pause();
-                    wait(stand_ms.min(BEAT_MS)).await;
-                    tasks.resume();
-                    bit = true;
-                }
-                wait(BEAT_MS.saturating_sub(stand_ms)).await;
-            }
-            bit
-        }
-        Fault::Fail { node, apart_ms, ms } => {
-            world.is_ill_for(node, STAYS_OUT + Duration::from_millis(ms));
-            let first = fail(world, node, apart_ms).await;
-            wait(ms).await;
-            first && fail(world, node, apart_ms).await
-        }
-        Fault::Close { node, patience_ms, down_ms } => {
-            let bit = world.close(node, Duration::from_millis(patience_ms)).await;
-            wait(down_ms).await;
-            world.start(node).await;
-            bit
-        }
-        Fault::Choose { partition, draw } => chosen.choose(world, partition, draw),
-        Fault::ChooseAgain { ms } => chosen.change(world, ms).await,
-        Fault::Cut { node, .. } | Fault::Join { node } | Fault::Down { node, .. } | Fault::Drag { node, .. } => {
-            match chosen.node(node) {
-                Some(node) => lasting(world, node, &fault),
-                None => false,
-            }
-        }
-        Fault::Up { node } => {
-            let Some(node) = chosen.node(node) else { return false };
-            let bit = !world.lives(node);
-            world.start(node).await;
-            bit
-        }
-    }
-}
-
-/// What stays until it is undone.
-fn lasting(world: &World, node: u32, fault: &Fault) -> bool {
-    let lives = world.lives(node);
-    match fault {
-        Fault::Cut { clients, .. } => {
-            world.sums.borrow_mut().partitions += u64::from(lives);
-            world.isolate(node);
-            if *clients {
-                world.part_clients(node, true);
-            }
-        }
-        Fault::Join { .. } => {
-            others(world, &[node]).into_iter().for_each(|other| world.heal_between(node, other));
-            world.part_clients(node, false);
-        }
-        Fault::Down { loses: Loss::Process, .. } => drop(world.kill(node)),
-        Fault::Down { loses, .. } => {
-            world.crash(node);
-            if *loses == Loss::Disk {
-                world.wipe(node);
-            }
-        }
-        Fault::Drag { within, times, .. } => {
-            world.on_disk(node, |disk| disk.drag(within, *times));
-            world.is_dragged(node, *times > 1);
-        }
-        _ => unreachable!("over when it is made"),
-    }
-    lives
-}
-
-/// All replicas of a node fail; gives whether there were any.
-async fn fail(world: &World, node: u32, apart_ms: u64) -> bool {
-    let Some(lives) = world.node(node) else { return false };
-    let groups: Vec<_> = lives.controller().metadata().groups.keys().copied().collect();
-    let mut bit = false;
-    for group in groups {
-        if lives.fail_replica(group) {
-            bit = true;
-            wait(apart_ms).await;
-        }
-    }
-    bit
-}
-
-async fn crash(world: &World, node: u32, down_ms: u64) -> bool {
-    until_unsynced(world, node).await;
-    let bit = world.crash(node);
-    wait(down_ms).await;
-    world.start(node).await;
-    bit
-}
-
-/// Waits until a node has written what it has not synced: a crash in between is the one that hurts.
-async fn until_unsynced(world: &World, node: u32) {
-    for _ in 0..100 {
-        if world.unsynced_bytes(node) > 0 {
-            return;
-        }
-        wait(1).await;
-    }
-}
-
-fn others(world: &World, than: &[u32]) -> Vec<u32> {
-    world.everybody().filter(|node| !than.contains(node)).collect()
-}
-
-/// A while of which some pairs do not hear each other: it counts when both of one live. Others' breaks stay.
-async fn parted(world: &World, pairs: Vec<(u32, u32)>, ms: u64) -> bool {
-    let bit = pairs.iter().any(|(a, b)| world.lives(*a) && world.lives(*b));
-    world.sums.borrow_mut().partitions += u64::from(bit);
-    wait(ms).await;
-    pairs.iter().for_each(|(a, b)| world.heal_between(*a, *b));
-    bit
-}
-
-async fn transfer(world: &Rc<World>, partition: u32, unreachable: bool) -> bool {
-    let Some(from) = world.leader_of(partition) else { return false };
-    let to = from % world.options.nodes + 1;
-    if unreachable {
-        world.sums.borrow_mut().partitions += u64::from(world.lives(to));
-        world.partition(from, to);
-    }
-    let asked = super::clients::transfer(world, partition, to);
-    let done = tokio::time::timeout(Duration::from_secs(3), asked).await.unwrap_or(false);
-    if unreachable {
-        world.heal_between(from, to);
-    }
-    done || unreachable
 }

@@ -16,6 +16,7 @@ mod admins;
 mod clients;
 mod faults;
 mod finish;
+mod inject;
 mod jobs;
 mod many;
 mod nemesis;
@@ -41,7 +42,7 @@ use crate::{
     checker::{self, Verdict},
     history::History,
 };
-use highwater::testing::link;
+use highwater::testing::{self, link};
 use std::{
     cell::{Cell, RefCell},
     panic::{AssertUnwindSafe, catch_unwind},
@@ -212,19 +213,11 @@ pub fn run(options: &Options) -> Result<Outcome, String> {
     Ok(Outcome { verdict: checker::check(&history), stuck, failures, sums, faults, history })
 }
 
-#[cfg(tokio_unstable)]
 fn seeded_runtime(seed: u64) -> Result<tokio::runtime::Runtime, String> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_be_bytes()))
-        .build()
-        .map_err(|error| format!("no runtime: {error}"))
-}
-
-#[cfg(not(tokio_unstable))]
-fn seeded_runtime(_: u64) -> Result<tokio::runtime::Runtime, String> {
-    Err("this build cannot replay a seed: build with `--cfg tokio_unstable` in RUSTFLAGS or .cargo/config.toml".into())
+    if !testing::REPLAYS {
+        return Err(format!("this build cannot replay a seed: {}", testing::HOW_TO_REPLAY));
+    }
+    testing::runtime(seed).map_err(|error| format!("no runtime: {error}"))
 }
 
 #[cfg(test)]

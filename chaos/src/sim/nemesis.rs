@@ -2,7 +2,8 @@
 
 use super::{
     Course,
-    faults::{self, Chosen, Fault, Loss, Role, Step, Who},
+    faults::{Fault, Loss, Role, Step, Who},
+    inject::{self, Chosen},
     net::Rough,
     sometimes::{LOSSY_CRASHES_MIN, PARTITIONS_MIN},
     storm::{Card, Storm},
@@ -39,8 +40,8 @@ pub(super) async fn storm(world: Rc<World>) {
 
 async fn play(world: &Rc<World>, chosen: &mut Chosen, steps: &[Step]) {
     for Step { pause_ms, fault } in steps {
-        faults::wait(*pause_ms).await;
-        faults::make(world, chosen, fault).await;
+        inject::wait(*pause_ms).await;
+        inject::make(world, chosen, fault).await;
     }
 }
 
@@ -59,6 +60,8 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
         let card = lacking(world).unwrap_or_else(|| deck.swap_remove(card));
         let mut steps = match card {
             Card::Group => group(world, &storm),
+            // Peers tell an older disk by its handshake, which frames do not have.
+            Card::OldDisk if world.options.full && world.is_sound() => old_disk(world),
             card => one_or_more(world, draw(world, card)),
         };
         if let Some(first) = steps.first_mut() {
@@ -71,7 +74,7 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
 /// What a storm has on top of its deck where the world is uneven, and is not made for a single weakness.
 fn uneven(storm: &Storm) -> &'static [Card] {
     let has_more = !storm.uneven.is_even() && storm.groups.is_empty();
-    if has_more { &[Card::Stutter, Card::Stutter, Card::Close, Card::Fail] } else { &[] }
+    if has_more { &[Card::Stutter, Card::Stutter, Card::Close, Card::Fail, Card::NoFiles, Card::OldDisk] } else { &[] }
 }
 
 /// Plays what was drawn, and keeps it for a script.
@@ -127,6 +130,19 @@ fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     };
     let follow: Vec<_> = (0..more).map(next).collect();
     [Step { pause_ms: 0, fault }].into_iter().chain(follow).collect()
+}
+
+/// A disk goes back to a backup of an earlier life. Later it is emptied, as the refusal of its peers advises.
+fn old_disk(world: &World) -> Vec<Step> {
+    let node = Who::Node(any(world));
+    let restart = |(pause_ms, loses)| {
+        [Step { pause_ms, fault: Fault::Down { node, loses } }, Step { pause_ms: 100, fault: Fault::Up { node } }]
+    };
+    let lives = [(0, Loss::Process), (3_000, Loss::SinceBackup), (between(world, 500, 3_000), Loss::Disk)];
+    [Step { pause_ms: 0, fault: Fault::BackUp { node } }]
+        .into_iter()
+        .chain(lives.into_iter().flat_map(restart))
+        .collect()
 }
 
 /// One of the storm's groups of faults, with other parts and other pauses.
@@ -199,7 +215,8 @@ fn draw(world: &World, card: Card) -> Fault {
         Card::Close => {
             Fault::Close { node: any(world), patience_ms: between(world, 0, 1_000), down_ms: between(world, 20, 1_000) }
         }
-        Card::Rare | Card::Group => rare(world),
+        Card::NoFiles => Fault::NoFiles { node: any(world), ms: between(world, 100, 3_000) },
+        Card::Rare | Card::Group | Card::OldDisk => rare(world),
         Card::Wide => wide(world),
     }
 }

@@ -15,10 +15,10 @@ use highwater::{
     types,
 };
 use highwater_raft::{
-    BootId, NodeId,
+    NodeId,
     env::{Env, TaskSet},
     testing::{
-        network::{Hub, SimNetwork, Timing},
+        network::{Hub, Timing},
         wire::{LinkQuality, Wire},
     },
     transport::Lane,
@@ -249,23 +249,17 @@ impl Net {
         }
     }
 
-    /// A node's new life on frames.
-    pub(super) fn join(&self, node: u32, boot: BootId, env: &Env) -> Option<Arc<SimNetwork>> {
-        match self {
-            Net::Frames(hub) => Some(hub.join(NodeId(node), boot, env)),
-            Net::Full(lan) => {
-                env.take_sockets_from(lan.wire.join(lan.of(node)));
-                None
-            }
-        }
+    /// The network of frames; `None` in full mode.
+    pub(super) fn hub(&self) -> Option<Hub> {
+        let Net::Frames(hub) = self else { return None };
+        Some(hub.clone())
     }
 
-    /// In full mode: a node's address and what it proves itself with.
-    pub(super) fn place(&self, node: u32) -> Option<(IpAddr, Pem)> {
-        match self {
-            Net::Frames(_) => None,
-            Net::Full(lan) => Some((lan.of(node), lan.certificates.of(types::NodeId(node)))),
-        }
+    /// In full mode: gives a node's life its sockets, and returns its certificates.
+    pub(super) fn plug_in(&self, node: u32, env: &Env) -> Option<Pem> {
+        let Net::Full(lan) = self else { return None };
+        env.take_sockets_from(lan.wire.join(lan.of(node)));
+        Some(lan.certificates.of(types::NodeId(node)))
     }
 
     /// In full mode: where a node is.

@@ -1,7 +1,7 @@
 //! The nodes of a world: their disks, which outlive their lives, and how lives begin and end.
 
 use super::{
-    Options, link,
+    Options,
     net::{self, Net},
     quorum_guard::Damage,
     world::World,
@@ -11,14 +11,13 @@ use highwater::{
     config::{Config, Listener, ListenerKind},
     node::Node,
     runtime::Phase,
-    wire::LinkClosed,
+    testing::{Outage, Server},
 };
 use highwater_raft::{
-    BootId,
     env::{Env, TaskSet},
-    testing::disk::{Failures, SimDisk, SimLimits},
+    testing::disk::{Failures, OldCopy, SimDisk, SimLimits},
 };
-use std::{cell::Cell, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, rc::Rc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 
 /// Wall-clock time at which worlds begin: 2026-01-01.
@@ -37,26 +36,26 @@ async fn closes(node: &Node) {
 
 /// One node's place: its disk outlives its lives.
 pub(super) struct Place {
-    disk: Arc<SimDisk>,
-    /// The last life ended without a loss of power.
-    keeps: bool,
+    server: Server,
+    /// Backup of the disk, to go back to.
+    backup: Option<OldCopy>,
+    /// The disk went back to the backup: peers refuse the node until it has an empty one.
+    went_back: bool,
     starting: bool,
     life: Option<Life>,
 }
 
 impl Place {
     /// With an empty disk; nothing runs.
-    pub(super) fn new(world: &World) -> Self {
-        let disk = SimDisk::new(world.env_of(TaskSet::default()), limits(&world.options));
-        Self { disk, keeps: false, starting: false, life: None }
+    pub(super) fn new(world: &World, id: u32) -> Self {
+        let (config, env) = (config(&world.options, &world.net, id), world.env_of(TaskSet::default()));
+        let server = Server::new(config, env, limits(&world.options), world.net.hub());
+        Self { server, backup: None, went_back: false, starting: false, life: None }
     }
 }
 
 struct Life {
     number: u64,
-    tasks: TaskSet,
-    env: Env,
-    node: Rc<Node>,
     /// It was told to: nobody starts it again.
     closes: Cell<bool>,
 }
@@ -69,7 +68,8 @@ pub(super) async fn start_again(world: std::rc::Weak<World>, mut stops: mpsc::Un
             continue;
         }
         world.fault(format!("node {id} stopped: {why}"));
-        world.end(id, false);
+        world.note(id, What::Stopped { why, disk_failed: world.failures_of(id) != Failures::default() });
+        world.end(id, Outage::PowerLost);
         tokio::time::sleep(Duration::from_millis(500 + world.env.random_below(1_000))).await;
         world.start(id).await;
     }
@@ -86,7 +86,7 @@ impl World {
 
     /// The node, if it lives.
     pub(super) fn node(&self, node: u32) -> Option<Rc<Node>> {
-        self.nodes.borrow().get(&node)?.life.as_ref().map(|life| life.node.clone())
+        self.nodes.borrow().get(&node)?.server.node.clone()
     }
 
     /// Whether the node was told to close.
@@ -100,7 +100,7 @@ impl World {
 
     /// The tasks of a node's life, if it lives.
     pub(super) fn tasks_of(&self, node: u32) -> Option<TaskSet> {
-        self.nodes.borrow().get(&node)?.life.as_ref().map(|life| life.tasks.clone())
+        self.nodes.borrow().get(&node).filter(|place| place.life.is_some()).map(|place| place.server.tasks.clone())
     }
 
     /// Starts a node that is down; tries again when its disk is full or fails.
@@ -141,47 +141,29 @@ impl World {
         self.let_be_late(&tasks);
         if self.wrong_by(id) != 0 {
             env.jump_clock(self.wrong_by(id));
-            self.note(id, What::Jumped);
+            self.note(id, What::Clock { ahead_ms: self.wrong_by(id) });
         }
-        let disk = {
-            let mut nodes = self.nodes.borrow_mut();
-            let place = nodes.get_mut(&id).expect("all nodes have a place");
-            let (lost, torn) = (place.disk.lost_bytes(), place.disk.torn_writes());
-            place.disk = if place.keeps {
-                place.disk.restart_keeping_unsynced(env.clone())
-            } else {
-                place.disk.restart_losing_unsynced(env.clone())
-            };
-            let lost = place.disk.lost_bytes() - lost;
+        let builder = self.on_place(id, |Place { server, .. }| {
+            let (lost, torn) = (server.disk.lost_bytes(), server.disk.torn_writes());
+            let builder = server.boot(env.clone(), tasks.clone());
+            let lost = server.disk.lost_bytes() - lost;
             let mut sums = self.sums.borrow_mut();
             sums.lossy_crashes += u64::from(lost > 0);
             sums.bytes_lost += lost;
-            sums.reach(super::sometimes::TORN, place.disk.torn_writes() - torn);
-            place.disk.clone()
+            sums.reach(super::sometimes::TORN, server.disk.torn_writes() - torn);
+            builder
+        });
+        let builder = match self.net.plug_in(id, &env) {
+            Some(pem) => builder.certificates(pem),
+            None => builder,
         };
-        let boot = BootId(env.random_u64());
-        let builder = Node::builder(config(&self.options, &self.net, id)).env(env.clone()).boot(boot).disk(disk);
-        let builder = match (self.net.join(id, boot, &env), self.net.place(id)) {
-            (Some(network), _) => builder.network(network).native_address(self.net.bootstrap(id)),
-            (None, Some((_, pem))) => builder.certificates(pem),
-            (None, None) => unreachable!("frames or an address"),
-        };
-        let node = match tasks.tag(builder.start()).await {
-            Ok(node) => Rc::new(node),
-            Err(error) => {
-                tasks.crash();
-                return Err(error.to_string());
-            }
-        };
-        let door = Rc::downgrade(&node);
-        link::set_door(
-            id,
-            Some(Box::new(move || match door.upgrade() {
-                Some(node) => Ok(node.local()),
-                None => Err(LinkClosed(format!("node {id} is down"))),
-            })),
-        );
-        let (runs, stopped, gives_up) = (node.clone(), self.stopped.clone(), self.gives_up(number));
+        let node =
+            tasks.tag(builder.start()).await.inspect_err(|_| tasks.crash()).map_err(|error| error.to_string())?;
+        let runs = self.on_place(id, |place| {
+            place.life = Some(Life { number, closes: Cell::default() });
+            place.server.serve(node)
+        });
+        let (stopped, gives_up) = (self.stopped.clone(), self.gives_up(number));
         tasks.spawn_local(async move {
             let ran = tokio::select! {
                 biased;
@@ -192,9 +174,6 @@ impl World {
             let why = ran.err().map_or_else(|| "it was closed".into(), |error| error.to_string());
             let _ = stopped.send((id, number, why));
         });
-        if let Some(place) = self.nodes.borrow_mut().get_mut(&id) {
-            place.life = Some(Life { number, tasks, env, node, closes: Cell::default() });
-        }
         self.fault(format!("node {id} is up"));
         self.is_up(id, true);
         Ok(())
@@ -202,7 +181,7 @@ impl World {
 
     /// Power is lost: links first, then the disk, then whatever ran. Gives whether the node lived.
     pub(super) fn crash(&self, id: u32) -> bool {
-        let lived = self.end(id, false);
+        let lived = self.end(id, Outage::PowerLost);
         if lived {
             self.sums.borrow_mut().crashes += 1;
             self.fault(format!("node {id} loses power"));
@@ -212,7 +191,7 @@ impl World {
 
     /// The process ends, the machine does not. Gives whether the node lived.
     pub(super) fn kill(&self, id: u32) -> bool {
-        let lived = self.end(id, true);
+        let lived = self.end(id, Outage::Killed);
         if lived {
             self.fault(format!("node {id} is killed"));
         }
@@ -235,21 +214,18 @@ impl World {
         self.kill(id)
     }
 
-    fn end(&self, id: u32, keeps: bool) -> bool {
+    fn on_place<T>(&self, id: u32, act: impl FnOnce(&mut Place) -> T) -> T {
+        act(self.nodes.borrow_mut().get_mut(&id).expect("all nodes have a place"))
+    }
+
+    fn end(&self, id: u32, outage: Outage) -> bool {
         self.note_known(id);
-        let life = {
-            let mut nodes = self.nodes.borrow_mut();
-            let Some(place) = nodes.get_mut(&id) else { return false };
-            let Some(life) = place.life.take() else { return false };
-            self.net.cut(id);
-            place.disk.crash();
-            place.keeps = keeps;
-            life
-        };
+        if self.nodes.borrow_mut().get_mut(&id).and_then(|place| place.life.take()).is_none() {
+            return false;
+        }
+        self.net.cut(id);
+        self.on_place(id, |place| place.server.end(outage));
         self.is_up(id, false);
-        link::set_door(id, None);
-        life.tasks.crash();
-        drop(life);
         if !self.options.full {
             // Below QUIC nobody tells them.
             self.cut_clients(id);
@@ -264,9 +240,29 @@ impl World {
         self.failed.borrow_mut().remove(&id);
         self.count_failures(id);
         let disk = SimDisk::new(self.env_of(TaskSet::default()), limits(&self.options));
-        if let Some(place) = self.nodes.borrow_mut().get_mut(&id) {
-            place.disk = disk;
+        let went_back = self.on_place(id, |place| {
+            (place.server.disk, place.backup) = (disk, None);
+            std::mem::take(&mut place.went_back)
+        });
+        if went_back {
+            self.is_ill(id, false);
         }
+    }
+
+    /// Takes a backup of a node's disk.
+    pub(super) fn back_up(&self, id: u32) {
+        self.on_place(id, |place| place.backup = Some(place.server.disk.copy()));
+    }
+
+    /// Puts the backup in the place of the disk of a node that is down, if there is one.
+    pub(super) fn go_back(&self, id: u32) {
+        let Some(backup) = self.on_place(id, |place| place.backup.take()) else { return };
+        let env = self.env_of(TaskSet::default());
+        self.on_place(id, |place| {
+            (place.server.disk, place.went_back) = (place.server.disk.restart_from(&backup, env), true)
+        });
+        self.note(id, What::Tampered);
+        self.is_ill(id, true);
     }
 
     /// A bit of one of the node's files turns, if it has such a file.
@@ -298,12 +294,12 @@ impl World {
     pub(super) fn unsynced_bytes(&self, node: u32) -> u64 {
         let nodes = self.nodes.borrow();
         let life = nodes.get(&node).filter(|place| place.life.is_some());
-        life.map_or(0, |place| place.disk.unsynced_bytes())
+        life.map_or(0, |place| place.server.disk.unsynced_bytes())
     }
 
     /// Does something to a node's disk.
     pub(super) fn on_disk(&self, node: u32, act: impl FnOnce(&SimDisk)) {
-        let disk = self.nodes.borrow().get(&node).map(|place| place.disk.clone());
+        let disk = self.nodes.borrow().get(&node).map(|place| place.server.disk.clone());
         if let Some(disk) = disk {
             act(&disk);
         }
@@ -311,7 +307,7 @@ impl World {
 
     /// What a node's disk did wrong so far.
     pub(super) fn failures_of(&self, node: u32) -> Failures {
-        self.nodes.borrow().get(&node).map(|place| place.disk.failures()).unwrap_or_default()
+        self.nodes.borrow().get(&node).map(|place| place.server.disk.failures()).unwrap_or_default()
     }
 
     /// What a failing disk leaves may look like damage: that nobody touched it is said no more.
@@ -334,9 +330,9 @@ impl World {
 
     pub(super) fn jump(&self, node: u32, ms: i64) -> bool {
         let nodes = self.nodes.borrow();
-        let Some(life) = nodes.get(&node).and_then(|place| place.life.as_ref()) else { return false };
-        life.env.jump_clock(ms);
-        self.note(node, What::Jumped);
+        let Some(Place { server, .. }) = nodes.get(&node).filter(|place| place.life.is_some()) else { return false };
+        server.env.jump_clock(ms);
+        self.note(node, What::Clock { ahead_ms: server.env.now_ms().wrapping_sub(self.env.now_ms()).cast_signed() });
         ms != 0
     }
 }

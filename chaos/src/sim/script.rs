@@ -4,18 +4,22 @@ use super::{Course, Options, Outcome, Step, Storm, run};
 use serde::{Deserialize, Serialize};
 use std::{path::Path, rc::Rc, sync::Arc};
 
+/// Most seeds under which a script is run until it reaches the states that it is kept for.
+const TRIES: u64 = 40;
+
 /// A run as a file: one JSON object.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Script {
     /// What it showed when it was kept.
     pub about: String,
-    /// The seed of everything but the faults.
+    /// First seed of everything but the faults; 0 if absent.
+    #[serde(default)]
     pub seed: u64,
-    /// Seeds whose ordinary storms showed it: they are run again too. What they no longer reach, the script stands in for.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub found_by: Vec<u64>,
     /// Nodes.
     pub nodes: u32,
+    /// Partitions of the topic; two, if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub partitions: Option<u32>,
     /// Virtual seconds of storm.
     pub seconds: u64,
     /// Records older than this go.
@@ -50,8 +54,8 @@ impl Script {
         Script {
             about: outcome.verdict.lines().next().unwrap_or_default(),
             seed: options.seed,
-            found_by: Vec::new(),
             nodes: options.nodes,
+            partitions: Some(options.partitions),
             seconds: options.seconds,
             retention_ms: options.retention_ms,
             full: options.full,
@@ -73,41 +77,34 @@ impl Script {
         Ok(format!("{head}[\n    {}\n  ]\n}}\n", faults.join(",\n    ")))
     }
 
-    /// Runs it, and the seeds that found it with the storms that they draw today, and tells.
+    /// Runs it under one seed after the other until a run reaches all that it is kept for, and tells. Each run must be good.
     ///
     /// # Errors
     /// When this build cannot replay.
     pub fn replay(&self, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
-        let again = |options: &Options| run(options).map_err(anyhow::Error::msg);
-        let mut good = self.judge(&again(&self.options())?, &mut say);
-        for seed in &self.found_by {
-            good &= self.judge_seed(*seed, &again(&Options::new(*seed))?, &mut say);
+        Ok(self.judge(&self.search(TRIES)?, &mut say))
+    }
+
+    /// Returns the first run that is wrong or misses nothing, or else the last of `tries`.
+    fn search(&self, tries: u64) -> anyhow::Result<(u64, Outcome)> {
+        let mut seed = self.seed;
+        loop {
+            let outcome = run(&Options { seed, ..self.options() }).map_err(anyhow::Error::msg)?;
+            if !outcome.is_good() || self.missed(&outcome).is_empty() || seed + 1 >= self.seed + tries {
+                return Ok((seed, outcome));
+            }
+            seed += 1;
         }
-        Ok(good)
     }
 
     /// Tells what came of it. A state that it is kept for and reaches no more is a failure.
-    fn judge(&self, outcome: &Outcome, say: &mut impl FnMut(String)) -> bool {
+    fn judge(&self, (seed, outcome): &(u64, Outcome), say: &mut impl FnMut(String)) -> bool {
         let missed = self.missed(outcome);
         missed.iter().for_each(|what| say(format!("  ERROR: no longer reached: {what}")));
         let good = outcome.is_good() && missed.is_empty();
-        say(format!("  {} hash {:016x}", if good { "ok" } else { "WRONG" }, outcome.history.hash()));
+        say(format!("  {} hash {:016x} seed {seed}", if good { "ok" } else { "WRONG" }, outcome.history.hash()));
         tell_wrong(outcome, say);
         good
-    }
-
-    /// The same of a seed that found it: what that no longer reaches is told.
-    fn judge_seed(&self, seed: u64, outcome: &Outcome, say: &mut impl FnMut(String)) -> bool {
-        let missed = self.missed(outcome);
-        say(match (outcome.is_good(), &missed[..]) {
-            (false, _) => format!("  seed {seed} WRONG"),
-            (true, []) => format!("  seed {seed} ok"),
-            (true, missed) => {
-                format!("  seed {seed} ok, and no longer reaches {missed:?}: the script stands in for it")
-            }
-        });
-        tell_wrong(outcome, say);
-        outcome.is_good()
     }
 
     fn missed(&self, outcome: &Outcome) -> Vec<&str> {
@@ -118,6 +115,7 @@ impl Script {
     pub fn options(&self) -> Options {
         Options {
             nodes: self.nodes,
+            partitions: self.partitions.unwrap_or(2),
             seconds: self.seconds,
             retention_ms: self.retention_ms,
             full: self.full,
@@ -167,24 +165,16 @@ mod tests {
     }
 
     #[test]
-    fn a_script_that_misses_what_it_is_kept_for_fails_and_a_seed_that_does_is_told() {
+    fn a_script_that_misses_what_it_is_kept_for_fails() {
         let mut lines = Vec::new();
         assert!(script(&["crash"]).replay(|line| lines.push(line)).unwrap(), "{lines:?}");
         assert!(lines.len() == 1 && lines[0].starts_with("  ok hash "), "{lines:?}");
 
         lines.clear();
         let misses = script(&["crash", "wipe"]);
-        assert!(!misses.replay(|line| lines.push(line)).unwrap());
+        assert!(!misses.judge(&misses.search(2).unwrap(), &mut |line| lines.push(line)));
         assert_eq!(lines[0], "  ERROR: no longer reached: wipe");
         assert!(lines.len() == 2 && lines[1].starts_with("  WRONG hash "), "{lines:?}");
-
-        let mut outcome = run(&misses.options()).unwrap();
-        lines.clear();
-        assert!(misses.judge_seed(7, &outcome, &mut |line| lines.push(line)));
-        assert_eq!(lines, ["  seed 7 ok, and no longer reaches [\"wipe\"]: the script stands in for it"]);
-        outcome.stuck = Some("waited 90 virtual s".into());
-        lines.clear();
-        assert!(!misses.judge_seed(7, &outcome, &mut |line| lines.push(line)));
-        assert_eq!(lines, ["  seed 7 WRONG", "  waited 90 virtual s"]);
+        assert!(lines[1].ends_with("seed 2"), "{lines:?}");
     }
 }

@@ -40,6 +40,10 @@ pub enum Card {
     Fail,
     /// A node closes, which is given up in the middle.
     Close,
+    /// A node runs out of file descriptors.
+    NoFiles,
+    /// A disk goes back to a backup, and is emptied a while later.
+    OldDisk,
     /// One of those that only wide storms have.
     Wide,
     /// One of the storm's [groups](Storm::groups).

@@ -1,7 +1,7 @@
 //! The world of one run: nodes with their disks and lives, the network, the history, and what all tasks ask of them.
 
 use super::{
-    Options, Step, Sums, admins, clients, finish, jobs, link, nemesis,
+    Options, Step, Sums, admins, clients, finish, jobs, nemesis,
     net::{Net, Way},
     nodes::{EPOCH_MS, Place, start_again},
     pipeline,
@@ -129,7 +129,6 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
     for node in world.everybody() {
         world.crash(node);
         world.count_failures(node);
-        link::set_door(node, None);
     }
     let mut sums = world.sums.borrow().clone();
     world.net.reached().into_iter().for_each(|(what, times)| sums.reach(what, times));
@@ -140,7 +139,7 @@ pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Opt
 async fn live(world: &Rc<World>) -> Result<(), String> {
     bounded("the nodes to make a cluster with a topic", async {
         for node in world.everybody() {
-            world.nodes.borrow_mut().insert(node, Place::new(world));
+            world.nodes.borrow_mut().insert(node, Place::new(world, node));
         }
         let starting = world.everybody().map(|node| world.start(node));
         futures_util::future::join_all(starting).await;

@@ -1,6 +1,7 @@
 //! A disk that waits while no file descriptor is left: that says nothing of the disk, and it passes.
 
 use super::{Disk, File};
+use crate::sabotage::{self, Bug};
 use futures_util::future::BoxFuture;
 use std::{io, sync::Arc, time::Duration};
 
@@ -22,7 +23,7 @@ async fn patiently<'a, T>(path: &str, ask: impl Fn() -> BoxFuture<'a, io::Result
     let mut tries = 0_u32;
     loop {
         match ask().await {
-            Err(error) if is_out_of_files(&error) => {
+            Err(error) if is_out_of_files(&error) && !sabotage::on(Bug::NoFilesFatal) => {
                 if tries.is_multiple_of(WARN_EACH) {
                     tracing::warn!(path, %error, "no file descriptor is left, the log waits for one: raise the limit of open files");
                 }

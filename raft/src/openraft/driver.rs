@@ -61,6 +61,9 @@ const TRIES_APART: u32 = 4;
 /// How long others are told that the replica that led them has ended. Who is away for longer has lost its leader otherwise.
 const ASKED_AT_MOST: Duration = Duration::from_secs(60);
 
+/// Simulation: the detector's thread wakes the drivers of all groups at once, and on a busy node so many run before this one.
+const DRIVERS_BEFORE: u32 = 50;
+
 type Lives = BTreeMap<NodeId, Life>;
 
 struct Driver {
@@ -139,7 +142,11 @@ pub(super) async fn drive(replica: Arc<Replica>, mut commands: mpsc::UnboundedRe
             biased;
             Some(command) = commands.recv() => driver.obey(&command),
             changed = roles.changed() => if changed.is_err() { return },
-            changed = lives.changed() => if changed.is_err() { return },
+            changed = lives.changed() => match (changed, replica.env.dawdle()) {
+                (Err(_), _) => return,
+                (Ok(()), Some(time)) => tokio::time::sleep(time * DRIVERS_BEFORE).await,
+                (Ok(()), None) => {}
+            },
             changed = stirred.changed(), if idle => if changed.is_err() { return },
             () = sleep_until(next), if next.is_some() => {}
         }

@@ -1,6 +1,11 @@
 //! Whether this node's wall clock is to be believed. What goes by a wrong one is gone on all replicas.
 
-use crate::{limits, peer::clocks::Others, types::NodeId};
+use crate::{
+    limits,
+    peer::clocks::Others,
+    sabotage::{self, Bug},
+    types::NodeId,
+};
 use tokio::time::Instant;
 
 /// Why a clock is not believed.
@@ -40,7 +45,7 @@ impl Watch {
             (None, None) => {}
         }
         self.doubt = doubt;
-        self.doubt.is_none().then_some(now_ms)
+        (self.doubt.is_none() || sabotage::on(Bug::ClockBelieved)).then_some(now_ms)
     }
 
     fn look(&mut self, at: Instant, now_ms: u64, others: &Others) -> Option<Doubt> {

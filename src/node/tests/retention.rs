@@ -13,7 +13,7 @@ fn small(config: &mut Config) {
 }
 
 /// Bytes in the segments of a partition's replica.
-fn segments(slot: &Slot, handle: &Handle) -> u64 {
+fn segments(slot: &Server, handle: &Handle) -> u64 {
     let folder = format!("groups/{:016x}-", handle.group().0);
     let files = slot.disk.files();
     files.iter().filter(|(path, _)| path.starts_with(&folder) && path.ends_with(".seg")).map(|(_, len)| len).sum()
@@ -33,8 +33,8 @@ fn check(good: bool, said: impl std::fmt::Debug) -> Result<(), String> {
     good.then_some(()).ok_or_else(|| format!("{said:?}"))
 }
 
-fn replicas(world: &World, partition: TopicPartition) -> Vec<(&Slot, Handle)> {
-    let found = |slot: &Slot| slot.node.as_ref()?.partitions().find(partition);
+fn replicas(world: &World, partition: TopicPartition) -> Vec<(&Server, Handle)> {
+    let found = |slot: &Server| slot.node.as_ref()?.partitions().find(partition);
     world.slots.iter().filter_map(|slot| Some((slot, found(slot)?))).collect()
 }
 

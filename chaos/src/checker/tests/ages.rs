@@ -128,3 +128,15 @@ fn a_group_that_elects_again_and_again_needs_a_reason() {
     assert_eq!(found([some(6.0), vec![(7.0, 0, reach(&[1, 2], &[]))]].concat(), 20.0), NONE);
     assert_eq!(found([some(6.0), vec![(9.0, 51, What::Transfer { partition: 0 })]].concat(), 20.0), NONE);
 }
+
+#[test]
+fn a_producer_that_waits_while_others_are_acknowledged_is_left_behind() {
+    let waits = |others: u32| {
+        let other =
+            |n: u32| [send(10.0, n.into()), ok(10.0 + 0.3 * f64::from(n), n.into())].map(|(at, _, what)| (at, 2, what));
+        (1..=others).flat_map(other).chain([rests(0.0), send(10.0, 20), ok(13.0, 20)]).collect::<Vec<_>>()
+    };
+    assert_eq!(found(waits(9), 14.0), ["left behind"]);
+    assert_eq!(found(waits(3), 14.0), NONE, "the others waited too");
+    assert_eq!(found([waits(9), vec![(9.0, 0, reach(&[1, 2], &[]))]].concat(), 14.0), NONE, "a node fell");
+}

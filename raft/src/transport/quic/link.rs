@@ -172,6 +172,7 @@ impl Link {
         let mut newest = lock(&self.directory);
         if let Some((known, of, at)) = *newest
             && known == directory
+            && !sabotage::on(Bug::OldDiskVotes)
             && (start < at || (start == at && boot != of))
         {
             return Some((start, at));

@@ -1,0 +1,87 @@
+//! Simulated server: a disk, and the lives of one node on it. Every simulated cluster starts, crashes and restarts its nodes here.
+
+use super::link;
+use crate::{
+    config::Config,
+    node::{self, Node},
+    wire::LinkClosed,
+};
+use highwater_raft::{
+    BootId,
+    env::{Env, TaskSet},
+    testing::{
+        disk::{SimDisk, SimLimits},
+        network::Hub,
+    },
+};
+use std::{rc::Rc, sync::Arc};
+
+/// How a node's life ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// The process dies; what it wrote is with the operating system.
+    Killed,
+    /// The machine loses power: what was written and not synced is lost, in part or whole, or torn.
+    PowerLost,
+}
+
+/// Simulated server of one node.
+pub struct Server {
+    /// Config of the next life.
+    pub config: Config,
+    /// Disk, which outlives all lives. It may be replaced while the node is down.
+    pub disk: Arc<SimDisk>,
+    /// Clock and randomness of the present or the last life.
+    pub env: Env,
+    /// Tasks of the present or the last life.
+    pub tasks: TaskSet,
+    /// Node of the present life, once it has started.
+    pub node: Option<Rc<Node>>,
+    /// Network of whole frames; without one the node speaks QUIC over the sockets of its `env`.
+    hub: Option<Hub>,
+    last_outage: Outage,
+}
+
+impl Server {
+    /// Makes a server with an empty disk; nothing runs on it.
+    pub fn new(config: Config, env: Env, limits: SimLimits, hub: Option<Hub>) -> Self {
+        let disk = SimDisk::new(env.clone(), limits);
+        Self { config, disk, env, tasks: TaskSet::default(), node: None, hub, last_outage: Outage::Killed }
+    }
+
+    /// Begins a life with what the disk kept. The caller starts the builder within `tasks`, and hands the node to [`Self::serve`].
+    pub fn boot(&mut self, env: Env, tasks: TaskSet) -> node::Builder {
+        self.disk = match self.last_outage {
+            Outage::Killed => self.disk.restart_keeping_unsynced(env.clone()),
+            Outage::PowerLost => self.disk.restart_losing_unsynced(env.clone()),
+        };
+        (self.env, self.tasks) = (env.clone(), tasks);
+        let (id, boot) = (self.config.node.id, BootId(env.random_u64()));
+        let builder = Node::builder(self.config.clone()).env(env).boot(boot).disk(self.disk.clone());
+        match &self.hub {
+            Some(hub) => builder.network(hub.join(id.into(), boot, &self.env)).native_address(format!("node-{id}")),
+            None => builder,
+        }
+    }
+
+    /// Lets simulated clients reach the node that has started.
+    pub fn serve(&mut self, node: Node) -> Rc<Node> {
+        let (id, node) = (self.config.node.id, Rc::new(node));
+        let door = Rc::downgrade(&node);
+        let closed = move || LinkClosed(format!("node {id} is down"));
+        link::set_door(id.0, Some(Box::new(move || Ok(door.upgrade().ok_or_else(closed)?.local()))));
+        self.node.insert(node).clone()
+    }
+
+    /// Ends the life: links first, then the disk, then its tasks, so that nothing that it does afterwards arrives anywhere.
+    pub fn end(&mut self, outage: Outage) {
+        let id = self.config.node.id;
+        if let Some(hub) = &self.hub {
+            hub.cut(id.into());
+        }
+        link::set_door(id.0, None);
+        self.disk.crash();
+        self.tasks.crash();
+        (self.node, self.last_outage) = (None, outage);
+    }
+}

@@ -1,7 +1,7 @@
 //! What to do about an error: for the program that got it ([`Reaction`]) and for the person who reads it.
 //!
 //! Every public error enum of the workspace implements [`Advice`] by a `match` that names each variant, so that a new
-//! variant does not compile before somebody has thought about both. `tests/tidy.rs` holds this. Those of `highwater-raft`,
+//! variant does not compile before somebody has thought about both. Those of `highwater-raft`,
 //! which stands below the trait, do so in `raft.rs`.
 
 #[cfg(feature = "node")]

@@ -16,6 +16,7 @@ pub use queues::{Acquired, Leaseholder};
 
 use crate::{
     api::{self, Code, Done, Message, Refused},
+    auth::{self, Caller},
     config::Config,
     consumer_group::Groups,
     controller::{
@@ -42,9 +43,11 @@ const COMMAND_WAIT: Duration = Duration::from_secs(8);
 #[cfg(test)]
 const _: () = assert!(COMMAND_WAIT.as_secs() + 1 < crate::client::REQUEST_TIMEOUT.as_secs());
 
-/// Handle for all that clients ask of a node. Clones share everything.
+/// Handle for all that clients ask of a node. Clones share everything; each connection has one that names its [`Caller`].
 #[derive(Clone)]
 pub struct Broker {
+    /// Client on whose behalf all calls of this handle are made.
+    caller: Arc<Caller>,
     /// Clock, randomness and tasks.
     pub(super) env: Env,
     /// Configuration of the node: the cluster's name, and defaults for requests.
@@ -75,6 +78,7 @@ impl Broker {
         responses: BytePool,
     ) -> Self {
         Self {
+            caller: Arc::new(Caller::in_process()),
             env,
             config: Arc::new(config.clone()),
             metrics,
@@ -86,6 +90,17 @@ impl Broker {
             tokens: Arc::default(),
             waiting: Arc::default(),
         }
+    }
+
+    /// Makes the handle for one client, once its handshake has told who it is.
+    #[must_use]
+    pub fn for_caller(&self, caller: Caller) -> Self {
+        Self { caller: Arc::new(caller), ..self.clone() }
+    }
+
+    /// Client that this handle asks for.
+    pub fn caller(&self) -> &Caller {
+        &self.caller
     }
 
     /// Id of this node.
@@ -177,7 +192,26 @@ impl Broker {
 
 impl Broker {
     /// Answers a request that is neither for a partition's log nor for a session. Dropping the future gives it up.
+    /// The caller's rights are checked, and an administrative request leaves a line in the log.
     pub async fn ask(self, request: Message) -> Result<Message, Refused> {
+        self.allow(&request)?;
+        if !auth::is_administrative(&request) {
+            return self.answer(request).await;
+        }
+        let (kind, caller) = (request.kind(), self.caller.clone());
+        caller.log(&request);
+        self.answer(request).await.inspect_err(|refused| caller.log_refusal(kind, refused))
+    }
+
+    /// Checks that the caller may make a request; a refusal is logged.
+    pub fn allow(&self, request: &Message) -> Result<(), Refused> {
+        auth::allow(&self.caller, request).inspect_err(|refused| {
+            self.caller.log(request);
+            self.caller.log_refusal(request.kind(), refused);
+        })
+    }
+
+    async fn answer(self, request: Message) -> Result<Message, Refused> {
         Ok(match request {
             Message::Metadata(wanted) => {
                 self.news_after(&wanted).await;

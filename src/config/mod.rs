@@ -154,7 +154,8 @@ const fn is_yes(value: &bool) -> bool {
 pub enum ListenerKind {
     /// Highwater's native protocol, over QUIC (UDP).
     Native,
-    /// Health and metrics only, for monitors (TCP, without TLS).
+    /// Health and metrics only, for monitors (TCP, without TLS). It is often open to anybody, so nothing that shows records or changes the
+    /// cluster is ever served on this kind: a console takes a kind of its own.
     Http,
     /// Apache Kafka's protocol, for its clients (TCP; with TLS for clients that begin with it).
     Kafka,

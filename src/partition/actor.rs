@@ -7,10 +7,10 @@ use super::{
     marks::{Marks, Role},
     observe,
     queue::{Pending, Queues, Undone},
+    sabotage::Guesses,
     serve::{self, Item},
 };
 use crate::{
-    batch::Batch,
     metrics::Metrics,
     partition::{Waiters, Why},
     replica::{Entry, Noted, Outbox, Outcome, ReplicaLogic, Status},
@@ -42,7 +42,7 @@ pub(super) struct Waiting {
     ack: AckLevel,
     batches: usize,
     /// Where a planted bug says that the first batch goes.
-    promised: Option<u64>,
+    guessed: Option<u64>,
     state: RefCell<State>,
 }
 
@@ -108,8 +108,7 @@ pub(super) struct PartitionLogic {
     served: Option<Marks>,
     /// It leads, most replicas are damaged, and no majority answers: it keeps the role, as nobody else can have it.
     stranded: bool,
-    /// The offset behind all that planted bugs promised.
-    promised: u64,
+    guesses: Guesses,
     env: Env,
     /// Entries about queues that came to nothing.
     undone: Vec<Undone>,
@@ -119,7 +118,18 @@ impl PartitionLogic {
     pub(super) fn new(shared: Arc<Shared>, around: &PartitionContext, served: Option<Marks>) -> Self {
         let (directory, metrics) = (around.directory.clone(), around.metrics.clone());
         let (env, parked, undone) = (around.env.clone(), Waiters::default(), Vec::new());
-        Self { shared, directory, metrics, parked, bytes_at_hw: 0, served, stranded: false, promised: 0, env, undone }
+        Self {
+            shared,
+            directory,
+            metrics,
+            parked,
+            bytes_at_hw: 0,
+            served,
+            stranded: false,
+            guesses: Guesses::default(),
+            env,
+            undone,
+        }
     }
 
     fn has_caught_up(&self, machine: &PartitionMachine) -> bool {
@@ -148,34 +158,12 @@ impl PartitionLogic {
         } else {
             Some(slot)
         };
-        let promised = self.promise(machine, status, &batches);
+        let guessed = self.guesses.guess(&self.shared, machine.next_offset(), status.term, &batches);
         let state = State { open: batches.len(), flushed: 0, first: None, slot, _permit: permit };
-        let waiting = Rc::new(Waiting { ack, batches: batches.len(), promised, state: RefCell::new(state) });
+        let waiting = Rc::new(Waiting { ack, batches: batches.len(), guessed, state: RefCell::new(state) });
         for batch in batches {
             out.propose(machine::produce(batch.into_bytes()), Slot::Batch(waiting.clone()));
         }
-    }
-
-    /// Two planted bugs decide offsets here. They belong to apply.
-    fn promise(&mut self, machine: &PartitionMachine, status: &Status, batches: &[Batch]) -> Option<u64> {
-        let (guess, early) = (sabotage::on(Bug::OffsetsAtPropose), sabotage::on(Bug::ReadAboveMark));
-        if !guess && !early {
-            return None;
-        }
-        let first = self.promised.max(machine.next_offset());
-        self.promised = first;
-        for batch in batches {
-            let (records, bytes) = (batch.count(), batch.clone().into_bytes());
-            if early {
-                let len = u32::try_from(bytes.len()).expect("a batch is below its limit");
-                let max_timestamp = batch.header().max_timestamp;
-                let item = Item { position: 0, len, base_offset: self.promised, records, max_timestamp };
-                self.shared.tail.push(serve::place(item, &bytes, status.term));
-                self.bytes_at_hw += u64::from(len);
-            }
-            self.promised += u64::from(records);
-        }
-        guess.then_some(first)
     }
 
     fn park(&mut self, status: &Status, park: Park) {
@@ -272,10 +260,9 @@ impl ReplicaLogic for PartitionLogic {
                 let len = u32::try_from(command.body.len()).expect("a batch is below its limit");
                 let item = Item { position: *position, len, base_offset, records, max_timestamp };
                 items.push(item);
-                if sabotage::on(Bug::ReadAboveMark) && base_offset < self.promised {
-                    continue;
+                if base_offset >= self.guesses.served() {
+                    self.shared.tail.push(serve::place(item, &command.body, entry.at.term));
                 }
-                self.shared.tail.push(serve::place(item, &command.body, entry.at.term));
                 self.bytes_at_hw += u64::from(len);
             }
         }
@@ -296,11 +283,9 @@ impl ReplicaLogic for PartitionLogic {
         self.shared.unsettled.store(unsettled.unwrap_or(handle::NO_QUEUE), Relaxed);
         self.shared.dying.store(machine.queues().values().map(|cursor| cursor.dying_len()).sum(), Relaxed);
         let before = self.shared.marks.read();
-        let above = if sabotage::on(Bug::ReadAboveMark) { self.promised } else { 0 };
         let marks = Marks {
             log_start: machine.log_start(),
-            stable: machine.next_offset(),
-            high_watermark: machine.next_offset().max(above),
+            high_watermark: machine.next_offset().max(self.guesses.served()),
             bytes_at_hw: self.bytes_at_hw,
             epoch: status.term,
             role: if status.leading { Role::Leader } else { Role::Follower },
@@ -342,7 +327,7 @@ impl ReplicaLogic for PartitionLogic {
                     if duplicate {
                         observe::reached("duplicate answered with its original offset");
                     }
-                    let base_offset = waiting.promised.unwrap_or(base_offset);
+                    let base_offset = waiting.guessed.unwrap_or(base_offset);
                     Ok(produced(Some(base_offset), at.term, AckLevel::Quorum, status, duplicate))
                 }
                 Outcome::Applied(_, Reply::Refused(refusal)) => Err(ProduceError::Refused(refusal)),
@@ -414,7 +399,7 @@ mod tests {
             let (slot, answer) = ReplySlot::channel();
             let permit = BytePermit::internal();
             let state = State { open: 2, flushed: 0, first: None, slot: Some(slot), _permit: permit };
-            let waiting = Waiting { ack: AckLevel::Quorum, batches: 2, promised: None, state: RefCell::new(state) };
+            let waiting = Waiting { ack: AckLevel::Quorum, batches: 2, guessed: None, state: RefCell::new(state) };
             outcomes.into_iter().for_each(|outcome| waiting.decided(outcome));
             assert_eq!(answer.await, expected);
         }

@@ -14,13 +14,11 @@ pub enum Role {
     Gone,
 }
 
-/// Marks at one instant. `log_start ≤ stable ≤ high_watermark`.
+/// Marks at one instant. `log_start ≤ high_watermark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marks {
     /// First offset that is still there.
     pub log_start: u64,
-    /// Consumers that read committed transactions only see what is below it.
-    pub stable: u64,
     /// The next offset that is not yet there.
     pub high_watermark: u64,
     /// Bytes of batches ever appended below the watermark, as this replica counted them since it started.
@@ -44,7 +42,6 @@ pub struct Marks {
 #[derive(Default)]
 pub(super) struct MarkCells {
     log_start: AtomicU64,
-    stable: AtomicU64,
     high_watermark: AtomicU64,
     bytes_at_hw: AtomicU64,
     /// 0 is nobody.
@@ -63,13 +60,11 @@ impl MarkCells {
         let standing = self.standing.load(Ordering::Acquire);
         let leader = self.leader.load(Ordering::Acquire);
         let log_start = self.log_start.load(Ordering::Acquire);
-        let stable = self.stable.load(Ordering::Acquire);
         // Bytes first: a session may see a watermark that is newer than the bytes, and then waits for fewer bytes too many.
         let bytes_at_hw = self.bytes_at_hw.load(Ordering::Acquire);
         let high_watermark = self.high_watermark.load(Ordering::Acquire);
         Marks {
             log_start,
-            stable,
             high_watermark,
             bytes_at_hw,
             epoch: standing >> STANDING_BITS,
@@ -84,15 +79,11 @@ impl MarkCells {
     }
 
     pub(super) fn write(&self, marks: &Marks) {
-        assert!(
-            marks.log_start <= marks.stable && marks.stable <= marks.high_watermark,
-            "marks out of order: {marks:?}"
-        );
+        assert!(marks.log_start <= marks.high_watermark, "marks out of order: {marks:?}");
         let before = self.high_watermark.load(Ordering::Relaxed);
         assert!(before <= marks.high_watermark, "the watermark went back from {before} to {}", marks.high_watermark);
         self.high_watermark.store(marks.high_watermark, Ordering::Release);
         self.bytes_at_hw.store(marks.bytes_at_hw, Ordering::Release);
-        self.stable.store(marks.stable, Ordering::Release);
         self.log_start.store(marks.log_start, Ordering::Release);
         self.leader.store(marks.leader.map_or(0, |node| node.0), Ordering::Release);
         let role = match marks.role {
@@ -111,7 +102,6 @@ mod tests {
 
     const MARKS: Marks = Marks {
         log_start: 1,
-        stable: 3,
         high_watermark: 3,
         bytes_at_hw: 70,
         epoch: 0,

@@ -10,6 +10,7 @@ pub mod machine;
 mod marks;
 mod observe;
 mod queue;
+mod sabotage;
 mod serve;
 mod tail;
 mod waiters;

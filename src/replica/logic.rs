@@ -1,4 +1,16 @@
 //! What partition, coordinator and controller add to a replicated machine.
+//!
+//! A turn (`turn.rs`) calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` after the last of all.
+//!
+//! ```text
+//!  1 Raft's events ──▶ flushed · applied · restored     the machine moves
+//!  2 requests ───────▶ lead │ follow ──┐
+//!  3                   publish         │                readers see the new state …
+//!  4                   answer          │                … before any writer hears of it
+//!  5 leader only       effects ────────┤
+//!  6                   settle ─────────┤                wake-ups and timers
+//!  7 leader only                       └──▶ Outbox ──▶  one proposal, one barrier
+//! ```
 
 use crate::types::NodeId;
 use bytes::Bytes;

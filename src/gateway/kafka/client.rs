@@ -7,7 +7,6 @@ use super::{
 };
 use crate::{
     api::{self, Code, Message, Refused},
-    auth::{self, Caller},
     broker::{
         Broker,
         classic::{Who, Wrong},
@@ -24,7 +23,6 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 /// A client at the other end of a connection.
 pub(super) struct Client {
     pub(super) broker: Broker,
-    pub(super) caller: Caller,
     pub(super) env: Env,
     /// Which of the node's listeners for Kafka's clients it came by: it is sent to the same one of other nodes.
     listener: usize,
@@ -40,8 +38,8 @@ pub(super) struct Endpoint {
 }
 
 impl Client {
-    pub(super) fn new(broker: Broker, caller: Caller, env: Env, listener: usize) -> Self {
-        Self { broker, caller, env, listener, session: OnceCell::new() }
+    pub(super) fn new(broker: Broker, env: Env, listener: usize) -> Self {
+        Self { broker, env, listener, session: OnceCell::new() }
     }
 
     /// The session of its fetches.
@@ -66,21 +64,8 @@ impl Client {
 
     /// Asks the broker what native clients ask it, within the same rights and with the same lines in the log.
     pub(super) async fn ask(&self, message: impl Into<Message>) -> Result<Message, Refused> {
-        let message = message.into();
-        let (kind, is_administrative) = (message.kind(), auth::is_administrative(&message));
-        if is_administrative {
-            self.caller.log(&message);
-        }
-        let asked = async {
-            auth::allow(&self.caller, &message)?;
-            let answer = tokio::time::timeout(ANSWER_WAIT_MAX, self.broker.clone().ask(message)).await;
-            answer.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "no answer in time: try again")))
-        };
-        asked.await.inspect_err(|refused| {
-            if is_administrative {
-                self.caller.log_refusal(kind, refused);
-            }
-        })
+        let answer = tokio::time::timeout(ANSWER_WAIT_MAX, self.broker.clone().ask(message.into())).await;
+        answer.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "no answer in time: try again")))
     }
 
     /// An id that nobody has.

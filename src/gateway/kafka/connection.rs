@@ -66,7 +66,7 @@ impl Gateway {
         if timeout(INFORMED_WAIT_MAX, self.0.broker.informed()).await.is_err() {
             return "this node does not know its cluster yet".into();
         }
-        let client = Rc::new(Client::new(self.0.broker.clone(), caller, self.0.env.clone(), listener));
+        let client = Rc::new(Client::new(self.0.broker.for_caller(caller), self.0.env.clone(), listener));
         let (pending, answers) = mpsc::channel(REQUESTS_MAX);
         let asking = client.clone();
         let reading = async move {

@@ -35,14 +35,14 @@ impl Serve for JoinGroupRequest {
         };
         let ms = |ms: i32| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
         let session = ms(self.session_timeout_ms);
-        let name = if client.caller.client.is_empty() { "member" } else { &client.caller.client };
+        let name = if client.broker.caller().client.is_empty() { "member" } else { &client.broker.caller().client };
         let join = Join {
             group,
             member: self.member_id.to_string(),
             fresh: format!("{}-{}", self.group_instance_id.as_deref().unwrap_or(name), client.fresh_id()),
             instance: self.group_instance_id.map(StrBytes::into_string),
-            client: client.caller.client.clone(),
-            host: format!("/{}", client.caller.address.rsplit_once(':').map_or("", |(host, _)| host)),
+            client: client.broker.caller().client.clone(),
+            host: format!("/{}", client.broker.caller().address.rsplit_once(':').map_or("", |(host, _)| host)),
             session,
             // The oldest clients have one time for both.
             rebalance: if self.rebalance_timeout_ms < 0 { session } else { ms(self.rebalance_timeout_ms) },

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     api::{Code, Kind, Message, Refused, Welcome},
     auth::Caller,
-    broker::Leaseholder,
+    broker::{Broker, Leaseholder},
     gateway::{Gateway, clients::Seat},
     limits,
     quota::Pools,
@@ -46,13 +46,14 @@ impl Gateway {
                 return connection.close(&why.0);
             }
         };
-        let caller = Arc::new(caller);
+        let broker = self.0.broker.for_caller(caller);
+        let caller = broker.caller();
         let head_bytes_max = match version {
             ..2 => limits::FRAME_HEAD_BYTES_MAX,
             2.. => limits::ANSWER_HEAD_BYTES_MAX,
         };
-        let session = Session::start(self.0.broker.clone());
-        let holder = self.0.broker.leaseholder();
+        let session = Session::start(broker.clone());
+        let holder = broker.leaseholder();
         let over = watch::Sender::new(false);
         let requests = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX as usize));
         let mut links = 0;
@@ -65,7 +66,7 @@ impl Gateway {
                 link,
                 judged,
                 &connection,
-                (&caller, head_bytes_max),
+                (&broker, head_bytes_max),
                 (&session, &holder),
                 requests,
                 over,
@@ -176,20 +177,19 @@ impl Gateway {
         link: Link,
         judged: Judged,
         connection: &Arc<dyn Connection>,
-        (caller, head_bytes_max): (&Arc<Caller>, u32),
+        (broker, head_bytes_max): (&Broker, u32),
         (session, holder): (&Session, &Leaseholder),
         requests: Arc<Semaphore>,
         over: watch::Receiver<bool>,
     ) {
         let (pending, to_answer) = mpsc::unbounded_channel();
         let (pushes, to_push) = mpsc::unbounded_channel();
-        let (broker, session) = (self.0.broker.clone(), session.clone());
-        let (caller, to_close) = (caller.clone(), connection.clone());
+        let (broker, session) = (broker.clone(), session.clone());
+        let to_close = connection.clone();
         let mut dispatch = Requests {
             broker,
             session: session.clone(),
             holder: holder.clone(),
-            caller,
             head_bytes_max,
             responses: self.0.pools.response.clone(),
             link: number,

@@ -4,7 +4,6 @@ use super::link::{Answer, Reply, later};
 use crate::{
     advice::Advice,
     api::{Code, Message, Refused},
-    auth::{self, Caller},
     batch::{self, Batch, BatchError},
     broker::{Broker, Leaseholder},
     quota,
@@ -27,7 +26,6 @@ pub(super) struct Requests {
     pub(super) session: Session,
     /// What the connection has of work queues.
     pub(super) holder: Leaseholder,
-    pub(super) caller: Arc<Caller>,
     /// What the client takes as the head of an answer.
     pub(super) head_bytes_max: u32,
     pub(super) responses: BytePool,
@@ -51,12 +49,7 @@ impl Requests {
     pub(super) fn take(&mut self, frame: Frame, permit: BytePermit) -> Option<Answer> {
         let correlation = frame.correlation;
         let body = frame.body();
-        let is_administrative = auth::is_administrative(&frame.message);
-        if is_administrative {
-            self.caller.log(&frame.message);
-        }
-        if let Err(refused) = auth::allow(&self.caller, &frame.message) {
-            self.caller.log_refusal(frame.message.kind(), &refused);
+        if let Err(refused) = self.broker.allow(&frame.message) {
             return Some(Reply::from(refused).into());
         }
         Some(match frame.message {
@@ -129,17 +122,9 @@ impl Requests {
                 };
                 // Who waits for news holds nothing that commits and joins need. Of heartbeats one a member is parked.
                 let waits = matches!(&request, Message::Metadata(wanted) if wanted.wait_ms > 0) || !parks.is_zero();
-                let (kind, caller) = (request.kind(), self.caller.clone());
                 let asked = self.broker.clone().ask(request);
                 let (responses, head_bytes_max) = (self.responses.clone(), self.head_bytes_max);
-                let told = async move {
-                    let refused = |refused: &Refused| {
-                        if is_administrative {
-                            caller.log_refusal(kind, refused);
-                        }
-                    };
-                    list(asked.await.inspect_err(refused)?, head_bytes_max, &responses)
-                };
+                let told = async move { list(asked.await?, head_bytes_max, &responses) };
                 within(CONTROL_WAIT_MAX + parks, (!waits).then_some(permit), told)
             }
         })

@@ -1,0 +1,44 @@
+//! State of the two planted bugs that decide offsets before apply does. Without the feature `sabotage` none of it runs.
+
+use super::{
+    handle::Shared,
+    serve::{self, Item},
+};
+use crate::{
+    batch::Batch,
+    sabotage::{self, Bug},
+};
+
+/// Offsets that a leader has guessed for batches that it proposed.
+#[derive(Default)]
+pub(super) struct Guesses {
+    end: u64,
+}
+
+impl Guesses {
+    /// Guesses where batches go, and serves them at once if that bug is planted. Returns the offset to answer with, if that one is.
+    pub(super) fn guess(&mut self, shared: &Shared, next_offset: u64, term: u64, batches: &[Batch]) -> Option<u64> {
+        let (answers, serves) = (sabotage::on(Bug::OffsetsAtPropose), sabotage::on(Bug::ReadAboveMark));
+        if !answers && !serves {
+            return None;
+        }
+        let first = self.end.max(next_offset);
+        self.end = first;
+        for batch in batches {
+            let (records, bytes) = (batch.count(), batch.clone().into_bytes());
+            if serves {
+                let len = u32::try_from(bytes.len()).expect("a batch is below its limit");
+                let max_timestamp = batch.header().max_timestamp;
+                let item = Item { position: 0, len, base_offset: self.end, records, max_timestamp };
+                shared.tail.push(serve::place(item, &bytes, term));
+            }
+            self.end += u64::from(records);
+        }
+        answers.then_some(first)
+    }
+
+    /// End of the records that were served before they were committed; 0 without that bug.
+    pub(super) fn served(&self) -> u64 {
+        if sabotage::on(Bug::ReadAboveMark) { self.end } else { 0 }
+    }
+}

@@ -14,7 +14,7 @@ use crate::{
     auth::{Admission, admission},
     config::Listener,
     metrics,
-    runtime::Env,
+    runtime::{Env, vital},
 };
 use axum::{
     Router,
@@ -56,11 +56,11 @@ impl Admin {
         let socket = TcpListener::bind(listener.bind).await.map_err(refused)?;
         let address = socket.local_addr().map_err(refused)?;
         let serving = axum::serve(Incoming::new(socket), routes(facts)).with_graceful_shutdown(until);
-        env.spawn(async move {
+        env.spawn(vital(env.clone(), "the HTTP listener", async move {
             if let Err(error) = serving.await {
                 tracing::warn!(%error, "the HTTP listener ended");
             }
-        });
+        }));
         Ok(Self { address })
     }
 

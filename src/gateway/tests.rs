@@ -1,6 +1,7 @@
 //! Gateways over a real partition and controller, whose Raft commits at once.
 
 mod access;
+mod ends;
 mod http;
 mod kafka;
 

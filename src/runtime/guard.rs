@@ -3,6 +3,7 @@
 
 use crate::clock;
 use futures_util::FutureExt as _;
+use highwater_raft::env::Env;
 use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
 
 /// From the first end to the next begin; doubled each time.
@@ -24,6 +25,13 @@ pub async fn guard<T>(what: &'static str, task: impl Future<Output = T>) -> Resu
     let task = async move { task.await };
     let ended = AssertUnwindSafe(task).catch_unwind().await;
     ended.map_err(|panic| format!("{what} panicked: {}", words(&*panic)))
+}
+
+/// Runs a task that cannot begin again: a panic in it ends the node.
+pub async fn vital(env: Env, what: &'static str, task: impl Future<Output = ()>) {
+    if let Err(why) = guard(what, task).await {
+        env.fail(why);
+    }
 }
 
 /// Runs a task that keeps nothing between its steps, and begins it again whenever it panics.

@@ -157,6 +157,7 @@ impl Message for Request {
 enum Came {
     Filled { id: FetchId, found: Result<Found, Refused> },
     Pulled { subscription: SubscriptionId, place: usize, pulled: Pulled, delivery: Option<Delivery> },
+    Panicked { why: String },
 }
 
 impl Message for Came {
@@ -302,6 +303,11 @@ impl ConsumerSession {
                 self.deliveries.remove(&(subscription, place));
                 return;
             }
+            // Its fetch or subscription would wait for it for ever.
+            Work::Came(Came::Panicked { why }) => {
+                tracing::error!(why, "a session has failed: report this");
+                return context.stop();
+            }
             Work::Wakeup(woken) => Input::Wakeup { token: woken.token, ready: woken.why == Why::Ready },
             Work::Deadline => Input::Deadline,
         };
@@ -441,7 +447,10 @@ impl ConsumerSession {
             }
             None => {
                 let to = me.came.clone();
-                self.broker.env.spawn_local(async move { to.do_send(reading.await) });
+                self.broker.env.spawn_local(async move {
+                    let came = runtime::guard("a read of a session", reading).await;
+                    to.do_send(came.unwrap_or_else(|why| Came::Panicked { why }));
+                });
             }
         }
     }

@@ -9,7 +9,7 @@ use crate::{
     advice::Advice,
     api::{self, Code, FetchPartition, FetchedPartition, Refused},
     broker::Broker,
-    limits,
+    clock, limits,
     partition::{Read, Served},
     runtime::{BytePermit, BytePool},
 };
@@ -19,6 +19,9 @@ use std::{sync::Arc, time::Duration};
 /// How long an answer waits for bytes of the response pool before it is refused. Below what clients give an answer beyond the
 /// wait that they ask for: else they ask again, and what is read for the first request goes nowhere.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
+/// Time after which an answer that has records leaves without further reads. Many cold partitions, read one after the other, may take
+/// longer than a client waits, which would then ask for the same again.
+const READ_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Batches of one answer with their bytes of the pool.
 #[derive(Debug, Default)]
@@ -103,12 +106,17 @@ pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -
     let mut room = Room { pool: broker.responses.clone(), held: None };
     let mut total = 0;
     let mut rounds = 0;
-    while cursors.iter().any(|cursor| !cursor.done) {
+    let begun = clock::now();
+    'reading: while cursors.iter().any(|cursor| !cursor.done) {
         if rounds > 0 {
             tokio::task::yield_now().await;
         }
         rounds += 1;
         for cursor in cursors.iter_mut().filter(|cursor| !cursor.done) {
+            if total > 0 && begun.elapsed() >= READ_TIME_MAX {
+                filled.more = true;
+                break 'reading;
+            }
             let want = &fetch.partitions[cursor.place];
             total += read_some(&broker, cursor, want, total, bytes_max, &mut room, &mut filled).await?;
         }

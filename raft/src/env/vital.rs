@@ -75,7 +75,8 @@ impl Env {
         }
     }
 
-    fn fail(&self, why: String) {
+    /// Notes the end of something that the node cannot do without. [`Env::failed`] gives the first reason.
+    pub fn fail(&self, why: String) {
         tracing::error!(%why, "this node cannot go on");
         self.1.send_if_modified(|first| {
             let news = first.is_none();

@@ -5,7 +5,7 @@ use crate::{
     auth::{Admission, Caller, admission},
     config::Listener,
     gateway::{Certificates, Gateway, ListenError, clients::Seat},
-    runtime::Phase,
+    runtime::{Phase, vital},
     tls,
 };
 use arc_swap::ArcSwapOption;
@@ -56,7 +56,8 @@ impl Gateway {
                 self.note_end(listener, &identity);
                 let renewed = tls.clone();
                 let take = move |config| renewed.store(answer(config));
-                self.0.env.spawn(self.clone().renew(certificates.clone(), listener.clone(), take));
+                let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
+                self.0.env.spawn(vital(self.0.env.clone(), "the renewal of a listener's certificate", renewal));
             }
             Err(error) if needs_tls => return Err(error.into()),
             Err(error) => tracing::debug!(%error, "Kafka's clients are served without TLS alone"),
@@ -68,7 +69,7 @@ impl Gateway {
         tracing::info!(listener = %address, admits, manage = listener.manage, "listening for clients of Kafka");
         self.0.broker.announce_rack();
         let shared = Shared { tls, needs_tls, manages: listener.manage, listener: place };
-        self.0.env.spawn(self.clone().accept_kafka(socket, shared));
+        self.0.env.spawn(vital(self.0.env.clone(), "the Kafka listener", self.clone().accept_kafka(socket, shared)));
         Ok(address)
     }
 

@@ -5,7 +5,7 @@ use crate::{
     config::Listener,
     gateway::{Certificates, Gateway, ListenError, clients::Seat},
     limits,
-    runtime::{Env, Phase},
+    runtime::{Env, Phase, vital},
     tls::{self, Identity},
     wire::quic::{self, QuicConnection, Way, server_config},
 };
@@ -59,10 +59,12 @@ impl Gateway {
                 listening.set_server_config(Some((*network).clone()));
             }
         };
-        env.spawn(self.clone().renew(certificates.clone(), listener.clone(), take));
+        let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
+        env.spawn(vital(env.clone(), "the renewal of a listener's certificate", renewal));
         tracing::info!(listener = %listener.bind, admits, manage = listener.manage, "listening for clients");
         let (gateway, listening, manages) = (self.clone(), endpoint.clone(), listener.manage);
-        self.start(move || gateway.accept(listening, loopback, manages));
+        let env = env.clone();
+        self.start(move || vital(env, "the native listener", gateway.accept(listening, loopback, manages)));
         Ok(Native { endpoint })
     }
 
@@ -77,7 +79,8 @@ impl Gateway {
                         let from_here = Way::to(incoming.remote_address()) == Way::Loopback;
                         self.admit(incoming, from_here.then(|| loopback.load_full()), manages);
                     }
-                    None => return,
+                    // The node would go on leading partitions that no client reaches.
+                    None => return self.0.env.fail("the native listener ended: its socket has failed".into()),
                 },
             }
         }

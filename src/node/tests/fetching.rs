@@ -81,3 +81,28 @@ async fn a_fetch_from_memory_gets_a_batch_and_no_more_than_its_limits() {
 async fn a_fetch_from_disk_gets_a_batch_and_no_more_than_its_limits() {
     local(how_much_is_fetched(0)).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_fetch_from_a_slow_disk_is_answered_with_what_was_read_in_time() {
+    local(async {
+        let world = World::with(1, 62, |config| (config.log.tail_bytes, config.log.cache_bytes) = (0, 5 << 20)).await;
+        let topic = world.topic("alpha", 3, 1).await;
+        let at = |partition| TopicPartition { topic, partition };
+        produce_surely(&world, at(0), "a").await;
+        produce_surely(&world, at(1), "b").await;
+        // These take the place of the two in the log's cache.
+        for _ in 0..12 {
+            produce_surely(&world, at(2), &"x".repeat(500_000)).await;
+        }
+        tokio::time::sleep(secs(3)).await;
+        let mut asker = super::metrics::link(world.node(0)).await;
+        let want = |partition| FetchPartition { topic, partition, offset: 0, bytes_max: 0, from_follower: false };
+        for (stall_ms, partitions) in [(700, 1), (0, 2)] {
+            world.slots[0].disk.stall(Duration::from_millis(stall_ms));
+            let fetch = Fetch { wait_ms_max: 1_000, partitions: vec![want(0), want(1)], ..Fetch::default() };
+            let Message::Fetched(fetched) = ask(&mut asker.link, fetch).await.message else { panic!("not fetched") };
+            assert_eq!(fetched.partitions.iter().filter(|said| said.bytes > 0).count(), partitions, "{fetched:?}");
+        }
+    })
+    .await;
+}

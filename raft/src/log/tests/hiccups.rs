@@ -257,3 +257,18 @@ async fn no_block_of_a_segment_is_written_again_once_it_was_synced() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_in_a_thread_of_the_log_fails_the_directory() {
+    local(async {
+        let node = Node::new(39);
+        let directory = node.open().await;
+        let group = create(&directory, G).await;
+        directory.observe_flushes(|_| panic!("told to"));
+        let (done, _wait) = waiter();
+        group.append(vec![entry(0, 1, 10)], done);
+        let error = tokio::time::timeout(Duration::from_secs(5), directory.failed()).await.expect("it is told");
+        assert!(error.to_string().contains("panicked"), "{error}");
+    })
+    .await;
+}

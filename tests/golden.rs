@@ -186,7 +186,16 @@ fn controller_machine() {
     // Another directory: of two replicas one is not replaced, and is sound when the old one is back.
     let (node, directory) = (NodeId(2), DirectoryId(22));
     commands.push(C::RegisterNode(controller::RegisterNode { node, directory, addresses: addresses(2) }).encode());
-    check::<controller::ControllerMachine>("controller", controller::CHECKPOINT_VERSION, "", &[], &commands);
+    check::<controller::ControllerMachine>(
+        "controller",
+        controller::CHECKPOINT_VERSION,
+        "",
+        &[controller::RAISE_LEVEL],
+        &commands,
+    );
+    let others: Vec<_> = commands.iter().map(|command| command.kind).collect();
+    let raise = [C::RaiseLevel(controller::RaiseLevel { level: 2 }).encode()];
+    check::<controller::ControllerMachine>("controller-level", controller::CHECKPOINT_VERSION, "", &others, &raise);
 }
 
 #[test]

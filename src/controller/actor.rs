@@ -92,7 +92,10 @@ impl ReplicaLogic for ControllerLogic {
             Some(refusal) => slot.answer(Err(ExecuteError::Refused(refused(&refusal)))),
             None => {
                 self.note_deletion(machine, &command);
-                out.propose(ControllerMachine::vouch(command), slot);
+                if let Some(raise) = ControllerMachine::raise_for(&command) {
+                    out.propose(raise, ReplySlot::ignored());
+                }
+                out.propose(command, slot);
             }
         }
     }
@@ -115,10 +118,13 @@ impl ReplicaLogic for ControllerLogic {
     }
 
     fn restored(&mut self, machine: &ControllerMachine) {
-        self.shared.publish(machine.metadata());
+        self.publish(machine, &Status::default());
     }
 
     fn publish(&mut self, machine: &ControllerMachine, _: &Status) {
+        // This fails the replica before its state is used: it would refuse commands that others apply.
+        let level = machine.feature_level();
+        assert!(level <= limits::FEATURE_LEVEL, "the cluster uses feature level {level}: run a release that knows it");
         self.shared.publish(machine.metadata());
     }
 

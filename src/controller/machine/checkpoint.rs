@@ -20,6 +20,9 @@ struct Stored<'a> {
     next_replica: u64,
     #[serde(rename = "p")]
     next_producer_block: u64,
+    /// Absent at level 0, so that all releases write the same bytes during an upgrade.
+    #[serde(rename = "f", default, skip_serializing_if = "Option::is_none")]
+    feature_level: Option<u32>,
 }
 
 pub(super) fn write(machine: &ControllerMachine) -> Bytes {
@@ -28,6 +31,7 @@ pub(super) fn write(machine: &ControllerMachine) -> Bytes {
         next_group: machine.next_group,
         next_replica: machine.next_replica,
         next_producer_block: machine.next_producer_block,
+        feature_level: Some(machine.feature_level).filter(|level| *level > 0),
     };
     let mut out = vec![CHECKPOINT_VERSION];
     rmp_serde::encode::write_named(&mut out, &stored).expect("plain values in memory always encode");
@@ -43,7 +47,8 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
         )));
     }
     let stored: Stored<'_> = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
-    let Stored { metadata, next_group, next_replica, next_producer_block } = stored;
+    let Stored { metadata, next_group, next_replica, next_producer_block, feature_level } = stored;
+    let feature_level = feature_level.unwrap_or(0);
     let mut metadata = metadata.into_owned();
     if [next_group, next_replica, next_producer_block, metadata.version].iter().any(|n| *n >= limits::COUNTER_END) {
         return Err(damaged("a counter is beyond all that can have been counted".into()));
@@ -61,5 +66,5 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
     if metadata.groups.keys().any(|group| group.0 >= next_group) || used >= Some(next_replica) {
         return Err(damaged("an id is used that was never given out".into()));
     }
-    Ok(ControllerMachine { metadata: Arc::new(metadata), next_group, next_replica, next_producer_block })
+    Ok(ControllerMachine { metadata: Arc::new(metadata), next_group, next_replica, next_producer_block, feature_level })
 }

@@ -25,6 +25,8 @@ pub const REPLICA_CAUGHT_UP: u8 = 7;
 pub const SWAPPED: u8 = 8;
 /// Kind of [`TakeProducerBlock`].
 pub const TAKE_PRODUCER_BLOCK: u8 = 9;
+/// Kind of [`RaiseLevel`].
+pub const RAISE_LEVEL: u8 = 10;
 
 /// A seed, as the cluster's config names it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +40,14 @@ pub struct Seed {
     /// Where it is reached.
     #[serde(rename = "a", default)]
     pub addresses: Addresses,
+}
+
+/// All nodes know a feature level: what needs it may be used from here on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaiseLevel {
+    /// The level; see [`FEATURE_LEVEL`](crate::limits::FEATURE_LEVEL).
+    #[serde(rename = "l")]
+    pub level: u32,
 }
 
 /// The first command of a cluster.
@@ -181,6 +191,8 @@ pub enum Command {
     Swapped(Swapped),
     /// See [`TakeProducerBlock`].
     TakeProducerBlock(TakeProducerBlock),
+    /// See [`RaiseLevel`].
+    RaiseLevel(RaiseLevel),
 }
 
 impl Command {
@@ -196,6 +208,7 @@ impl Command {
             Self::ReplicaCaughtUp(command) => (REPLICA_CAUGHT_UP, bytes(command)),
             Self::Swapped(command) => (SWAPPED, bytes(command)),
             Self::TakeProducerBlock(command) => (TAKE_PRODUCER_BLOCK, bytes(command)),
+            Self::RaiseLevel(command) => (RAISE_LEVEL, bytes(command)),
         };
         Raw { kind, body }
     }
@@ -212,6 +225,7 @@ impl Command {
             REPLICA_CAUGHT_UP => read(&raw.body).map(Self::ReplicaCaughtUp),
             SWAPPED => read(&raw.body).map(Self::Swapped),
             TAKE_PRODUCER_BLOCK => read(&raw.body).map(Self::TakeProducerBlock),
+            RAISE_LEVEL => read(&raw.body).map(Self::RaiseLevel),
             _ => return None,
         })
     }

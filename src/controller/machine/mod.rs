@@ -26,8 +26,8 @@ mod topics;
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
     ALTER_TOPIC, AlterTopic, BOOTSTRAP, Bootstrap, CREATE_TOPIC, Command, CreateTopic, DELETE_TOPIC, DeleteTopic,
-    REGISTER_NODE, REPLICA_CAUGHT_UP, REPLICA_FAULTY, RegisterNode, ReplicaCaughtUp, ReplicaFaulty, SWAPPED, Seed,
-    Swapped, TAKE_PRODUCER_BLOCK, TakeProducerBlock,
+    RAISE_LEVEL, REGISTER_NODE, REPLICA_CAUGHT_UP, REPLICA_FAULTY, RaiseLevel, RegisterNode, ReplicaCaughtUp,
+    ReplicaFaulty, SWAPPED, Seed, Swapped, TAKE_PRODUCER_BLOCK, TakeProducerBlock,
 };
 pub use metadata::{Addresses, Metadata, Node, Placement, Purpose, Replica, ReplicaState, Topic};
 pub use reply::{Refusal, Reply};
@@ -52,6 +52,7 @@ pub struct ControllerMachine {
     next_group: u64,
     next_replica: u64,
     next_producer_block: u64,
+    feature_level: u32,
 }
 
 impl Default for ControllerMachine {
@@ -61,11 +62,17 @@ impl Default for ControllerMachine {
             next_group: limits::PARTITION_GROUP_MIN,
             next_replica: u64::from(limits::NODE_ID_END),
             next_producer_block: 0,
+            feature_level: 0,
         }
     }
 }
 
 impl ControllerMachine {
+    /// Highest feature level that the cluster has used. It never goes down.
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
     /// A snapshot of the metadata as applied.
     pub fn metadata(&self) -> Arc<Metadata> {
         self.metadata.clone()
@@ -106,6 +113,10 @@ impl ControllerMachine {
             Command::ReplicaCaughtUp(command) => self.replica_caught_up(command),
             Command::Swapped(command) => self.swapped(&command),
             Command::TakeProducerBlock(command) => self.take_producer_block(command),
+            Command::RaiseLevel(RaiseLevel { level }) => {
+                self.feature_level = self.feature_level.max(level);
+                Ok(Reply::Noted)
+            }
         }
     }
 }

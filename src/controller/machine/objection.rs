@@ -1,47 +1,23 @@
 //! What a leader refuses before it proposes. Replicas of another release would apply it, and all have to come to the same: so
 //! these rules are no part of what is applied.
 
-use super::{
-    Command, ControllerMachine, Metadata, Refusal, RegisterNode,
-    settings::{later, vouched},
-};
+use super::{Command, ControllerMachine, Metadata, RaiseLevel, Refusal, RegisterNode, settings::later};
 use crate::{controller::placement::loads, types::NodeId};
 use highwater_raft::machine::Command as Raw;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl ControllerMachine {
-    /// A command as a leader proposes it that has no [`objection`](Self::objection).
-    pub fn vouch(raw: Raw) -> Raw {
-        // Others stay as they are, with what a newer node may have written into them.
-        let said = match Command::decode(&raw) {
-            Some(Ok(Command::CreateTopic(mut create)))
-                if create.settings.iter().any(|(name, _)| later(name).is_some()) =>
-            {
-                create.settings.iter_mut().for_each(|(name, _)| vouched(name));
-                Command::CreateTopic(create)
-            }
-            Some(Ok(Command::AlterTopic(mut alter)))
-                if alter.settings.iter().any(|(name, _)| later(name).is_some()) =>
-            {
-                alter.settings.iter_mut().for_each(|(name, _)| vouched(name));
-                Command::AlterTopic(alter)
-            }
-            _ => return raw,
-        };
-        said.encode()
+    /// The command that a leader proposes in front of one that needs a feature level, and has no [`objection`](Self::objection).
+    pub fn raise_for(raw: &Raw) -> Option<Raw> {
+        let (_, level) = needs(&Command::decode(raw)?.ok()?)?;
+        Some(Command::RaiseLevel(RaiseLevel { level }).encode())
     }
 
     /// A node whose release does not know a setting of a command: its replica would refuse what others apply.
     fn older_node(&self, command: &Command, level: impl Fn(NodeId) -> u32) -> Option<Refusal> {
-        let said: Vec<&String> = match command {
-            Command::CreateTopic(create) => create.settings.iter().map(|(name, _)| name).collect(),
-            Command::AlterTopic(alter) => alter.settings.iter().map(|(name, _)| name).collect(),
-            _ => return None,
-        };
-        said.into_iter().filter_map(|name| later(name)).find_map(|(setting, since)| {
-            let node = *self.metadata.nodes.keys().find(|node| level(**node) < since)?;
-            Some(Refusal::OlderNode { node, setting })
-        })
+        let (setting, since) = needs(command).filter(|(_, since)| *since > self.feature_level)?;
+        let node = *self.metadata.nodes.keys().find(|node| level(**node) < since)?;
+        Some(Refusal::OlderNode { node, setting })
     }
 
     /// Why a command is not to be proposed. `room` says how many replicas a node has memory for, where that is known, `level` what
@@ -63,9 +39,9 @@ impl ControllerMachine {
                 Some(Refusal::OtherNodesDirectory { owner: *owner.0, node })
             }
             Command::CreateTopic(_) | Command::AlterTopic(_) => {
-                let mut tried = self.clone();
+                let mut tried = Self { feature_level: u32::MAX, ..self.clone() };
                 // What it refuses by itself it says better.
-                tried.step(&Self::vouch(raw.clone())).ok()?;
+                tried.step(raw).ok()?;
                 let (before, after) = (hosted(&self.metadata), hosted(&tried.metadata));
                 let too_many = |(node, replicas): (NodeId, u32)| {
                     let room = room(node).filter(|room| replicas > *room && before.get(&node) != Some(&replicas))?;
@@ -76,6 +52,16 @@ impl ControllerMachine {
             _ => None,
         }
     }
+}
+
+/// The newest setting of a command that older releases do not know, with its feature level.
+fn needs(command: &Command) -> Option<(&'static str, u32)> {
+    let names: Vec<&String> = match command {
+        Command::CreateTopic(create) => create.settings.iter().map(|(name, _)| name).collect(),
+        Command::AlterTopic(alter) => alter.settings.iter().map(|(name, _)| name).collect(),
+        _ => return None,
+    };
+    names.into_iter().filter_map(|name| later(name)).max_by_key(|(_, since)| *since)
 }
 
 fn hosted(metadata: &Metadata) -> BTreeMap<NodeId, u32> {
@@ -166,14 +152,18 @@ mod tests {
         // As a leader of the first release proposes it: all refuse it.
         assert!(matches!(machine.apply(at, &with, &mut Vec::new()), Reply::Refused(Refusal::BadSetting(_))));
         assert!(machine.metadata().topics.is_empty());
-        machine.apply(at, &ControllerMachine::vouch(with), &mut Vec::new());
+        machine.apply(at, &ControllerMachine::raise_for(&with).unwrap(), &mut Vec::new());
+        machine.restore(&machine.checkpoint()).unwrap();
+        assert_eq!(machine.feature_level(), 1);
+        assert_eq!(machine.objection(&with, |_| None, older), None, "a node that is away holds up nothing any more");
+        machine.apply(at, &with, &mut Vec::new());
         let ahead = |machine: &ControllerMachine| {
             machine.metadata().topics.values().next().unwrap().settings.timestamp_after_max_ms()
         };
         assert_eq!(ahead(&machine), Some(5));
-        machine.apply(at, &ControllerMachine::vouch(alter(Some("unlimited"))), &mut Vec::new());
+        machine.apply(at, &alter(Some("unlimited")), &mut Vec::new());
         assert_eq!(ahead(&machine), None);
-        machine.apply(at, &ControllerMachine::vouch(alter(None)), &mut Vec::new());
+        machine.apply(at, &alter(None), &mut Vec::new());
         assert_eq!(ahead(&machine), Some(limits::TIMESTAMP_AFTER_MS_DEFAULT));
     }
 }

@@ -51,15 +51,11 @@ const LATER: &[(&str, u32)] =
     &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD, 2), (RETENTION_HOLD_BYTES, 2)];
 /// The queues of a topic: a setting for each group.
 const QUEUE: &str = "queue.GROUP";
-/// Stands in a command behind the name of such a setting, by which its leader vouches that all nodes know it. Without that no replica
-/// takes it: so what a leader of an older release proposes comes to the same on all.
-const VOUCHED: char = '+';
 
 const UNLIMITED: &str = "unlimited";
 
 /// A setting of a command that older releases refuse, and the level that knows it.
-pub(super) fn later(said: &str) -> Option<(&'static str, u32)> {
-    let name = said.strip_suffix(VOUCHED).unwrap_or(said);
+pub(super) fn later(name: &str) -> Option<(&'static str, u32)> {
     if name.starts_with(QUEUE_SETTING) {
         return Some((QUEUE, 2));
     }
@@ -67,13 +63,6 @@ pub(super) fn later(said: &str) -> Option<(&'static str, u32)> {
         return Some((KAFKA, 2));
     }
     LATER.iter().find(|(later, _)| *later == name).copied()
-}
-
-/// The name of a setting as a leader proposes it.
-pub(super) fn vouched(said: &mut String) {
-    if later(said).is_some() && !said.ends_with(VOUCHED) {
-        said.push(VOUCHED);
-    }
 }
 
 /// Why a setting was not taken.
@@ -239,12 +228,11 @@ impl Settings {
         Ok(())
     }
 
-    /// As a command says it.
-    pub(super) fn apply(&mut self, said: &str, value: Option<&str>) -> Result<(), SettingError> {
-        match (later(said), said.strip_suffix(VOUCHED)) {
-            (Some(_), Some(name)) => self.set(name, value),
-            (Some(_), None) => Err(unknown(said)),
-            (None, _) => self.set(said, value),
+    /// Sets one in a cluster of a feature level. Settings above it are unknown, as they are to replicas of that release.
+    pub(super) fn apply(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
+        match later(name) {
+            Some((_, since)) if since > level => Err(unknown(name)),
+            _ => self.set(name, value),
         }
     }
 

@@ -24,7 +24,7 @@ impl ControllerMachine {
         let partitions = if partitions == 0 { limits::PARTITIONS_DEFAULT } else { partitions };
         let replication_factor = self.copies(replication_factor)?;
         let mut checked = Settings::default();
-        settings.iter().try_for_each(|(name, value)| checked.apply(name, Some(value)))?;
+        settings.iter().try_for_each(|(name, value)| checked.apply(name, Some(value), self.feature_level))?;
         checked.identify_queues(&Settings::default(), self.metadata.version + 1);
 
         let groups = self.place(id, 0..partitions, replication_factor, &avoid)?;
@@ -41,7 +41,9 @@ impl ControllerMachine {
         let AlterTopic { name, settings, partitions, avoid } = command;
         let topic = self.metadata.topics.get(&name).ok_or_else(|| Refusal::UnknownTopic { name: name.clone() })?;
         let mut altered = topic.clone();
-        settings.iter().try_for_each(|(name, value)| altered.settings.apply(name, value.as_deref()))?;
+        settings
+            .iter()
+            .try_for_each(|(name, value)| altered.settings.apply(name, value.as_deref(), self.feature_level))?;
         altered.settings.identify_queues(&topic.settings, self.metadata.version + 1);
         let has = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
         let wanted = if partitions == 0 { has } else { partitions };

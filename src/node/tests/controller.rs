@@ -175,3 +175,18 @@ async fn a_creation_that_comes_late_brings_back_no_deleted_topic() {
     })
     .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_meets_a_higher_feature_level_stops() {
+    local(async {
+        let world = World::new(1, 91).await;
+        let raise = |level| {
+            let command = Command::RaiseLevel(crate::controller::machine::RaiseLevel { level });
+            world.node(0).controller().execute(command, secs(5))
+        };
+        raise(crate::limits::FEATURE_LEVEL).await.unwrap();
+        raise(crate::limits::FEATURE_LEVEL + 1).await.unwrap_err();
+        raise(0).await.unwrap_err();
+    })
+    .await;
+}

@@ -57,12 +57,12 @@ impl Line {
 
 /// One direction of a client's line. Large frames wait for each other; small ones get their share of it at once.
 #[derive(Clone, Default)]
-struct Lane {
+struct Direction {
     rate: Option<NonZeroU64>,
     free_at: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Lane {
+impl Direction {
     /// When frames that are sent now are through.
     fn pass(&self, frames: &[Frame]) -> Instant {
         let now = Instant::now();
@@ -92,7 +92,7 @@ pub struct SimDialer {
     open: Arc<Mutex<Vec<Dialled>>>,
     line: Arc<Line>,
     /// To the nodes, and from them.
-    lanes: [Lane; 2],
+    directions: [Direction; 2],
     /// Nodes that are not reached until they are [joined](Self::join).
     parted: Arc<Mutex<BTreeSet<u32>>>,
     /// Until then no node is reached.
@@ -107,8 +107,8 @@ impl SimDialer {
 
     /// Over a line of its own.
     pub fn over(line: Line) -> Self {
-        let lane = || Lane { rate: line.rate, ..Lane::default() };
-        Self { lanes: [lane(), lane()], line: line.into(), ..Self::default() }
+        let direction = || Direction { rate: line.rate, ..Direction::default() };
+        Self { directions: [direction(), direction()], line: line.into(), ..Self::default() }
     }
 
     /// Breaks all connections to a node, and makes no others until it is [joined](Self::join).
@@ -127,6 +127,14 @@ impl SimDialer {
         *self.deaf_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + time);
         let open = std::mem::take(&mut *self.open.lock().unwrap_or_else(PoisonError::into_inner));
         open.iter().for_each(|(_, connection)| connection.cut("cut off"));
+    }
+
+    /// Holds back for a while what a node sends over the connections that are open; nothing is lost.
+    pub fn lag(&self, node: u32, time: Duration) {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        for (_, connection) in open.iter().filter(|(to, _)| *to == node) {
+            *connection.lags_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + time);
+        }
     }
 
     /// Breaks all connections to a node. What is on its way from there is lost.
@@ -162,7 +170,13 @@ impl Dialer for SimDialer {
                 Some(door) => door(),
                 None => Err(LinkClosed(format!("node {to} is down"))),
             })?;
-            let connection = Arc::new(SimConnection { inner, delay, lanes: this.lanes.clone(), cut: Arc::default() });
+            let connection = Arc::new(SimConnection {
+                inner,
+                delay,
+                directions: this.directions.clone(),
+                cut: Arc::default(),
+                lags_until: Arc::default(),
+            });
             this.open.lock().unwrap_or_else(PoisonError::into_inner).push((to, connection.clone()));
             Ok(connection as Arc<dyn Connection>)
         })
@@ -175,8 +189,9 @@ const SILENCE: Duration = Duration::from_secs(10);
 struct SimConnection {
     inner: MemoryConnection,
     delay: Duration,
-    lanes: [Lane; 2],
+    directions: [Direction; 2],
     cut: Arc<AtomicBool>,
+    lags_until: Arc<Mutex<Option<Instant>>>,
 }
 
 impl SimConnection {
@@ -191,11 +206,19 @@ impl Connection for SimConnection {
     fn open(&self) -> BoxFuture<'_, Result<Link, LinkClosed>> {
         Box::pin(async move {
             let Link { sender, receiver } = self.inner.open().await?;
-            let (delay, cut, [to, from]) = (self.delay, self.cut.clone(), self.lanes.clone());
-            let (under_way, ended) = (VecDeque::new(), None);
+            let (delay, cut, [to, from]) = (self.delay, self.cut.clone(), self.directions.clone());
+            let (under_way, ended, lags_until) = (VecDeque::new(), None, self.lags_until.clone());
             Ok(Link {
-                sender: Box::new(LateSender { inner: sender, delay, lane: to }),
-                receiver: Box::new(LateReceiver { inner: receiver, delay, lane: from, cut, under_way, ended }),
+                sender: Box::new(LateSender { inner: sender, delay, direction: to }),
+                receiver: Box::new(LateReceiver {
+                    inner: receiver,
+                    delay,
+                    direction: from,
+                    cut,
+                    lags_until,
+                    under_way,
+                    ended,
+                }),
             })
         })
     }
@@ -212,13 +235,13 @@ impl Connection for SimConnection {
 struct LateSender {
     inner: Box<dyn LinkSender>,
     delay: Duration,
-    lane: Lane,
+    direction: Direction,
 }
 
 impl LinkSender for LateSender {
     fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), LinkClosed>> {
         Box::pin(async move {
-            tokio::time::sleep_until(self.lane.pass(&frames) + self.delay).await;
+            tokio::time::sleep_until(self.direction.pass(&frames) + self.delay).await;
             self.inner.send(frames).await
         })
     }
@@ -229,8 +252,9 @@ impl LinkSender for LateSender {
 struct LateReceiver {
     inner: Box<dyn LinkReceiver>,
     delay: Duration,
-    lane: Lane,
+    direction: Direction,
     cut: Arc<AtomicBool>,
+    lags_until: Arc<Mutex<Option<Instant>>>,
     /// In their order, with the instants at which their first bytes arrive, and all of them.
     under_way: VecDeque<(Range<Instant>, Frame)>,
     /// Why nothing comes behind them.
@@ -254,8 +278,9 @@ impl LateReceiver {
                 taken = self.inner.receive(), if takes_more => match taken {
                     Ok(frame) => {
                         let begins = Instant::now() + self.delay;
-                        let ends = self.lane.pass(std::slice::from_ref(&frame)) + self.delay;
-                        self.under_way.push_back((begins..ends, frame));
+                        let ends = self.direction.pass(std::slice::from_ref(&frame)) + self.delay;
+                        let lags_until = self.lags_until.lock().unwrap_or_else(PoisonError::into_inner).unwrap_or(begins);
+                        self.under_way.push_back((begins.max(lags_until)..ends.max(lags_until), frame));
                     }
                     Err(ended) => self.ended = Some(ended),
                 },
@@ -301,7 +326,13 @@ mod tests {
     /// A client's connection and the node's, then the client's end of a link and the node's.
     async fn linked() -> (SimConnection, MemoryConnection, Link, Link) {
         let (inner, node) = memory_connection();
-        let client = SimConnection { inner, delay: DELAY, lanes: Default::default(), cut: Arc::default() };
+        let client = SimConnection {
+            inner,
+            delay: DELAY,
+            directions: Default::default(),
+            cut: Arc::default(),
+            lags_until: Arc::default(),
+        };
         let link = client.open().await.unwrap();
         let at_node = node.accept().await.unwrap();
         (client, node, link, at_node)
@@ -348,8 +379,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_line_has_a_rate_that_all_links_share() {
         let (inner, node) = memory_connection();
-        let lanes = [(); 2].map(|()| Lane { rate: NonZeroU64::new(1_000_000), ..Lane::default() });
-        let client = SimConnection { inner, delay: DELAY, lanes, cut: Arc::default() };
+        let directions = [(); 2].map(|()| Direction { rate: NonZeroU64::new(1_000_000), ..Direction::default() });
+        let client = SimConnection { inner, delay: DELAY, directions, cut: Arc::default(), lags_until: Arc::default() };
         let (mut one, mut other) = (client.open().await.unwrap(), client.open().await.unwrap());
         let (mut node_one, mut node_other) = (node.accept().await.unwrap(), node.accept().await.unwrap());
         let begun = Instant::now();
@@ -369,8 +400,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_frame_that_a_slow_line_brings_is_arriving_from_its_first_bytes_on() {
         let (inner, node) = memory_connection();
-        let lanes = [(); 2].map(|()| Lane { rate: NonZeroU64::new(1_000), ..Lane::default() });
-        let client = SimConnection { inner, delay: DELAY, lanes, cut: Arc::default() };
+        let directions = [(); 2].map(|()| Direction { rate: NonZeroU64::new(1_000), ..Direction::default() });
+        let client = SimConnection { inner, delay: DELAY, directions, cut: Arc::default(), lags_until: Arc::default() };
         let mut link = client.open().await.unwrap();
         let mut at_node = node.accept().await.unwrap();
         timeout(SHORT, link.receiver.receive()).await.expect_err("nothing was sent");
@@ -387,12 +418,12 @@ mod tests {
     /// Else a member that reads what it has missed would be taken for gone.
     #[tokio::test(start_paused = true)]
     async fn a_small_frame_does_not_wait_for_the_large_one_of_another_link() {
-        let lane = Lane { rate: NonZeroU64::new(1_000), ..Lane::default() };
+        let direction = Direction { rate: NonZeroU64::new(1_000), ..Direction::default() };
         let large = frame(1).with_body(vec![vec![0; 100_000].into()]);
         let begun = Instant::now();
-        assert!(lane.pass(std::slice::from_ref(&large)) - begun >= Duration::from_secs(100));
-        assert!(lane.pass(&[frame(2)]) - begun < Duration::from_secs(1));
-        assert!(lane.pass(&[large]) - begun >= Duration::from_secs(200));
+        assert!(direction.pass(std::slice::from_ref(&large)) - begun >= Duration::from_secs(100));
+        assert!(direction.pass(&[frame(2)]) - begun < Duration::from_secs(1));
+        assert!(direction.pass(&[large]) - begun >= Duration::from_secs(200));
     }
 
     #[tokio::test(start_paused = true)]

@@ -18,6 +18,8 @@ const WRITE_US: u64 = 10_000_000;
 const BEHIND_US: u64 = 2_000_000;
 /// So much later than its producer's patience a record may have its outcome.
 const OUTCOME_US: u64 = 1_000_000;
+/// Failures so close together are those of one batch, whose time counts from its first record.
+const TOGETHER_US: u64 = 10_000;
 /// After a fault whatever is sent may fail for so long …
 const FAULT_US: u64 = 5_000_000;
 /// … and after a change of the leader.
@@ -62,6 +64,8 @@ struct Producer {
     open: BTreeMap<Value, u64>,
     /// When it was acknowledged something last.
     last: u64,
+    /// Time of the last failure, and when the oldest record that failed with it was handed over.
+    failed: (u64, u64),
 }
 
 struct Reader {
@@ -99,7 +103,10 @@ impl Ages {
                 }
             }
             What::Patience { ms } => drop(self.patience.insert(process, ms * 1_000)),
-            What::Transfer { .. } => self.led.clear(),
+            // Elections that were asked for are not restless; the last one still excuses failures.
+            What::Transfer { .. } => {
+                self.led.values_mut().for_each(|led| drop(led.drain(..led.len().saturating_sub(1))))
+            }
             What::Send { partition, value } if self.patience.contains_key(&process) => {
                 self.producers.entry((process, *partition)).or_default().open.insert(*value, now);
             }
@@ -173,7 +180,11 @@ impl Ages {
         let from = sent.max(producer.last);
         if ok {
             producer.last = now;
+        } else {
+            let oldest = if now - producer.failed.0 <= TOGETHER_US { producer.failed.1.min(sent) } else { sent };
+            producer.failed = (now, oldest);
         }
+        let oldest = producer.failed.1;
         let (process, partition) = whose;
         let patience = self.patience.get(&process).copied().unwrap_or(u64::MAX);
         found.extend(late_outcome(now - sent, patience, process, partition));
@@ -184,7 +195,7 @@ impl Ages {
         }
         let led = self.votes.groups.get(partition as usize).and_then(|group| self.led.get(group)?.back().copied());
         let settled = (self.reach.changed + FAULT_US).max(led.unwrap_or(0) + LEADER_US);
-        if !ok && settled <= sent && self.since(whose).is_some() {
+        if !ok && settled <= oldest && self.since(whose).is_some() {
             let text = format!("process {process}: a record failed after {}, with nothing wrong", secs(now - sent));
             found.push(anomaly("failed for nothing", partition, text));
         }

@@ -46,7 +46,11 @@ const AGAIN: Duration = Duration::from_millis(50);
 /// what others handed over.
 fn patience(world: &World, process: u32) -> Duration {
     let disk = Duration::from_micros(world.options.storm.sync_us) * 40;
-    if process == IMPATIENT { disk.max(Duration::from_millis(700)) } else { Duration::from_secs(30) }
+    if process == IMPATIENT {
+        disk.max(Duration::from_millis(700 + 8 * world.uneven().far_ms))
+    } else {
+        Duration::from_secs(30)
+    }
 }
 
 const IMPATIENT: u32 = 3;

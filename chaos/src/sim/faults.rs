@@ -292,6 +292,13 @@ pub enum Fault {
         /// So many times as long; 1: as usual again.
         times: u32,
     },
+    /// Frames that a node sends to clients are held back for a while.
+    Lag {
+        /// The sender.
+        node: Who,
+        /// Duration of the lag; the next fault does not wait for it.
+        ms: u64,
+    },
     /// A backup of a node's disk is taken.
     BackUp {
         /// Owner of the disk.
@@ -367,6 +374,7 @@ impl Fault {
             Fault::Down { .. } => "down",
             Fault::Drag { .. } => "drag",
             Fault::Up { .. } => "up",
+            Fault::Lag { .. } => "lag",
             Fault::NoFiles { .. } => "no_files",
             Fault::BackUp { .. } => "back_up",
         }

@@ -2,7 +2,7 @@
 
 use super::{
     faults::{Fault, Loss, Who},
-    net::Rough,
+    net::{Rough, Way},
     world::World,
 };
 use std::{rc::Rc, time::Duration};
@@ -192,6 +192,7 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
         Fault::NoFiles { node, ms } => {
             world.on_disk(node, |disk| disk.run_out_of_files(Duration::from_millis(ms)));
             world.is_ill_for(node, Duration::from_millis(ms));
+            wait(ms).await;
             world.lives(node)
         }
         // They count when the disk does it: `World::count_failures`.
@@ -271,6 +272,16 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
             Some(node) => lasting(world, node, &fault),
             None => false,
         },
+        Fault::Lag { node, ms } => {
+            let Some(node) = chosen.node(node) else { return false };
+            for (_, way) in &*world.ways.borrow() {
+                if let Way::Frames(dialer) = way {
+                    dialer.lag(node, Duration::from_millis(ms));
+                }
+            }
+            world.is_ill_for(node, Duration::from_millis(ms));
+            !world.options.full
+        }
         Fault::Up { node } => {
             let Some(node) = chosen.node(node) else { return false };
             let bit = !world.lives(node);

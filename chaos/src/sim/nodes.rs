@@ -68,7 +68,8 @@ pub(super) async fn start_again(world: std::rc::Weak<World>, mut stops: mpsc::Un
             continue;
         }
         world.fault(format!("node {id} stopped: {why}"));
-        world.note(id, What::Stopped { why, disk_failed: world.failures_of(id) != Failures::default() });
+        let disk_failed = Failures { files: 0, ..world.failures_of(id) } != Failures::default();
+        world.note(id, What::Stopped { why, disk_failed });
         world.end(id, Outage::PowerLost);
         tokio::time::sleep(Duration::from_millis(500 + world.env.random_below(1_000))).await;
         world.start(id).await;

@@ -1,6 +1,7 @@
 //! How a cluster comes to be: by all of its seeds, with the same `[cluster]`.
 
 use super::*;
+use highwater_raft::BootId;
 
 #[tokio::test(start_paused = true)]
 async fn a_majority_of_seeds_founds_nothing_and_the_last_one_does() {

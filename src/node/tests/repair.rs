@@ -348,10 +348,6 @@ async fn a_damaged_checkpoint_costs_its_replica() {
 #[tokio::test(start_paused = true)]
 async fn damage_on_a_majority_is_offline_and_says_so() {
     local(async {
-        let _ = tracing_subscriber::fmt()
-            .with_env_filter("highwater=info,highwater_raft=info")
-            .with_writer(std::io::stderr)
-            .try_init();
         let (mut world, partition) = cluster(27).await;
         fill(&world, partition, 0, 20, 10).await;
         seal().await;

@@ -23,7 +23,7 @@ pub(super) const CLUSTER: i32 =
 
 /// Picks the operations that a client may use; `i32::MIN` if it did not ask.
 pub(super) fn allowed(client: &Client, operations: i32, is_asked: bool) -> i32 {
-    match (is_asked, client.caller.manages) {
+    match (is_asked, client.broker.caller().manages) {
         (false, _) => i32::MIN,
         (true, true) => operations,
         (true, false) => operations & !MANAGING,

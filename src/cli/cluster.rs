@@ -104,6 +104,10 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     let answer = super::answered(client.admin().cluster_status()).await.map_err(super::advise);
     client.disconnect().await;
     let answer = answer?;
+    anyhow::ensure!(
+        !answer.nodes.is_empty(),
+        "the node that answered has not found its cluster yet (start the other nodes, or read its log)"
+    );
     let nodes = answer.nodes.into_iter().map(|node| NodeRow {
         node: node.node.0,
         address: node.address,

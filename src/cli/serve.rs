@@ -27,13 +27,12 @@ pub(super) struct Args {
     /// The node's config file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
+    /// Let in nodes whose data is older than this node saw it: for one start of a cluster that was restored from backups
+    #[arg(long)]
+    accept_older_copies: bool,
     /// Stop at once when stdin ends, a pipe that a supervisor holds for as long as it lives
     #[arg(long, hide = true)]
     supervised: bool,
-}
-
-pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    start(&args.config, args.supervised)
 }
 
 /// Runs a node from its config file until a signal or a failure ends it.
@@ -41,14 +40,14 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 /// # Errors
 /// When the file is wrong, the node cannot start, or fails.
 pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
-    start(config, false)
+    run(&Args { config: config.into(), accept_older_copies: false, supervised: false })
 }
 
-fn start(config: &Path, supervised: bool) -> anyhow::Result<ExitCode> {
-    let config = super::config::load(config)?;
+pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let config = super::config::load(&args.config)?;
     super::start_logging(LOGS);
     // The nodes of `dev` share a machine, and its folder of certificates.
-    if let Some(keys) = strange_keys(&config).filter(|_| !supervised) {
+    if let Some(keys) = strange_keys(&config).filter(|_| !args.supervised) {
         tracing::warn!(
             keys,
             "private keys of others lie beside this node's own: whoever reads this disk can be any of them; leave here only what \
@@ -66,8 +65,9 @@ fn start(config: &Path, supervised: bool) -> anyhow::Result<ExitCode> {
     runtime.block_on(async {
         let mut drain = signal(SignalKind::terminate())?;
         let mut stop = signal(SignalKind::interrupt())?;
-        let lifeline = supervised.then(lifeline).transpose()?;
-        let node = Node::builder(config).start().await.map_err(super::advise)?;
+        let lifeline = args.supervised.then(lifeline).transpose()?;
+        let node =
+            Node::builder(config).accept_older_copies(args.accept_older_copies).start().await.map_err(super::advise)?;
         let ended = tokio::select! {
             biased;
             _ = drain.recv() => {

@@ -47,6 +47,7 @@ pub struct Builder {
     native_address: Option<String>,
     certificates: Option<tls::Pem>,
     boot: Option<BootId>,
+    accept_older_copies: bool,
 }
 
 impl std::fmt::Debug for Builder {
@@ -57,7 +58,16 @@ impl std::fmt::Debug for Builder {
 
 impl Builder {
     pub(super) fn new(config: Config) -> Self {
-        Self { config, env: None, disk: None, network: None, native_address: None, certificates: None, boot: None }
+        Self {
+            config,
+            env: None,
+            disk: None,
+            network: None,
+            native_address: None,
+            certificates: None,
+            boot: None,
+            accept_older_copies: false,
+        }
     }
 
     /// Time, randomness and tasks; simulated ones put the whole node on the current thread's `LocalSet`.
@@ -100,6 +110,13 @@ impl Builder {
         self
     }
 
+    /// Forgets which starts of its peers this node has seen, so that it lets in older copies of their data directories. For one start
+    /// of a cluster that was restored from backups: records that were acknowledged since the backups may be lost.
+    pub fn accept_older_copies(mut self, accept: bool) -> Self {
+        self.accept_older_copies = accept;
+        self
+    }
+
     /// Builds and starts it. The node then finds its cluster by itself: see [`Node::serving`] and [`Node::run`].
     pub async fn start(self) -> Result<Node, NodeError> {
         let env = self.env.clone().unwrap_or_else(Env::real);
@@ -122,7 +139,7 @@ impl Builder {
     }
 
     async fn build(self, env: Env, arbiters: Arbiters) -> Result<Node, NodeError> {
-        let Self { config, disk, network, native_address, certificates, boot, .. } = self;
+        let Self { config, disk, network, native_address, certificates, boot, accept_older_copies, .. } = self;
         for problem in config.problems().into_iter().chain(config.remarks()) {
             tracing::warn!(problem, "the config");
         }
@@ -145,7 +162,7 @@ impl Builder {
                 (Arc::new(Solo) as Arc<dyn Network>, None)
             }
             None => {
-                let quic = dial(&config, &directory, &certificates, boot, &env).await?;
+                let quic = dial(&config, &directory, &certificates, boot, accept_older_copies, &env).await?;
                 (quic.clone() as Arc<dyn Network>, Some(quic))
             }
         };
@@ -336,6 +353,7 @@ async fn dial(
     directory: &Directory,
     certificates: &Certificates,
     boot: BootId,
+    accept_older_copies: bool,
     env: &Env,
 ) -> Result<Arc<QuicNetwork>, NodeError> {
     let identity = certificates.of_peer(config)?;
@@ -343,6 +361,9 @@ async fn dial(
     let mut options = quic::Options::new(identity, boot, config.node.peer_bind, config.node.control_bind);
     options.advertised = Some((peer.to_string(), control.to_string()));
     options.directory = Some((directory.id(), directory.starts()));
+    if !accept_older_copies {
+        options.peer_starts = super::older_copies::remembered(directory);
+    }
     QuicNetwork::start(options, env.clone()).await.map_err(NodeError::Network)
 }
 

@@ -21,6 +21,7 @@ mod lag;
 mod leader_balancer;
 mod membership;
 mod no_network;
+mod older_copies;
 mod queues;
 mod renewal;
 mod replicas;

@@ -3,7 +3,7 @@
 use super::{
     Failure, NodeError,
     bootstrap::{Founding, Seeds},
-    burials, membership, queues,
+    burials, membership, older_copies, queues,
     replicas::{FailedReplica, ReplicaManager},
     retention, segment_repair,
 };
@@ -60,16 +60,7 @@ impl Startup {
             failure.set(NodeError::Storage(directory.failed().await));
         });
         if let Some(quic) = self.quic.clone() {
-            let directory = self.directory.clone();
-            self.until_closed("the watch for an older copy", async move {
-                quic.refused_as_older_copy().await;
-                // A storage error ends the node by the watch above.
-                let _ = directory.uncount_start().await;
-                tracing::error!(
-                    "the data directory is an older copy, and a restart does not change that: stop the node, and start it with \
-                     its newest directory, or with an empty one, which the other nodes fill"
-                );
-            });
+            self.until_closed("the watch for older copies", older_copies::run(quic, self.directory.clone()));
         }
         let (vital, failure) = (self.env.clone(), self.failure.clone());
         self.until_closed("the watch over replication", async move {

@@ -25,6 +25,18 @@ fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in(
         is_let_in
     };
     assert!(is_let_in(&mut cluster));
+    let restart_peers = |cluster: &mut Cluster, option: &str| {
+        for id in [1, 3] {
+            cluster.stop(id, Signal::INT);
+            let mut command = Command::new("sh");
+            command.args(["-c", &format!("exec \"$0\" \"$@\" {option}"), BINARY]);
+            cluster.start_by(command, id);
+        }
+        cluster.ready();
+    };
+    // Both peers write this behind their notes of that start.
+    support::runtime().block_on(async { support::create(&cluster.client().await, &support::topic("t"), 1).await });
+    restart_peers(&mut cluster, "");
     fs::rename(&data, &newest).unwrap();
     fs::rename(&older, &data).unwrap();
     assert_eq!([(); 3].map(|()| is_let_in(&mut cluster)), [false; 3]);
@@ -33,6 +45,11 @@ fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in(
     assert!(pages.contains("highwater_connections_refused_total{reason=\"peer_port\"}"), "{pages}");
     fs::rename(&data, &older).unwrap();
     fs::rename(&newest, &data).unwrap();
+    assert!(is_let_in(&mut cluster));
+    // The operator may insist.
+    fs::rename(&data, &newest).unwrap();
+    fs::rename(&older, &data).unwrap();
+    restart_peers(&mut cluster, "--accept-older-copies");
     assert!(is_let_in(&mut cluster));
 }
 
@@ -59,4 +76,16 @@ fn a_start_says_what_is_empty_or_open_and_raises_the_limit_of_files() {
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     let mut soft_and_hard = files.split_whitespace();
     assert_eq!(soft_and_hard.next(), soft_and_hard.next());
+}
+
+#[test]
+fn a_node_that_has_not_found_its_cluster_reports_no_empty_one() {
+    let _turn = support::turn();
+    let mut cluster = Cluster::prepared(3, "");
+    cluster.start(1);
+    support::wait("status says so", || {
+        let status = cluster.try_run(&["cluster", "status"]);
+        assert!(!status.status.success(), "{status:?}");
+        String::from_utf8_lossy(&status.stderr).contains("has not found its cluster").then_some(())
+    });
 }

@@ -146,8 +146,8 @@ async fn greet(shared: &Arc<Shared>, connection: &Connection, control: bool) -> 
         let (one, other) = (format!("{at} as {former}"), format!("{from} as {listens}"));
         return Err(Close::Double { node: said.node, one, other });
     }
-    if let Some((start, known)) = said.directory.and_then(|directory| link.older_copy(said.boot, directory)) {
-        return Err(Close::OlderCopy { node: said.node, start, known });
+    if let Some(directory) = said.directory {
+        shared.check_start(&link, said.boot, directory)?;
     }
     link.end_other_lives(said.boot);
     let lane_link = link.lane(lane);

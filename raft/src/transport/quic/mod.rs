@@ -51,6 +51,9 @@ use tokio::{
     time::timeout,
 };
 
+/// Newest start of each peer that was let in: its life, its data directory, and how often that was opened.
+pub type PeerStarts = BTreeMap<NodeId, (BootId, DirectoryId, u64)>;
+
 /// How a node's network is started.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -62,6 +65,8 @@ pub struct Options {
     pub cluster_id: Option<[u8; 16]>,
     /// The data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)): peers refuse an older copy of it.
     pub directory: Option<(DirectoryId, u64)>,
+    /// Peers' starts as an earlier life of this node saw them ([`QuicNetwork::changed_starts`]).
+    pub peer_starts: PeerStarts,
     /// Where data and bulk connections come in.
     pub address: SocketAddr,
     /// Where control connections come in.
@@ -90,6 +95,7 @@ impl Options {
             boot,
             cluster_id: None,
             directory: None,
+            peer_starts: PeerStarts::new(),
             address,
             control_address,
             advertised: None,
@@ -171,6 +177,8 @@ struct Shared {
     refusals: acceptor::Refusals,
     /// Signal that a peer refused this node for an older copy of its data directory.
     older_copy: Notify,
+    peer_starts: Mutex<PeerStarts>,
+    starts_changed: Notify,
     env: Env,
     advertised: Peer,
     cluster_id: OnceLock<[u8; 16]>,
@@ -203,6 +211,8 @@ impl QuicNetwork {
         let (to_data, data_links) = mpsc::unbounded_channel();
         let (to_control, control_links) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
+            peer_starts: Mutex::new(options.peer_starts.clone()),
+            starts_changed: Notify::new(),
             options,
             credentials: watch::Sender::new(credentials),
             refusals: acceptor::Refusals::default(),
@@ -278,6 +288,12 @@ impl QuicNetwork {
     /// Resolves when a peer has refused this node because its data directory is an older copy. One task may wait for it.
     pub async fn refused_as_older_copy(&self) {
         self.shared.older_copy.notified().await;
+    }
+
+    /// Waits until a peer was let in with a new start, and returns those of all peers. One task may wait for it.
+    pub async fn changed_starts(&self) -> PeerStarts {
+        self.shared.starts_changed.notified().await;
+        self.shared.peer_starts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Which lanes are not connected, and why.
@@ -357,6 +373,22 @@ impl Shared {
             (Some(ours), Some(theirs)) if ours != theirs => Err(Close::ClusterId),
             _ => Ok(()),
         }
+    }
+
+    /// Refuses a peer whose data directory is older than it was here before, and notes the start of any other.
+    fn check_start(&self, link: &Link, boot: BootId, (directory, start): (DirectoryId, u64)) -> Result<(), Close> {
+        let mut starts = self.peer_starts.lock().unwrap_or_else(PoisonError::into_inner);
+        // A link knows only the starts since it was made.
+        if let Some(&(boot, directory, start)) = starts.get(&link.node) {
+            link.older_copy(boot, (directory, start));
+        }
+        if let Some((start, known)) = link.older_copy(boot, (directory, start)) {
+            return Err(Close::OlderCopy { node: link.node, start, known });
+        }
+        if starts.insert(link.node, (boot, directory, start)) != Some((boot, directory, start)) {
+            self.starts_changed.notify_one();
+        }
+        Ok(())
     }
 
     fn set_peers(&self, peers: &[Peer]) {

@@ -8,5 +8,6 @@ case $1 in
     exec kcat -P -E -b "$2" -t "$3" -z "$4" -K '|' -H h=1 -H h=2 -X enable.idempotence=$idempotent ;;
   consume)
     IFS=, read -ra topics <<<"$3"
-    exec kcat -E -u -b "$2" -G "$4" -f '%p|%h|%k|%s\n' -X auto.offset.reset=earliest -X heartbeat.interval.ms=500 "${topics[@]}" ;;
+    exec kcat -E -u -b "$2" -G "$4" -f '%p|%h|%k|%s\n' -X auto.offset.reset=earliest \
+      -X session.timeout.ms=10000 -X heartbeat.interval.ms=500 "${topics[@]}" ;;
 esac

@@ -26,6 +26,12 @@ LACKS = {
     ("kafkajs", "zstd"): "kafkajs has no zstd codec",
     ("kcat", "admin"): "kcat has no admin commands",
 }
+# Consumers that end on a retriable error. They are started again, as a supervisor would do.
+GIVES_UP = {
+    "kcat": "kcat ends when its coordinator moves while it fetches offsets",
+    "platformatic": "it retries a fetch as a whole, also when its partitions no longer have one leader",
+}
+RESTARTS_MAX = 8
 
 
 class NotRun(Exception):
@@ -89,10 +95,14 @@ class Program:
 
     count = itertools.count()
 
-    def __init__(self, command, log):
+    def __init__(self, command, log, restarts_max):
         self.out, self.err = (log.with_suffix(f".{next(self.count)}.{end}") for end in ("out", "err"))
-        with self.out.open("w") as out, self.err.open("w") as err:
-            self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=out, stderr=err, bufsize=0)
+        self.command, self.restarts, self.restarts_max = command, 0, restarts_max
+        self.start()
+
+    def start(self):
+        with self.out.open("a") as out, self.err.open("a") as err:
+            self.process = subprocess.Popen(self.command, stdin=subprocess.PIPE, stdout=out, stderr=err, bufsize=0)
 
     def __enter__(self):
         return self
@@ -121,6 +131,9 @@ class Program:
 
     def records(self):
         """Lists what a running consumer has printed, as `key|value`."""
+        if self.process.poll() == 1 and self.restarts < self.restarts_max:
+            self.restarts += 1
+            self.start()
         self.check(None)
         rows = [line.split("|", 2) for line in self.out.read_text().split("\n")[:-1] if "|" in line]
         assert all(headers in ("h=1,h=2", "h:1,h:2") for _, headers, _ in rows), "headers came back changed"
@@ -132,4 +145,5 @@ class Client:
         self.name, self.logs, self.cluster, self.command = name, work / "logs", cluster, install(name, work)
 
     def run(self, verb, *words):
-        return Program([*self.command, verb, self.cluster.servers, *words], self.logs / f"{self.name}-{verb}")
+        restarts_max = RESTARTS_MAX if self.name in GIVES_UP else 0
+        return Program([*self.command, verb, self.cluster.servers, *words], self.logs / f"{self.name}-{verb}", restarts_max)

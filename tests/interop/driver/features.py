@@ -2,7 +2,7 @@
 import threading
 import time
 
-from clients import LACKS
+from clients import GIVES_UP, LACKS
 from cluster import HEADERS, PARTITIONS, result, until
 from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
 
@@ -102,7 +102,11 @@ class Load:
     def __init__(self, cluster, name):
         self.cluster, self.name = cluster, cluster.create(f"{name}-killed")
         self.sent, self.received = 0, 0
-        self.is_over = threading.Event()
+        self.is_over, self.is_killing = threading.Event(), threading.Event()
+
+    def pause(self, seconds):
+        """Waits between two records: briefly during a kill, else long enough to leave the cores to clients that start."""
+        time.sleep(seconds) if self.is_killing.is_set() else self.is_killing.wait(0.5)
 
     def targets(self):
         return {"leader": self.cluster.leader(self.name), "coordinator": self.cluster.coordinator(self.name)}
@@ -113,17 +117,18 @@ def killed(load, client):
     name, sent = load.name, []
     with client.run("produce", name, "none", "idempotent") as producer, client.run("consume", name, name) as consumer:
         while not load.is_over.is_set():
-            for _ in range(10):
-                sent += lines(name, range(len(sent), len(sent) + 2))
-                producer.feed(sent[-2:])
-                time.sleep(0.05)
-            load.sent, load.received = len(sent), len(set(consumer.records()))
+            sent += lines(name, range(len(sent), len(sent) + 3))
+            producer.feed(sent[-3:])
+            load.sent = len(sent)
+            load.pause(0.03)
+            if not load.is_killing.is_set():
+                load.received = len(set(consumer.records()))
         producer.finish()
         stored = load.cluster.read(name)
         same(stored, sent)
         assert sorted(stored, key=lambda line: line[:2]) == sorted(sent, key=lambda line: line[:2]), "records of a key are reordered"
         until("the group to have all records", lambda: set(consumer.records()) == set(sent))
-        consumer.stop()
+    return consumer.restarts and f"its consumer was started again {consumer.restarts} times: {GIVES_UP[client.name]}"
 
 
 def kill_under(cluster, loads):
@@ -136,5 +141,11 @@ def kill_under(cluster, loads):
             return kills
         nodes = {(load, role): node for load in loads for role, node in load.targets().items() if (load, role) in due}
         victim = max(nodes.values(), key=list(nodes.values()).count)
+        for load in loads:
+            load.is_killing.set()
+        for load, sent in [(load, load.sent) for load in loads]:
+            until("full load", lambda: load.is_over.is_set() or load.sent > sent + 20)
         cluster.kill(victim)
+        for load in loads:
+            load.is_killing.clear()
         due, kills = {target for target in due if nodes[target] != victim}, kills + 1

@@ -63,7 +63,8 @@ class History:
         self.note(MEMBER, "joined", group=1)
         producer = Producer({**self.load.cluster.config, "enable.idempotence": True})
         with self.consumer(False) as reader, self.consumer(True) as member:
-            while not self.load.is_over.wait(0.005):
+            while not self.load.is_over.is_set():
+                self.load.pause(0.002)
                 self.send(producer)
                 producer.poll(0)
                 self.poll(reader, member)

@@ -91,7 +91,7 @@ def show(names):
         print(f"{name:17}" + (marks if mark == "ok" else f"{mark}: {why}"))
     print()
     for (row, column), (mark, why) in sorted(cells.items()):
-        if row == "broker" or (mark != "ok" and column != "install"):
+        if row == "broker" or (why and column != "install"):
             print(f"{row}, {column.replace('_', ' ')}: {mark}" + (why and f": {why}"), flush=True)
 
 

@@ -15,7 +15,7 @@ async function produce(topic, compression, mode) {
 }
 
 async function consume(topics, groupId) {
-  const consumer = new Consumer({ ...base, groupId, heartbeatInterval: 500, maxWaitTime: 500 })
+  const consumer = new Consumer({ ...base, groupId, retries: 10, sessionTimeout: 10000, heartbeatInterval: 500, maxWaitTime: 500 })
   const stream = await consumer.consume({ topics: topics.split(','), mode: 'committed', fallbackMode: 'earliest', autocommit: 500 })
   stream.on('data', ({ partition, headers, key, value }) =>
     console.log([partition, [...headers].map(header => header.join('=')), key, value].join('|')),

@@ -21,7 +21,7 @@ exports.run = verbs =>
   verbs[verb](...words).then(
     () => process.exit(0),
     error => {
-      console.dir(error, { depth: 6 })
+      console.error(require('util').inspect(error, { depth: 6 }))
       console.error(error.message)
       process.exit(1)
     },

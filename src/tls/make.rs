@@ -99,17 +99,22 @@ enum Keys {
 
 impl Keys {
     fn next(&self) -> Result<KeyPair, TlsError> {
+        // RFC 8410: an Ed25519 key in PKCS#8 version 1 is this prefix and 32 bytes that may be any.
+        let mut der = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20".to_vec();
         match self {
-            Keys::Random => KeyPair::generate_for(&PKCS_ED25519).map_err(refused),
+            Keys::Random => {
+                // ring writes version 2, which OpenSSL 3.0 and so most Kafka clients cannot read. Its secret is at the same place.
+                let generated = KeyPair::generate_for(&PKCS_ED25519).map_err(refused)?.serialize_der();
+                assert_eq!(generated[5..16], der[5..], "algorithm and length stand before the secret");
+                der.extend_from_slice(&generated[16..48]);
+            }
             #[cfg(any(test, feature = "testing"))]
             Keys::Seeded(seed, count) => {
-                // RFC 8410: a PKCS#8 key of Ed25519 is this and 32 bytes that may be any.
-                let mut der = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20".to_vec();
                 let count = count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
                 [*seed, count, 0, 0].iter().for_each(|part| der.extend_from_slice(&part.to_be_bytes()));
-                KeyPair::try_from(der).map_err(refused)
             }
         }
+        KeyPair::try_from(der).map_err(refused)
     }
 }
 

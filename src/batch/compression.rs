@@ -9,16 +9,12 @@ use std::{
     str::FromStr,
 };
 
-/// How the records of a batch are compressed.
+/// Codecs that native producers write. Batches of Kafka's clients may also have gzip or snappy, which are read too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Compression {
     /// As they are.
     #[default]
     None,
-    /// As Kafka's clients write it; read only.
-    Gzip,
-    /// As Kafka's clients write it, in blocks or as one; read only.
-    Snappy,
     /// LZ4 frames: cheapest.
     Lz4,
     /// Zstandard: smallest.
@@ -33,19 +29,15 @@ impl Compression {
     pub const fn id(self) -> u8 {
         match self {
             Self::None => 0,
-            Self::Gzip => 1,
-            Self::Snappy => 2,
             Self::Lz4 => 3,
             Self::Zstd => 4,
         }
     }
 
-    /// The codec with this number, if it is served.
+    /// The codec with this number, if it is one of these.
     pub const fn from_id(id: u8) -> Option<Self> {
         match id {
             0 => Some(Self::None),
-            1 => Some(Self::Gzip),
-            2 => Some(Self::Snappy),
             3 => Some(Self::Lz4),
             4 => Some(Self::Zstd),
             _ => None,
@@ -56,12 +48,45 @@ impl Compression {
     pub const fn name(self) -> &'static str {
         match self {
             Self::None => "none",
-            Self::Gzip => "gzip",
-            Self::Snappy => "snappy",
             Self::Lz4 => "lz4",
             Self::Zstd => "zstd",
         }
     }
+}
+
+/// Codec of a stored batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Codec {
+    Native(Compression),
+    Gzip,
+    Snappy,
+}
+
+impl Codec {
+    pub(super) const NONE: Self = Self::Native(Compression::None);
+
+    pub(super) fn from_id(id: u8) -> Option<Self> {
+        match id {
+            1 => Some(Self::Gzip),
+            2 => Some(Self::Snappy),
+            _ => Compression::from_id(id).map(Self::Native),
+        }
+    }
+
+    pub(super) fn decompress(self, records: &Bytes) -> Result<Bytes, RecordsError> {
+        match self {
+            Self::Native(codec) => decompress(codec, records),
+            Self::Gzip => {
+                read_all(flate2::read::MultiGzDecoder::new(records.as_ref()), |_| corrupt("the gzip stream is damaged"))
+            }
+            Self::Snappy => snappy(records),
+        }
+    }
+}
+
+/// Error for the codecs that [`RecordsError::Compressed`] cannot name.
+const fn corrupt(what: &'static str) -> RecordsError {
+    RecordsError::Malformed { index: 0, position: 0, what }
 }
 
 impl fmt::Display for Compression {
@@ -82,7 +107,7 @@ impl FromStr for Compression {
 /// `None` when compressing does not make it smaller.
 pub(super) fn compress(codec: Compression, records: &[u8]) -> Option<Vec<u8>> {
     let out = match codec {
-        Compression::None | Compression::Gzip | Compression::Snappy => return None,
+        Compression::None => return None,
         Compression::Lz4 => lz4(records),
         Compression::Zstd => zstd::bulk::compress(records, zstd::DEFAULT_COMPRESSION_LEVEL),
     };
@@ -101,9 +126,9 @@ fn lz4(records: &[u8]) -> io::Result<Vec<u8>> {
 pub(super) fn decompress(codec: Compression, records: &Bytes) -> Result<Bytes, RecordsError> {
     match codec {
         Compression::None => Ok(records.clone()),
-        Compression::Gzip => read_all(codec, flate2::read::MultiGzDecoder::new(records.as_ref())),
-        Compression::Snappy => snappy(records),
-        Compression::Lz4 => read_all(codec, lz4_flex::frame::FrameDecoder::new(records.as_ref())),
+        Compression::Lz4 => read_all(lz4_flex::frame::FrameDecoder::new(records.as_ref()), |source| {
+            RecordsError::Compressed { codec, why: source.to_string() }
+        }),
         Compression::Zstd => match zstd_stream(records) {
             // Into one piece, where a window takes no memory of its own: the highest levels ask for large ones.
             Err(error @ RecordsError::Compressed { .. }) => {
@@ -120,7 +145,7 @@ fn zstd_stream(records: &Bytes) -> Result<Bytes, RecordsError> {
     let corrupt = |source: io::Error| RecordsError::Compressed { codec, why: source.to_string() };
     let mut decoder = zstd::stream::read::Decoder::with_buffer(records.as_ref()).map_err(corrupt)?;
     decoder.window_log_max(limits::ZSTD_WINDOW_LOG_MAX).map_err(corrupt)?;
-    read_all(codec, decoder)
+    read_all(decoder, corrupt)
 }
 
 /// Begins what Java's clients write: then two versions, and blocks with their lengths. Others write one block as it is.
@@ -129,12 +154,11 @@ const SNAPPY_BLOCKS: &[u8] = b"\x82SNAPPY\0";
 const SNAPPY_LARGER_MAX: usize = 32;
 
 fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
-    let corrupt = |why: &str| RecordsError::Compressed { codec: Compression::Snappy, why: why.to_owned() };
     let mut out = Vec::new();
     let mut add = |block: &[u8]| {
-        let len = snap::raw::decompress_len(block).map_err(|error| corrupt(&error.to_string()))?;
+        let len = snap::raw::decompress_len(block).map_err(|_| corrupt("a snappy block is damaged"))?;
         if len / SNAPPY_LARGER_MAX > block.len() {
-            return Err(corrupt("a block claims more than it can hold"));
+            return Err(corrupt("a snappy block claims more than it can hold"));
         }
         let begin = out.len();
         if begin + len > limits::RECORDS_BYTES_MAX as usize {
@@ -142,16 +166,16 @@ fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
         }
         out.resize(begin + len, 0);
         let done = snap::raw::Decoder::new().decompress(block, &mut out[begin..]);
-        done.map(drop).map_err(|error| corrupt(&error.to_string()))
+        done.map(drop).map_err(|_| corrupt("a snappy block is damaged"))
     };
     match records.strip_prefix(SNAPPY_BLOCKS) {
         None => add(records)?,
         Some(rest) => {
-            let mut rest = rest.get(8..).ok_or_else(|| corrupt("it ends in its header"))?;
+            let mut rest = rest.get(8..).ok_or_else(|| corrupt("snappy ends in its header"))?;
             while !rest.is_empty() {
-                let (len, behind) = rest.split_first_chunk().ok_or_else(|| corrupt("it ends in a length"))?;
+                let (len, behind) = rest.split_first_chunk().ok_or_else(|| corrupt("snappy ends in a length"))?;
                 let len = u32::from_be_bytes(*len) as usize;
-                let (block, behind) = behind.split_at_checked(len).ok_or_else(|| corrupt("it ends in a block"))?;
+                let (block, behind) = behind.split_at_checked(len).ok_or_else(|| corrupt("snappy ends in a block"))?;
                 add(block)?;
                 rest = behind;
             }
@@ -160,12 +184,10 @@ fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
     Ok(out.into())
 }
 
-fn read_all(codec: Compression, from: impl Read) -> Result<Bytes, RecordsError> {
+fn read_all(from: impl Read, failed: impl FnOnce(io::Error) -> RecordsError) -> Result<Bytes, RecordsError> {
     let max = limits::RECORDS_BYTES_MAX;
     let mut out = Vec::new();
-    from.take(u64::from(max) + 1)
-        .read_to_end(&mut out)
-        .map_err(|source| RecordsError::Compressed { codec, why: source.to_string() })?;
+    from.take(u64::from(max) + 1).read_to_end(&mut out).map_err(failed)?;
     if out.len() > max as usize {
         return Err(RecordsError::TooLarge { bytes_max: max });
     }

@@ -6,7 +6,7 @@
 //!  └────── set when served ──────────┘        └────────────────── covered by the CRC-32C ─────────────────────…
 //! ```
 
-use super::{BatchError, Compression};
+use super::{BatchError, Compression, compression::Codec};
 use crate::types::ProducerId;
 
 /// Length of a batch's header.
@@ -122,7 +122,13 @@ impl Header {
         Ok(length + LENGTH_BASE)
     }
 
-    /// How the records are compressed.
+    /// Codec of the records, whichever client wrote them.
+    pub(super) fn codec(&self) -> Result<Codec, BatchError> {
+        let id = (self.attributes & CODEC_MASK) as u8;
+        Codec::from_id(id).ok_or(BatchError::Codec { id })
+    }
+
+    /// How the records are compressed. Fails for gzip and snappy, which only Kafka's clients write; their records can be read all the same.
     pub fn compression(&self) -> Result<Compression, BatchError> {
         let id = (self.attributes & CODEC_MASK) as u8;
         Compression::from_id(id).ok_or(BatchError::Codec { id })

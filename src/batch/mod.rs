@@ -48,8 +48,8 @@ impl Batch {
         if count < 1 || header.last_offset_delta.checked_add(1) != Some(count) {
             return Err(BatchError::Count { count, last_offset_delta: header.last_offset_delta });
         }
-        let held = match header.compression()? {
-            Compression::None => batch.bytes_len() - u32::try_from(HEADER_LEN).expect("some bytes"),
+        let held = match header.codec()? {
+            compression::Codec::NONE => batch.bytes_len() - u32::try_from(HEADER_LEN).expect("some bytes"),
             _ => limits::RECORDS_BYTES_MAX,
         };
         // Offsets count by what the header says.

@@ -1,6 +1,6 @@
 //! Reading the records of a batch.
 
-use super::{Batch, RecordsError, compression, header::HEADER_LEN, varint};
+use super::{Batch, RecordsError, compression::Codec, header::HEADER_LEN, varint};
 use crate::limits;
 use bytes::Bytes;
 
@@ -53,8 +53,8 @@ impl Records {
         let records = match &self.records {
             Some(records) => records.clone(),
             None => {
-                let codec = self.batch.header().compression().unwrap_or_default();
-                self.records.insert(compression::decompress(codec, &self.batch.bytes().slice(HEADER_LEN..))?).clone()
+                let codec = self.batch.header().codec().unwrap_or(Codec::NONE);
+                self.records.insert(codec.decompress(&self.batch.bytes().slice(HEADER_LEN..))?).clone()
             }
         };
         if self.next == self.batch.count() {
@@ -73,8 +73,8 @@ impl Records {
 
 /// The largest timestamp of a batch's records, all of which are looked at and none kept: what passes here can be read.
 pub(super) fn newest(batch: &Batch) -> Result<i64, RecordsError> {
-    let codec = batch.header().compression().unwrap_or_default();
-    let records = compression::decompress(codec, &batch.bytes().slice(HEADER_LEN..))?;
+    let codec = batch.header().codec().unwrap_or(Codec::NONE);
+    let records = codec.decompress(&batch.bytes().slice(HEADER_LEN..))?;
     let (mut position, mut newest) = (0, i64::MIN);
     for index in 0..batch.count() {
         let mut cursor = Cursor { bytes: &records, position, end: records.len(), index };

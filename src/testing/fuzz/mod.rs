@@ -145,7 +145,7 @@ fn check_batch(batch: &Batch) {
 }
 
 fn rebuilt(records: &[Record], batch: &Batch) -> Batch {
-    let mut builder = Builder::new(batch.header().compression().expect("a batch that was taken has one"));
+    let mut builder = Builder::new(batch.header().compression().unwrap_or_default());
     builder.producer(batch.producer());
     for Record { timestamp, key, value, headers, .. } in records {
         builder.push(*timestamp, key.as_deref(), value.as_deref(), headers).expect("below the limits");
@@ -200,7 +200,7 @@ fn batch_seeds() -> Vec<Vec<u8>> {
         seeds.push([&[0], &whole[..], &whole].concat());
         seeds.push([&[1], &whole[..]].concat());
         let mode = match codec {
-            Compression::None | Compression::Gzip | Compression::Snappy => continue,
+            Compression::None => continue,
             Compression::Lz4 => 2,
             Compression::Zstd => 3,
         };

@@ -9,6 +9,9 @@ use std::{
 };
 use tokio::time::Instant;
 
+/// Protocols that a member may name. Clients name a few; members' lists are compared with each other.
+const PROTOCOLS_MAX: usize = 32;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Empty,
@@ -44,7 +47,8 @@ impl Member {
     fn bytes(&self) -> usize {
         let named = self.client.len() + self.instance.as_ref().map_or(0, String::len);
         let said: usize = self.protocols.iter().map(|(name, metadata)| name.len() + metadata.len()).sum();
-        named + said + self.assignment.len()
+        let fixed = size_of::<Self>() + size_of_val(self.protocols.as_slice());
+        fixed + named + said + self.assignment.len()
     }
 
     /// Who waits for an answer is not silent.
@@ -95,7 +99,9 @@ impl Group {
 
     pub(super) fn bytes(&self) -> usize {
         let ids = self.members.keys().chain(self.pending.keys()).map(String::len).sum::<usize>();
-        ids + self.members.values().map(Member::bytes).sum::<usize>()
+        // A group without members is dropped, and must count as nothing by then.
+        let kind = if self.members.is_empty() { 0 } else { self.kind.len() };
+        ids + kind + self.members.values().map(Member::bytes).sum::<usize>()
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
@@ -113,7 +119,7 @@ impl Group {
         if !(limits::SESSION_GRACE_MS_MIN..=limits::SESSION_GRACE_MS_MAX).contains(&session_ms) {
             return refuse(reply, Wrong::SessionTimeout);
         }
-        if join.kind.is_empty() || !self.can_join(&join) {
+        if join.kind.is_empty() || join.protocols.len() > PROTOCOLS_MAX || !self.can_join(&join) {
             return refuse(reply, Wrong::InconsistentProtocol);
         }
         // Who was given an id has a place.
@@ -164,6 +170,9 @@ impl Group {
         if self.members.is_empty() {
             self.kind = kind;
             self.leader.clone_from(&id);
+        }
+        if let Some(before) = self.members.get(&id).and_then(|member| member.instance.as_ref()) {
+            self.instances.remove(before);
         }
         if let Some(instance) = &instance {
             self.instances.insert(instance.clone(), id.clone());
@@ -258,7 +267,11 @@ impl Group {
             State::Completing { .. } | State::Stable => State::Preparing { until: now + longest, is_gathering: false },
         };
         for member in self.members.values_mut() {
-            member.syncing.take().into_iter().for_each(|syncing| syncing.answer(Ok(Err(Wrong::Rebalancing))));
+            if let Some(syncing) = member.syncing.take() {
+                // Its wait for the assignment was no silence.
+                member.touch(now);
+                syncing.answer(Ok(Err(Wrong::Rebalancing)));
+            }
         }
     }
 

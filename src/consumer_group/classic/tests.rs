@@ -214,3 +214,26 @@ fn a_leader_that_is_alive_and_never_shares_out_is_not_waited_for_without_end() {
     assert_eq!(told(b), Err(Wrong::Rebalancing));
     assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Err(Wrong::UnknownMember));
 }
+
+#[test]
+fn a_member_that_waited_for_a_dead_leader_has_a_whole_session_to_join_again() {
+    let mut world = World::new();
+    let _joined = ["a", "b"].map(|member| world.join(member, |_| ()));
+    world.pass(500);
+    let synced = world.sync(who("b", 1), &[]);
+    world.pass(11_000);
+    assert_eq!(told(synced), Err(Wrong::Rebalancing));
+    assert_eq!(told(world.join("b", |join| join.member = "b".into())).unwrap().generation, 2);
+}
+
+#[test]
+fn a_member_has_one_instance_id_and_few_protocols() {
+    let mut world = World::pair();
+    for instance in ["old", "new"] {
+        told(world.join("b", |join| (join.member, join.instance) = ("b".into(), Some(instance.into())))).unwrap();
+    }
+    let stale = Who { instance: Some("old".into()), ..who("b", 1) };
+    assert_eq!(world.classic.heartbeat(&stale, world.now), Err(Wrong::UnknownMember));
+    let many = world.join("c", |join| join.protocols = vec![("range".into(), Bytes::new()); 33]);
+    assert_eq!(told(many), Err(Wrong::InconsistentProtocol));
+}

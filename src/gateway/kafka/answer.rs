@@ -7,7 +7,12 @@ use super::{
 use crate::runtime::BytePermit;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use std::{collections::BTreeSet, rc::Rc};
+use std::{collections::BTreeSet, rc::Rc, time::Duration};
+
+/// Size up to which an answer takes nothing of the response pool.
+const SMALL_REPLY_BYTES: usize = 64 << 10;
+/// How long a larger one waits for room there.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Why a connection ends.
 #[derive(Debug)]
@@ -49,7 +54,7 @@ pub(super) type PendingReply = LocalBoxFuture<'static, Result<Option<Reply>, End
 /// A request of Kafka's protocol. Those with a simple answer are [`Serve`].
 pub(super) trait Api: Sized {
     /// What must keep the order of requests is done before this returns.
-    fn begin(client: &Rc<Client>, call: Call) -> PendingReply;
+    async fn begin(client: &Rc<Client>, call: Call) -> PendingReply;
 }
 
 /// A request that is answered by one message. It begins when all before it are answered.
@@ -61,7 +66,7 @@ pub(super) trait Serve: RequestResponsePair + 'static {
 }
 
 impl<R: Serve> Api for R {
-    fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
+    async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let client = client.clone();
         async move {
             // Not before its turn: decoded it takes more memory than its frame.
@@ -71,7 +76,14 @@ impl<R: Serve> Api for R {
             let permit = (!R::WAITS).then_some(permit);
             let response = request.serve(&client, version).await;
             drop(permit);
-            reply::<R>(correlation, version, &response)
+            let bytes = wire::encode::<R>(correlation, version, &response)?;
+            drop(response);
+            let mut permit = None;
+            if bytes.len() > SMALL_REPLY_BYTES {
+                let room = tokio::time::timeout(ROOM_WAIT_MAX, client.broker.responses.wait(bytes.len() as u64));
+                permit = Some(room.await.map_err(|_| "the node has no room for more answers")?);
+            }
+            Ok(Some(Reply { pieces: vec![bytes], _permit: permit }))
         }
         .boxed_local()
     }

@@ -14,7 +14,7 @@ use std::rc::Rc;
 const NEWEST: i16 = 4;
 
 impl Api for ApiVersionsRequest {
-    fn begin(_: &Rc<Client>, call: Call) -> PendingReply {
+    async fn begin(_: &Rc<Client>, call: Call) -> PendingReply {
         let (error, version) = match call.version {
             // Whoever asks in a newer version reads the oldest answer, and asks again.
             ..=NEWEST => match call.decode::<Self>() {

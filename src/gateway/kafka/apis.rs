@@ -19,9 +19,9 @@ macro_rules! apis {
         $($(#[$doc])*
         pub(super) const $list: &[Served] = &[$(Served { key: $key, oldest: $oldest, newest: $newest }),*];)*
 
-        fn begin_served(client: &Rc<Client>, call: Call) -> PendingReply {
+        async fn begin_served(client: &Rc<Client>, call: Call) -> PendingReply {
             match call.key {
-                $($($key => <wire::$request as Api>::begin(client, call),)*)*
+                $($($key => <wire::$request as Api>::begin(client, call).await,)*)*
                 key => failed(format!("request {key} is not served")),
             }
         }
@@ -91,14 +91,14 @@ const API_VERSIONS: i16 = 18;
 const PRODUCE_OLDEST: i16 = 3;
 
 /// Starts what a frame asks for.
-pub(super) fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
+pub(super) async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
     let Call { key, version, .. } = call;
     let served = SERVED.iter().chain(REFUSED).find(|served| served.key == key);
     let oldest = |served: &Served| if key == PRODUCE { PRODUCE_OLDEST } else { served.oldest };
     match served {
         // Of a newer version clients are told what there is.
-        Some(served) if key == API_VERSIONS && version > served.newest => begin_served(client, call),
-        Some(served) if (oldest(served)..=served.newest).contains(&version) => begin_served(client, call),
+        Some(served) if key == API_VERSIONS && version > served.newest => begin_served(client, call).await,
+        Some(served) if (oldest(served)..=served.newest).contains(&version) => begin_served(client, call).await,
         _ => failed(format!("request {key} of version {version} is not served")),
     }
 }

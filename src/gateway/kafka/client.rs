@@ -104,6 +104,8 @@ pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> Error
         Err(refused) => match ErrorCode::of(&refused, About::Group) {
             // The group has native members: this client is none of them.
             ErrorCode::NonEmptyGroup => ErrorCode::UnknownMemberId,
+            // A coordinator that is cut off from its peers stays so: its members must look for the new one.
+            ErrorCode::CoordinatorLoadInProgress => ErrorCode::NotCoordinator,
             code => code,
         },
     }

@@ -72,7 +72,7 @@ impl Gateway {
         let reading = async move {
             let mut call = first;
             loop {
-                if pending.send(apis::begin(&asking, call)).await.is_err() {
+                if pending.send(apis::begin(&asking, call).await).await.is_err() {
                     return Ended("it takes no answers".into());
                 }
                 call = match frames.next().await {

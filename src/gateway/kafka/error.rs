@@ -93,8 +93,6 @@ impl From<&Wrong> for ErrorCode {
 /// Requests to coordinators whose answers may have fewer codes than others: Java's clients end with one that they do not expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
-    Heartbeat,
-    SyncGroup,
     OffsetFetch,
     InitProducerId,
 }
@@ -103,9 +101,6 @@ impl ErrorCode {
     /// The code that says the same to a client that has asked this.
     pub(super) fn for_who(self, asked: Asked) -> Self {
         match (self, asked) {
-            // The next one tells it that the new coordinator does not know it.
-            (Self::CoordinatorLoadInProgress, Asked::Heartbeat) => Self::None,
-            (Self::CoordinatorLoadInProgress, Asked::SyncGroup) => Self::RebalanceInProgress,
             (Self::CoordinatorNotAvailable, Asked::OffsetFetch) => Self::CoordinatorLoadInProgress,
             // With another one it looks for the coordinator of transactions, which is not there.
             (Self::NotCoordinator | Self::CoordinatorNotAvailable, Asked::InitProducerId) => {
@@ -191,14 +186,11 @@ mod tests {
         use {Asked as A, Code as C, ErrorCode as E};
         let told = |code, asked| ErrorCode::of(&Refused::new(code, ""), About::Group).for_who(asked);
         assert_eq!(
-            [C::NotReady, C::NoQuorum].map(|code| told(code, A::SyncGroup)),
-            [E::RebalanceInProgress, E::CoordinatorNotAvailable]
-        );
-        assert_eq!(
             [C::NotReady, C::NoQuorum].map(|code| told(code, A::OffsetFetch)),
             [E::CoordinatorLoadInProgress; 2]
         );
-        assert_eq!([C::NotReady, C::NotCoordinator].map(|code| told(code, A::Heartbeat)), [E::None, E::NotCoordinator]);
+        let member = |code| crate::gateway::kafka::client::group_code::<()>(Err(Refused::new(code, "")));
+        assert_eq!([C::NotReady, C::NoQuorum].map(member), [E::NotCoordinator, E::CoordinatorNotAvailable]);
         let no_controller = [C::NotLeader, C::NotReady, C::NoQuorum, C::TimedOut, C::OutcomeUnknown, C::Overloaded];
         assert_eq!(no_controller.map(|code| told(code, A::InitProducerId)), [E::CoordinatorLoadInProgress; 6]);
     }

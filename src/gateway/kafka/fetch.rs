@@ -27,7 +27,7 @@ const LINK: u64 = 1;
 const REST_MS: u16 = 100;
 
 impl Api for FetchRequest {
-    fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
+    async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let client = client.clone();
         async move {
             let (request, version, correlation) = (call.decode::<Self>()?, call.version, call.correlation);

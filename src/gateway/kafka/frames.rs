@@ -23,6 +23,10 @@ const STEP_BYTES: usize = 256 << 10;
 /// Bytes that are taken from a pool at a time: for nearly all frames once. Who has a part and waits for the rest keeps it from others who
 /// do the same.
 const ROOM_BYTES: usize = limits::BATCH_BYTES_MAX as usize + (64 << 10);
+/// Bytes of a frame that must come before room is taken for more: a length alone holds next to nothing of a pool.
+const FIRST_BYTES: usize = 4 << 10;
+/// Interval at which a connection that has used up its share of a pool tries again.
+const SHARE_AGAIN: Duration = Duration::from_millis(5);
 /// How long a new client may be silent.
 const FIRST_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a client may be silent between two requests: as Kafka's `connections.max.idle.ms`.
@@ -67,11 +71,13 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             return Err(format!("request {key} has {len} bytes, at most {max} are taken").into());
         }
         let pool = pool.clone();
-        let mut permit = room(&pool, len.min(ROOM_BYTES)).await?;
+        let mut permit = room(&pool, len.min(FIRST_BYTES), 0).await?;
+        self.fill(&mut bytes, len.min(FIRST_BYTES)).await?;
         while bytes.len() < len {
             let step = (len - bytes.len()).min(STEP_BYTES);
             if bytes.len() + step > usize::try_from(permit.bytes()).unwrap_or(usize::MAX) {
-                permit.merge(room(&pool, (len - bytes.len()).min(ROOM_BYTES)).await?);
+                let more = room(&pool, (len - bytes.len()).min(ROOM_BYTES), permit.bytes()).await?;
+                permit.merge(more);
             }
             let end = bytes.len() + step;
             self.fill(&mut bytes, end).await?;
@@ -100,11 +106,19 @@ fn gone(error: &io::Error) -> Ended {
     format!("the client went away: {error}").into()
 }
 
-async fn room(pool: &BytePool, bytes: usize) -> Result<BytePermit, Ended> {
-    if let Ok(permit) = pool.take(bytes as u64) {
-        return Ok(permit);
-    }
-    let waited = timeout(ROOM_WAIT_MAX, pool.wait(bytes as u64)).await;
+/// Takes room for a frame that has `held` bytes of it already.
+async fn room(pool: &BytePool, bytes: usize, held: u64) -> Result<BytePermit, Ended> {
+    let taken = async {
+        loop {
+            match pool.take(bytes as u64) {
+                Ok(permit) => return permit,
+                // Waiting in the pool's line ignores shares, so only a connection's oldest request may.
+                Err(_) if pool.taken() <= held => return pool.wait(bytes as u64).await,
+                Err(_) => tokio::time::sleep(SHARE_AGAIN).await,
+            }
+        }
+    };
+    let waited = timeout(ROOM_WAIT_MAX, taken).await;
     waited.map_err(|_| "the node has no room for more requests".into())
 }
 
@@ -114,6 +128,25 @@ mod tests {
     use crate::config;
     use futures_util::future::join;
     use tokio::io::AsyncWriteExt;
+
+    #[tokio::test(start_paused = true)]
+    async fn one_connection_does_not_fill_a_pool_by_a_length_or_by_pipelining() {
+        let pools = Pools::new(&config::Pools::default());
+        let mut frame = vec![0; 4 + (1 << 20)];
+        frame[..6].copy_from_slice(&[0, 0x10, 0, 0, 0, 3]);
+        let (mut client, there) = tokio::io::duplex(64);
+        client.write_all(&frame[..12]).await.unwrap();
+        let mut frames = Frames::new(there, pools.of_connection());
+        let (_, taken) = join(frames.next(), async { pools.control.taken() }).await;
+        assert_eq!(taken, FIRST_BYTES as u64);
+
+        let sent = frame.repeat(8);
+        let (mut frames, mut calls) = (Frames::new(&sent[..], pools.of_connection()), Vec::new());
+        while let Ok(call) = frames.next().await {
+            calls.push(call);
+        }
+        assert_eq!(calls.len(), 4, "half of the pool");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_fill_the_pool_together_do_not_wait_for_each_other() {

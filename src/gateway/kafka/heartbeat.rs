@@ -3,7 +3,6 @@
 use super::{
     answer::Serve,
     client::{Client, group_code, who},
-    error::Asked,
     wire::{HeartbeatRequest, HeartbeatResponse, message},
 };
 
@@ -13,6 +12,6 @@ impl Serve for HeartbeatRequest {
             Ok(who) => group_code(client.broker.groups().heartbeat_classic(who).await),
             Err(code) => code,
         };
-        message!(HeartbeatResponse { error_code: code.for_who(Asked::Heartbeat).into() })
+        message!(HeartbeatResponse { error_code: code.into() })
     }
 }

@@ -43,14 +43,16 @@ struct Topic {
 
 impl Api for ProduceRequest {
     /// Batches are handed to their partitions before this returns, so that requests that come one behind the other keep their order.
-    fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
+    async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let Call { version, correlation, frame, mut permit, .. } = call;
         let mut request = match decode::request(frame, version) {
             Ok(request) => request,
             Err(error) => return failed(format!("Produce of version {version} does not decode: {error}")),
         };
-        let topics = std::mem::take(&mut request.topic_data).into_iter();
-        let topics: Vec<_> = topics.map(|asked| topic(client, version, &request, asked, &mut permit)).collect();
+        let mut topics = Vec::new();
+        for asked in std::mem::take(&mut request.topic_data) {
+            topics.push(topic(client, version, &request, asked, &mut permit).await);
+        }
         let (client, acks) = (client.clone(), request.acks);
         async move {
             let mut responses = Vec::new();
@@ -77,7 +79,7 @@ impl Api for ProduceRequest {
     }
 }
 
-fn topic(
+async fn topic(
     client: &Client,
     version: i16,
     request: &ProduceRequest,
@@ -94,10 +96,17 @@ fn topic(
         (None, -1..=1) => found.map_err(|code| Wrong(code, "there is no such topic".into())),
         (None, acks) => Err(Wrong(ErrorCode::InvalidRequiredAcks, format!("acks is 0, 1 or -1, not {acks}"))),
     };
-    let part = |part: PartitionProduceData| {
-        (part.index, found.clone().and_then(|topic| produce(client, version, request, topic, part, permit)))
-    };
-    Topic { name: asked.name, id: asked.topic_id, parts: asked.partition_data.into_iter().map(part).collect() }
+    let mut parts = Vec::new();
+    for part in asked.partition_data {
+        let is_compressed = part.records.as_deref().is_some_and(records::is_compressed);
+        parts
+            .push((part.index, found.clone().and_then(|topic| produce(client, version, request, topic, part, permit))));
+        if is_compressed {
+            // A small request can decompress to gigabytes, and replicas run on this thread too.
+            tokio::task::yield_now().await;
+        }
+    }
+    Topic { name: asked.name, id: asked.topic_id, parts }
 }
 
 fn produce(

@@ -49,6 +49,11 @@ pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Wro
     Ok(if newest == header.max_timestamp { batch } else { batch.with_max_timestamp(newest) })
 }
 
+/// Whether checking these records may decompress them.
+pub(super) fn is_compressed(records: &[u8]) -> bool {
+    Header::read(records).is_ok_and(|header| header.compression() != Ok(Compression::None))
+}
+
 fn of_batch(error: &BatchError) -> Wrong {
     let code = match error {
         BatchError::Checksum { .. } => ErrorCode::CorruptMessage,

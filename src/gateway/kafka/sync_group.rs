@@ -3,7 +3,7 @@
 use super::{
     answer::Serve,
     client::{Client, group_code, who},
-    error::{Asked, ErrorCode},
+    error::ErrorCode,
     wire::{StrBytes, SyncGroupRequest, SyncGroupResponse, message},
 };
 use crate::broker::classic::Sync;
@@ -30,7 +30,7 @@ impl Serve for SyncGroupRequest {
                 protocol_name: (version >= 5).then(|| synced.protocol.into()),
                 assignment: synced.assignment,
             }),
-            other => refused(group_code(other).for_who(Asked::SyncGroup)),
+            other => refused(group_code(other)),
         }
     }
 }

@@ -86,7 +86,7 @@ def admin(cluster, client):
     with client.run("admin", name) as program:
         printed = program.finish()
     for word in (kept, "7654321", f"{name}-idle"):
-        assert word in printed, f"{word} was not listed"
+        assert word in printed, f"{word} was not listed in: {printed[-600:]}"
 
     def partitions():
         topics = cluster.admin.list_topics(timeout=5).topics

@@ -13,7 +13,7 @@ import features
 import history
 import protocol
 from clients import LACKS, NAMES, Client, NotRun
-from cluster import Cluster
+from cluster import Cluster, until
 
 GROUPS_AND_ADMIN = [features.reads, features.rebalance, features.resume, features.admin]
 COLUMNS = [*features.CODECS, *(feature.__name__ for feature in GROUPS_AND_ADMIN), "killed"]
@@ -58,6 +58,8 @@ def kills(cluster, clients):
         try:
             for load, step in steps.items():
                 pool.submit(carry, load, *step)
+                # One at a time: sixteen programs that start together starve the nodes.
+                until(f"records to flow in {load.name}", lambda: load.is_over.is_set() or load.received)
             attempt(("broker", "kills"), lambda: f"{features.kill_under(cluster, steps)} nodes killed under load")
         finally:
             for load in steps:

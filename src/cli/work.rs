@@ -7,6 +7,7 @@ use super::{
     waiting::told_beside,
 };
 use crate::{
+    advice::{Advice as _, Reaction},
     client::{Client, Delivery, Failure, Job, Jobs, WorkError},
     types::{GroupName, QueueSpec, TopicName},
 };
@@ -37,6 +38,8 @@ const LAST_WORDS: Duration = Duration::from_millis(100);
 const GIVE_BACK: Duration = Duration::from_secs(2);
 /// How often `--drain` looks whether anything is left.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How often a worker without `--drain` looks whether the queue is held up.
+const LOOK_SELDOM: Duration = Duration::from_secs(10);
 
 /// What to work on, and with what.
 #[derive(clap::Args)]
@@ -104,22 +107,22 @@ struct Task<'a> {
 }
 
 pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    // The client has a thread of its own, so that leases are renewed while output that nobody reads blocks this one.
+    // The client's tasks and sockets have a thread of their own, so that leases are renewed while output that nobody reads blocks this one.
     let network = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let ended = run_on(network.handle(), context, args).await;
+    let mut working = std::pin::pin!(connect_and_work(context, args));
+    let ended = std::future::poll_fn(|cx| {
+        let _entered = network.enter();
+        working.as_mut().poll(cx)
+    })
+    .await;
     network.shutdown_background();
     ended
 }
 
-async fn run_on(network: &runtime::Handle, context: Context, args: Args) -> anyhow::Result<ExitCode> {
+async fn connect_and_work(context: Context, args: Args) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::heard()?;
     let begun = async {
-        let mut connecting = std::pin::pin!(context.client());
-        let connected = std::future::poll_fn(|cx| {
-            let _entered = network.enter();
-            connecting.as_mut().poll(cx)
-        });
-        let client = connected.await?;
+        let client = context.client().await?;
         let worker = client.worker(args.group.clone()).topics([args.topic.clone()]).concurrency(args.workers.into());
         let jobs = super::answered(worker.jobs()).await.map_err(super::advise)?;
         let queues = client.admin().queues_of(&args.group).await.map_err(super::advise)?;
@@ -166,7 +169,7 @@ impl Task<'_> {
         killed: &tokio::sync::Notify,
     ) -> anyhow::Result<()> {
         let mut running = FuturesUnordered::new();
-        let mut drained = std::pin::pin!(self.drained(client));
+        let mut drained = Box::pin(self.drained(client));
         let ended = loop {
             tally.working = running.len();
             self.bar.set_message(format!("{}, {} at work", tally.said(), tally.working));
@@ -184,6 +187,8 @@ impl Task<'_> {
                 drained = &mut drained => break drained,
             }
         };
+        // A look that is left in the middle of a dial would keep settles from that node.
+        drop(drained);
         // Nothing more is taken: what waits in the client goes to others.
         let closed = jobs.close();
         if !running.is_empty() {
@@ -215,26 +220,26 @@ impl Task<'_> {
         ended
     }
 
-    /// With `--drain`: until nothing of the queue is left.
+    /// Tells what holds up the queue where no worker can help. Ends only with `--drain`, when nothing is left.
     async fn drained(&self, client: &Client) -> anyhow::Result<()> {
-        if !self.args.drain {
-            return std::future::pending().await;
-        }
-        let mut said = String::new();
+        let (Args { group, topic, drain, .. }, admin, mut said) = (self.args, client.admin(), None);
         loop {
-            let admin = client.admin();
-            let states = admin.describe_queue(&self.args.group, std::slice::from_ref(&self.args.topic), None).await;
-            let states = states.map_err(super::advise)?;
-            if states.iter().all(|partition| partition.state.unsettled == 0) {
-                return Ok(());
+            let trouble = match admin.describe_queue(group, std::slice::from_ref(topic), None).await {
+                Ok(states) if *drain && states.iter().all(|partition| partition.state.unsettled == 0) => return Ok(()),
+                Ok(states) => {
+                    let stuck = states.into_iter().map(|partition| partition.state.stuck).find(|why| !why.is_empty());
+                    stuck.map(|why| format!("dead records wait: {why}"))
+                }
+                Err(error) if *drain && matches!(error.reaction(), Reaction::Reject | Reaction::Stop) => {
+                    return Err(super::advise(error));
+                }
+                Err(error) => Some(format!("waits: {}", super::advise(error))),
+            };
+            if let Some(trouble) = trouble.as_ref().filter(|_| trouble != said) {
+                self.bar.suspend(|| output::tell(trouble.clone()));
             }
-            // No worker can help there.
-            let mut stuck = states.iter().map(|partition| &partition.state.stuck);
-            if let Some(stuck) = stuck.find(|stuck| !stuck.is_empty() && **stuck != said) {
-                self.bar.suspend(|| output::tell(format!("dead records wait: {stuck}")));
-                said.clone_from(stuck);
-            }
-            tokio::time::sleep(LOOK_EVERY).await;
+            said = trouble;
+            tokio::time::sleep(if *drain { LOOK_EVERY } else { LOOK_SELDOM }).await;
         }
     }
 

@@ -397,7 +397,7 @@ fn partitions_that_are_added_belong_to_the_queue_and_one_that_is_made_again_begi
 #[test]
 fn a_queue_holds_its_records_against_retention_until_they_expire() {
     TestCluster::builder().seed(29).run(|cluster| async move {
-        let client = begin(&cluster, 1, "ttl=10m", 20).await;
+        let client = begin(&cluster, 1, "ttl=90s", 20).await;
         let admin = client.admin();
         let set = async |name: &str, value: &str| {
             admin.alter_topic(&jobs(), vec![(name.into(), Some(value.into()))], 0).await.unwrap();
@@ -408,14 +408,14 @@ fn a_queue_holds_its_records_against_retention_until_they_expire() {
         let settled = state().await.start;
         set("retention.ms", "1000").await;
         replace_leader(&cluster).await;
-        tokio::time::sleep(Duration::from_secs(120)).await;
+        tokio::time::sleep(Duration::from_secs(65)).await;
         assert_eq!((start().await, state().await.unsettled), (settled, 15), "what is settled went, the others stay");
-        tokio::time::sleep(Duration::from_secs(600)).await;
+        tokio::time::sleep(Duration::from_secs(65)).await;
         let after = state().await;
         assert_eq!((after.unsettled, after.accepted, after.expired), (0, 5, 15));
         produce(&client, 20..30).await;
         set("retention.hold", "none").await;
-        tokio::time::sleep(Duration::from_secs(120)).await;
+        tokio::time::sleep(Duration::from_secs(65)).await;
         let after = state().await;
         assert_eq!((start().await, after.unsettled, after.expired), (30, 0, 25));
     });

@@ -327,7 +327,7 @@ impl Broker {
     }
 
     /// Refuses records for a schedule that would never come: those that cannot be read, and those whose time makes no sense.
-    pub fn check_schedule(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
+    pub(super) fn check_schedule(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let mut queues = metadata.topic(topic).into_iter().flat_map(|topic| topic.settings.queues());
         if !queues.any(|(_, queue)| queue.mode == QueueMode::Schedule) {

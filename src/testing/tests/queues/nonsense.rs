@@ -138,3 +138,17 @@ fn a_batch_that_decompresses_to_gigabytes_is_a_dead_letter_that_says_so() {
         assert!(said[0] == "1" && said[1].contains("larger than allowed once it is decompressed"), "{said:?}");
     });
 }
+
+#[test]
+fn a_schedule_takes_the_past_for_now_and_refuses_what_would_never_come() {
+    TestCluster::builder().nodes(1).seed(54).run(|cluster| async move {
+        let client = begin(&cluster, 1, "", 0).await;
+        let (schedule, producer) = (client.admin().ensure_schedule(&jobs()).await.unwrap(), client.producer().build());
+        let send =
+            async |at_ms| producer.send(Record::new(jobs(), "7").deliver_at(&schedule, at_ms)).await.unwrap().await;
+        let said = send(1 << 60).await.unwrap_err().to_string();
+        assert!(said.contains("deliver-at-ms is no time within ten years"), "{said}");
+        send(1).await.unwrap();
+        assert_eq!(take(&client, 1).await, [7]);
+    });
+}

@@ -336,6 +336,11 @@ impl Broker {
         let latest = self.env.now_ms().saturating_add(limits::SCHEDULE_AHEAD_MS_MAX);
         for record in batches.iter().flat_map(Batch::records) {
             let record = record.map_err(|error| Refused::new(Code::BadBatch, error.to_string()))?;
+            if record.headers.len() > limits::RECORD_HEADERS_MAX as usize {
+                let said =
+                    format!("a scheduled record has more than {} headers; send fewer", limits::RECORD_HEADERS_MAX);
+                return Err(Refused::new(Code::BadBatch, said));
+            }
             let time = record.headers.iter().rfind(|header| header.name == SCHEDULE_HEADER);
             if time.is_some_and(|time| time_in(time).is_none_or(|at_ms| at_ms > latest)) {
                 let said =

@@ -83,6 +83,7 @@ pub(super) struct Letter {
     n: u64,
     /// Where the record is, or was.
     from: String,
+    group: String,
     key: Option<String>,
     pub(super) attempts: u32,
     /// When it was given up.
@@ -91,6 +92,11 @@ pub(super) struct Letter {
 }
 
 impl Letter {
+    /// Whether this queue gave the record up: several may share a dead-letter topic.
+    pub(super) fn is_from(&self, topic: &TopicName, group: &GroupName) -> bool {
+        self.group == group.as_str() && self.from.split('/').next() == Some(topic.as_str())
+    }
+
     pub(super) fn is_of(&self, record: &str) -> bool {
         self.from == record
     }
@@ -116,6 +122,7 @@ impl From<&Delivery> for Letter {
         Self {
             n: record.offset,
             from: format!("{}/{}:{}", fact("topic"), fact("partition"), fact("offset")),
+            group: fact("group"),
             key: record.key.as_deref().map(|key| String::from_utf8_lossy(key).into_owned()),
             attempts: fact("attempts").parse().unwrap_or(0),
             died: died.map(|at| at.round(jiff::Unit::Second).unwrap_or(at).to_string()).unwrap_or_default(),
@@ -171,7 +178,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
     match &command {
         Command::List(_) | Command::Replay { dry_run: true, .. } | Command::Purge { dry_run: true, .. } => {
             let mut letters = Vec::new();
-            while let Some(page) = page(&mut left, which).await? {
+            while let Some(page) = page(&mut left, which, &group).await? {
                 if context.output == Output::Json {
                     // A line for each: there may be many.
                     page.iter().try_for_each(|(letter, _)| output::say(serde_json::to_string(letter)?))?;
@@ -184,7 +191,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
             }
         }
         Command::Show(_) => {
-            while let Some(page) = page(&mut left, which).await? {
+            while let Some(page) = page(&mut left, which, &group).await? {
                 for (letter, record) in page {
                     if context.output == Output::Json {
                         output::say(serde_json::to_string(&Consumed::from(&record))?)?;
@@ -203,7 +210,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
             let to = to.as_ref().unwrap_or(&which.topic);
             let producer = client.producer().build();
             let mut count = 0;
-            while let Some(page) = page(&mut left, which).await? {
+            while let Some(page) = page(&mut left, which, &group).await? {
                 let mut receipts = Vec::new();
                 for (_, record) in &page {
                     receipts.push(producer.send(again(record, to)).await.map_err(super::advise)?);
@@ -220,7 +227,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
         }
         Command::Purge { .. } => {
             let mut count = 0;
-            while let Some(page) = page(&mut left, which).await? {
+            while let Some(page) = page(&mut left, which, &group).await? {
                 forget(client, &dead, &page).await?;
                 count += page.len() as u64;
             }
@@ -232,10 +239,11 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
 }
 
 /// The next ones that are meant.
-async fn page(left: &mut Browse, which: &Which) -> anyhow::Result<Option<Vec<(Letter, Delivery)>>> {
+async fn page(left: &mut Browse, which: &Which, group: &GroupName) -> anyhow::Result<Option<Vec<(Letter, Delivery)>>> {
     while let Some(records) = left.next().await.map_err(super::advise)? {
         let letters = records.into_iter().map(|record| (Letter::from(&record), record));
-        let meant: Vec<_> = letters.filter(|(letter, _)| which.has(letter)).collect();
+        let meant: Vec<_> =
+            letters.filter(|(letter, _)| letter.is_from(&which.topic, group) && which.has(letter)).collect();
         if !meant.is_empty() {
             return Ok(Some(meant));
         }

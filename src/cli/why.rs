@@ -127,7 +127,9 @@ async fn dead(client: &Client, record: &Place, group: &GroupName) -> anyhow::Res
     let from = format!("{}/{}:{}", record.topic, record.partition, record.offset);
     let mut all = client.read_all(&dead).await.map_err(super::advise)?;
     while let Some(records) = all.next().await.map_err(super::advise)? {
-        if let Some(letter) = records.iter().map(Letter::from).find(|letter| letter.is_of(&from)) {
+        if let Some(letter) =
+            records.iter().map(Letter::from).find(|letter| letter.is_of(&from) && letter.is_from(&record.topic, group))
+        {
             return Ok(Some(letter));
         }
     }

@@ -32,6 +32,9 @@ use tokio::{
 
 /// A command that ends with this says that its record can never be done (`EX_DATAERR` of sysexits.h).
 const HOPELESS: i32 = 65;
+const TOO_LARGE: &str = "its key or headers are too large for the environment of a command";
+/// Time between SIGTERM and SIGKILL for a command that has to end.
+const GRACE: Duration = Duration::from_millis(500);
 /// What is left in a job's pipes is waited for so long after its end: what it left behind may keep them open.
 const LAST_WORDS: Duration = Duration::from_millis(100);
 /// Longest wait for the cluster to take back the records of commands that a signal ended.
@@ -95,6 +98,8 @@ enum Ended {
     Exited(ExitStatus, String),
     /// The record belongs to another worker by now.
     Lost,
+    /// It could not start with this record.
+    TooLarge,
 }
 
 /// What every command is given.
@@ -259,6 +264,10 @@ impl Task<'_> {
             Ended::Lost => {
                 say(format!("{place}: another worker has it by now, as the cluster was not reached for too long"))
             }
+            Ended::TooLarge => {
+                tally.dead += 1;
+                say(format!("{place}: {TOO_LARGE}; to the dead letters"));
+            }
             Ended::Exited(status, _) if status.success() => tally.done += 1,
             Ended::Exited(status, last) => {
                 let is_dead = status.code() == Some(HOPELESS) || record.attempt >= self.attempts_max;
@@ -280,6 +289,13 @@ impl Task<'_> {
         let mut ends = signal(SignalKind::child())?;
         let mut child = match self.start(&record) {
             Ok(child) => child,
+            Err(error)
+                if error
+                    .downcast_ref::<io::Error>()
+                    .is_some_and(|error| error.kind() == io::ErrorKind::ArgumentListTooLong) =>
+            {
+                return Ok((record, Ended::TooLarge, job.fail(Failure::dead(TOO_LARGE)).await));
+            }
             Err(error) => {
                 // Nothing is wrong with the record.
                 let _ = job.give_back().await;
@@ -289,16 +305,16 @@ impl Task<'_> {
         let ended = tokio::select! {
             ended = self.accompany(&mut child, &record, &mut ends) => ended?,
             () = job.lost() => {
-                end(&mut child);
+                end(&mut child, &mut ends).await;
                 Ended::Lost
             }
             () = killed.notified() => {
-                end(&mut child);
+                end(&mut child, &mut ends).await;
                 return Ok((record, Ended::Lost, job.give_back().await));
             }
         };
         let told = match &ended {
-            Ended::Lost => Ok(()),
+            Ended::Lost | Ended::TooLarge => Ok(()),
             Ended::Exited(status, _) if status.success() => job.done().await,
             Ended::Exited(status, last) if status.code() == Some(HOPELESS) => {
                 job.fail(Failure::dead(reason(*status, last))).await
@@ -380,7 +396,7 @@ impl Task<'_> {
     async fn print(&self, from: Option<pipe::Receiver>, is_error: bool, last: &mut String) {
         let Some(mut from) = from else { return };
         let mut buffer = vec![0; 8 << 10];
-        let mut line = Vec::new();
+        let (mut line, mut is_ended) = (Vec::<u8>::new(), false);
         while let Ok(read @ 1..) = from.read(&mut buffer).await {
             let bytes = &buffer[..read];
             self.bar.suspend(|| match is_error {
@@ -388,10 +404,11 @@ impl Task<'_> {
                 false => drop(io::stdout().write_all(bytes)),
             });
             for part in bytes.split_inclusive(|byte| *byte == b'\n') {
-                if line.last() == Some(&b'\n') {
+                if std::mem::replace(&mut is_ended, part.ends_with(b"\n")) {
                     line.clear();
                 }
-                line.extend(part.iter().take(crate::limits::QUEUE_REASON_BYTES_MAX));
+                let room = crate::limits::QUEUE_REASON_BYTES_MAX - line.len();
+                line.extend(part.iter().take(room));
                 let text = String::from_utf8_lossy(&line);
                 if !text.trim().is_empty() {
                     text.trim().clone_into(last);
@@ -402,9 +419,16 @@ impl Task<'_> {
 }
 
 /// Ends a command with all that it started.
-fn end(child: &mut Child) {
-    if let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-        let _ = rustix::process::kill_process_group(group, Signal::TERM);
+async fn end(child: &mut Child, ends: &mut tokio::signal::unix::Signal) {
+    let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) else { return };
+    for signal in [Signal::TERM, Signal::KILL] {
+        let _ = rustix::process::kill_process_group(group, signal);
+        let reaped = async {
+            while matches!(child.try_wait(), Ok(None)) {
+                ends.recv().await;
+            }
+        };
+        let _ = tokio::time::timeout(GRACE, reaped).await;
     }
 }
 

@@ -29,7 +29,8 @@ impl Admin {
         SCHEDULE.parse().expect("a good name")
     }
 
-    /// Returns the topic in which scheduled records of `topic` wait; creates it when it does not exist.
+    /// Returns the topic in which scheduled records of `topic` wait; creates it when it does not exist, and adds the
+    /// partitions that `topic` has got since.
     pub async fn ensure_schedule(&self, topic: &TopicName) -> Result<TopicName, AdminError> {
         let described = self.describe_topic(topic).await?;
         let invalid = |error: crate::types::NameError| {
@@ -37,9 +38,6 @@ impl Admin {
             AdminError::Request(RequestError::Refused { refused })
         };
         let schedule: TopicName = format!("{topic}.later").parse().map_err(invalid)?;
-        if self.inner().cluster.known(&schedule).is_some() {
-            return Ok(schedule);
-        }
         let spec = QueueSpec { mode: QueueMode::Schedule, dead_letter: Some(topic.clone()), ..QueueSpec::default() };
         // With equal numbers of partitions a key's records wait in the partition that they will have.
         let partitions = u32::try_from(described.partitions.len()).unwrap_or(u32::MAX);
@@ -50,14 +48,28 @@ impl Admin {
             .setting("retention.ms", "3600000")
             .setting("retention.hold.bytes", "unlimited")
             .setting(format!("{QUEUE_SETTING}{SCHEDULE}"), spec.to_string());
-        match self.create_topic(new).await {
-            Ok(_) => Ok(schedule),
-            Err(error) if error.code() == Some(Code::TopicExists) => Ok(schedule),
-            Err(error) => Err(error),
+        if self.inner().cluster.known(&schedule).is_none() {
+            match self.create_topic(new).await {
+                Err(error) if error.code() == Some(Code::TopicExists) => {}
+                made => return made.map(|_| schedule),
+            }
         }
+        let known = self.describe_topic(&schedule).await?;
+        let queues = known.settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
+        let mut queues = queues.filter_map(|(_, queue)| queue.parse::<QueueSpec>().ok());
+        if !queues.any(|queue| queue.mode == spec.mode && queue.dead_letter == spec.dead_letter) {
+            let said = format!("topic {schedule} exists and is not the schedule of {topic}, which needs that name");
+            let refused = crate::api::Refused::new(Code::TopicExists, said);
+            return Err(AdminError::Request(RequestError::Refused { refused }));
+        }
+        if known.partitions.len() < described.partitions.len() {
+            self.alter_topic(&schedule, Vec::new(), partitions).await?;
+        }
+        Ok(schedule)
     }
 
-    /// Cancels a scheduled record; `false` when it is too late, because the record was delivered or is about to be.
+    /// Cancels a scheduled record; `false` when it was delivered, is about to be, or was cancelled before, also by a try of this
+    /// call whose answer got lost.
     pub async fn cancel(&self, schedule: &TopicName, partition: u32, offset: u64) -> Result<bool, AdminError> {
         let group = Self::schedule_group();
         let cancelled = self.remove_from_queue(&group, schedule, partition, vec![(offset, offset + 1)], true).await?;

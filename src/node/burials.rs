@@ -86,7 +86,7 @@ pub(super) async fn run(
             pause = pause.min(LOOK_EVERY);
             let partition = handle.partition();
             led.insert(partition);
-            if !marks.ready {
+            if !marks.ready || at_work.contains(&partition) {
                 continue;
             }
             let queues = metadata.topic(partition.topic).into_iter().flat_map(|topic| topic.settings.queues());
@@ -412,6 +412,16 @@ async fn letter(
     let lost =
         format!("the value of {len} bytes has no room beside these headers: it is in {source}/{partition}:{offset}");
     record.headers.push(fact(("lost", lost)));
+    if let Some(batch) = build(&record, Compression::Zstd, producer) {
+        return Ok(batch);
+    }
+    record.key = None;
+    record.headers.pop();
+    record.headers.retain(|header| header.name.starts_with(PREFIX));
+    record.headers.push(fact((
+        "lost",
+        format!("key, value and headers have no room: they are in {source}/{partition}:{offset}"),
+    )));
     build(&record, Compression::Zstd, producer).ok_or_else(|| "its headers are too large to be copied".into())
 }
 

@@ -314,6 +314,12 @@ impl Cursor {
         self.runs.iter()
     }
 
+    /// Whether so many runs are open that records from `offset` on, which would add to them, have to wait.
+    pub fn is_full_at(&self, offset: u64) -> bool {
+        self.runs.open.len() >= limits::QUEUE_RUNS_MAX
+            && self.runs.open.last_key_value().is_some_and(|(_, run)| run.end <= offset)
+    }
+
     /// Whether all records `first .. end` are settled.
     pub fn is_settled(&self, first: u64, end: u64) -> bool {
         let first = first.max(self.start);

@@ -37,6 +37,8 @@ const RING_AGAIN: Duration = Duration::from_millis(20);
 
 enum Then {
     Nothing,
+    /// Records expire: one that was given meanwhile would free its key while its worker is at it.
+    Resume(std::sync::Arc<()>),
     Settled(Slot<Vec<Standing>>, Vec<Standing>),
     Given(Slot<Grant>, Grant),
     Entered(Slot<u64>),
@@ -73,6 +75,7 @@ impl Pending {
         let were_given = matches!(then, Then::Given(..));
         match then {
             Then::Nothing => {}
+            Then::Resume(pause) => drop(pause),
             Then::Settled(slot, standing) => slot.answer(failed.clone().map_or(Ok(standing), Err)),
             Then::Entered(slot) => slot.answer(failed.clone().map_or(Ok(changed), Err)),
             Then::Given(slot, grant) => slot.answer(failed.clone().map_or(Ok(grant), Err)),
@@ -265,7 +268,7 @@ impl Queues {
                     let steps = steps.into_iter().map(|(first, end)| Step { first, end, change: Change::Expire });
                     let steps: Vec<_> = steps.collect();
                     if !steps.is_empty() {
-                        propose(queue, steps, Vec::new(), Then::Nothing, out);
+                        propose(queue, steps, Vec::new(), Then::Resume(leases.pause()), out);
                     }
                 }
             }

@@ -16,7 +16,10 @@ use crate::{
     sabotage::{self, Bug},
     types::QueueMode,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 use tokio::time::{Duration, Instant};
 
 /// A record with a worker.
@@ -27,6 +30,8 @@ struct Held {
     owner: u64,
     attempt: u32,
     until: Instant,
+    /// Length of the lease when it was given, in milliseconds: its worker renews by that, also when the queue has a shorter one since.
+    length_ms: u64,
     busy: bool,
 }
 
@@ -62,6 +67,8 @@ pub(super) struct Leases {
     leased: BTreeMap<u64, Held>,
     deadlines: BTreeSet<(Instant, u64)>,
     keys: Keys,
+    /// Shared with whoever has paused the queue.
+    pauses: Arc<()>,
     active: Option<Active>,
     /// Time of the last look, in milliseconds since 1970. Heads of keys are ready from it on, so that they and retries take turns.
     looked_ms: u64,
@@ -77,6 +84,7 @@ impl Leases {
             leased: BTreeMap::new(),
             deadlines: BTreeSet::new(),
             keys: Keys::default(),
+            pauses: Arc::default(),
             active: None,
             looked_ms: 0,
         };
@@ -89,7 +97,8 @@ impl Leases {
                     // Anew: this node's wall clock may not be that of who gave it.
                     let until = now + Duration::from_millis(cursor.lease_ms());
                     let attempt = failures.attempts.saturating_add(1);
-                    let held = Held { lease: *lease, owner: 0, attempt, until, busy: false };
+                    let held =
+                        Held { lease: *lease, owner: 0, attempt, until, length_ms: cursor.lease_ms(), busy: false };
                     leases.leased.extend((first..end).map(|offset| (offset, held.clone())));
                     leases.deadlines.extend((first..end).map(|offset| (until, offset)));
                 }
@@ -166,8 +175,8 @@ impl Leases {
         if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
             return;
         }
-        // What waits for its time may have been purged, or have expired.
-        self.ready.retain(|(_, offset)| cursor.next_attempt(*offset).is_some());
+        // What waits for its time may have been purged, or have expired. What was given in another mode is found again in its order.
+        self.ready.retain(|(_, offset)| *offset < self.seen && cursor.next_attempt(*offset).is_some());
         if !self.ready.is_empty() {
             return;
         }
@@ -193,8 +202,17 @@ impl Leases {
         found
     }
 
+    /// Gives no records for as long as the result lives.
+    pub(super) fn pause(&self) -> Arc<()> {
+        self.pauses.clone()
+    }
+
     fn is_paused(&self, cursor: &Cursor) -> bool {
-        self.leased.len() >= limits::QUEUE_LEASED_MAX || cursor.dying_len() >= limits::QUEUE_DYING_MAX
+        let is_single = matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover);
+        let leased_max = if is_single { 1 } else { limits::QUEUE_LEASED_MAX };
+        Arc::strong_count(&self.pauses) > 1
+            || self.leased.len() >= leased_max
+            || cursor.dying_len() >= limits::QUEUE_DYING_MAX
     }
 
     /// How many records can be given now, as far as somebody wants to know.
@@ -224,7 +242,7 @@ impl Leases {
             && self.keys.parked_len() < limits::QUEUE_PARKED_MAX
             && !self.is_paused(cursor);
         let from = self.seen.max(cursor.start());
-        (wants && from < end).then_some(from)
+        (wants && from < end && !cursor.is_full_at(from)).then_some(from)
     }
 
     /// Takes the hashes of the keys of records from `first` on.
@@ -283,7 +301,7 @@ impl Leases {
         let mut given: Vec<Lease> = Vec::new();
         for (offset, attempt) in taken {
             let Asked { owner, lease, .. } = asked;
-            self.leased.insert(offset, Held { lease, owner, attempt, until, busy });
+            self.leased.insert(offset, Held { lease, owner, attempt, until, length_ms: cursor.lease_ms(), busy });
             self.deadlines.insert((until, offset));
             match given.last_mut() {
                 Some(last) if last.end == offset && last.attempt == attempt => last.end += 1,
@@ -354,7 +372,7 @@ impl Leases {
             let (lease, attempt) = (said.lease, said.attempt);
             let held = self.leased.entry(*offset).or_insert_with(|| {
                 self.deadlines.insert((now, *offset));
-                Held { lease, owner, attempt, until: now, busy: true }
+                Held { lease, owner, attempt, until: now, length_ms: 0, busy: true }
             });
             held.busy = true;
         }
@@ -381,8 +399,16 @@ impl Leases {
                 Standing::Done | Standing::Lost => return Err(Standing::Lost),
             }
             let (lease, attempt) = (said.lease, said.attempt);
-            let held = self.leased.entry(offset).or_insert(Held { lease, owner, attempt, until, busy: false });
+            let held = self.leased.entry(offset).or_insert(Held {
+                lease,
+                owner,
+                attempt,
+                until,
+                length_ms: cursor.lease_ms(),
+                busy: false,
+            });
             self.deadlines.remove(&(held.until, offset));
+            let until = until + Duration::from_millis(held.length_ms.saturating_sub(cursor.lease_ms()));
             (held.until, held.owner) = (until, owner);
             self.deadlines.insert((until, offset));
         }

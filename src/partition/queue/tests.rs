@@ -346,3 +346,21 @@ fn a_queue_without_an_order_is_caught() {
     world.produce(12);
     world.take(12);
 }
+
+#[test]
+fn records_that_are_out_keep_the_length_of_their_lease_and_come_back_in_the_order_of_a_new_mode() {
+    let mut world = World::new(QueueMode::Any);
+    world.produce(3);
+    world.take(3);
+    let mode = QueueMode::Exclusive;
+    world.apply(&Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 1_000 }.command());
+    (world.mode, world.judge) = (mode, mode);
+    let cursor = &world.machine.queues()[&QUEUE];
+    world.leases.follow(cursor, world.now);
+    world.leases.renew(cursor, &world.held[0], (5, 1, 3), world.now + Duration::from_secs(1)).unwrap();
+    assert_eq!(world.leases.next_deadline(), Some(world.now + LEASE));
+    for given in [0, 0, 1] {
+        world.settle(0, Change::Release { not_before_ms: 0, reason: "x".into() });
+        assert_eq!(world.take(9), given);
+    }
+}

@@ -154,3 +154,16 @@ fn what_waits_for_its_time_does_not_wait_for_the_nodes_clock() {
     assert_eq!(time.tell(after(30), 9_000), 9_000);
     assert_eq!(time.tell(after(31), 5_031), 9_001);
 }
+
+#[tokio::test]
+async fn nothing_is_given_while_an_expiry_is_on_its_way() {
+    let (mut leader, mut proposed) = (Leader::new(1, 2), Out::default());
+    let expire = Request::Expire { queue: QUEUE, end: 1 };
+    leader.queues.serve(&leader.machine, &leader.status, &leader.env, expire, &mut proposed);
+    let (slot, grant) = ReplySlot::channel();
+    leader.serve(Request::Acquire { queue: QUEUE, owner: 5, records_max: 1, has_learnt: true, slot });
+    assert!(grant.await.unwrap().given.is_empty());
+    leader.step(QUEUE, 0, Change::Expire);
+    drop(proposed);
+    assert_eq!(leader.acquire().first, 1);
+}

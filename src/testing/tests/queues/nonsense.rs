@@ -150,5 +150,13 @@ fn a_schedule_takes_the_past_for_now_and_refuses_what_would_never_come() {
         assert!(said.contains("deliver-at-ms is no time within ten years"), "{said}");
         send(1).await.unwrap();
         assert_eq!(take(&client, 1).await, [7]);
+
+        let admin = client.admin();
+        admin.alter_topic(&jobs(), Vec::new(), 2).await.unwrap();
+        admin.ensure_schedule(&jobs()).await.unwrap();
+        assert_eq!(admin.describe_topic(&schedule).await.unwrap().partitions.len(), 2);
+        admin.alter_topic(&schedule, vec![("queue.schedule".into(), None)], 0).await.unwrap();
+        let said = admin.ensure_schedule(&jobs()).await.unwrap_err().to_string();
+        assert!(said.contains("is not the schedule of jobs"), "{said}");
     });
 }

@@ -187,7 +187,7 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
     load.progress.finish_and_clear();
     let seconds = start.elapsed().as_secs_f64();
     output::tell(format!("{} {} in {seconds:.2} s", output::counted(load.acked, "record"), args.ack.said()));
-    if let Some(at) = comes {
+    if let Some(at) = comes.filter(|_| load.acked > 0) {
         let at = super::time::spelled(Position::Time(i64::try_from(at).unwrap_or(i64::MAX)));
         context.hint(|| format!("they come to {to} at {at}; `highwater schedule list {to}` has those that wait"));
     }

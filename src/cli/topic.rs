@@ -58,7 +58,8 @@ pub(super) enum Command {
     Alter {
         /// Its name
         topic: TopicName,
-        /// A setting, e.g. retention.ms=7d; may be given many times
+        /// A setting, e.g. retention.ms=7d, or queue.GROUP='attempts=3 lease=5m', which keeps the queue's other limits (ttl= takes one
+        /// back); may be given many times
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, String)>,
         /// Back to the default; may be given many times
@@ -261,7 +262,15 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             offline(&described).for_each(|text| context.hint(|| text));
         }
         Command::Alter { topic, settings, unset, partitions } => {
-            let set = settings.iter().cloned().map(|(name, value)| (name, Some(value)));
+            let mut queues = Vec::new();
+            if settings.iter().any(|(name, _)| name.starts_with(QUEUE_SETTING)) {
+                queues = admin.describe_topic(&topic).await.map_err(super::advise)?.settings;
+                queues.retain(|(name, _)| name.starts_with(QUEUE_SETTING));
+            }
+            let set = settings.iter().cloned().map(|(name, value)| {
+                let merged = queues.iter().find(|(known, _)| *known == name).map(|(_, old)| merged(old, &value));
+                (name, Some(merged.unwrap_or(value)))
+            });
             let changes: Vec<_> = set.chain(unset.into_iter().map(|name| (name, None))).collect();
             anyhow::ensure!(
                 !changes.is_empty() || partitions > 0,
@@ -282,9 +291,25 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             context
                 .output
                 .value(&serde_json::json!({ "deleted": topic.as_str() }), || format!("topic {topic} is gone"))?;
+            for other in admin.topics().await.unwrap_or_default() {
+                let rest = other.name.as_str().strip_prefix(&format!("{topic}."));
+                if rest.is_some_and(|rest| rest == "later" || rest.ends_with(".dead")) {
+                    output::tell(format!(
+                        "topic {} stays, and a new {topic} would get its scheduled or dead records",
+                        other.name
+                    ));
+                }
+            }
         }
     }
     Ok(())
+}
+
+/// Changes the limits of a queue that are named, and keeps the others; `NAME=` brings back a default.
+fn merged(old: &str, changes: &str) -> String {
+    let changes: Vec<&str> = changes.split(|c: char| c.is_whitespace() || c == ',').collect();
+    let kept = old.split(' ').filter(|word| changes.iter().all(|new| new.split('=').next() != word.split('=').next()));
+    kept.chain(changes.iter().copied().filter(|new| !new.ends_with('='))).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -294,6 +319,11 @@ mod tests {
         client::PartitionMetadata,
         types::{NodeId, TopicId},
     };
+
+    #[test]
+    fn an_altered_queue_keeps_what_is_not_named() {
+        assert_eq!(merged("mode=keyed attempts=3 ttl=1h", "attempts=7,ttl="), "mode=keyed attempts=7");
+    }
 
     #[test]
     fn offline_partitions_are_explained() {

@@ -116,7 +116,7 @@ async fn in_queue(client: &Client, record: &Place, group: GroupName, state: Reco
                 let said = format!("{}; see `highwater dlq list {} -g {group}`", letter.reason, record.topic);
                 life("dead", letter.attempts, said)
             }
-            None => life("done", 0, "a worker was done with it, or it expired or was purged".into()),
+            None => life("settled", 0, "a worker was done with it, or it expired or was purged".into()),
         },
     })
 }

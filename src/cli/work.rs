@@ -227,7 +227,7 @@ impl Task<'_> {
 
     /// Tells what holds up the queue where no worker can help. Ends only with `--drain`, when nothing is left.
     async fn drained(&self, client: &Client) -> anyhow::Result<()> {
-        let (Args { group, topic, drain, .. }, admin, mut said) = (self.args, client.admin(), None);
+        let (Args { group, topic, drain, .. }, admin, mut said) = (self.args, client.admin(), None::<String>);
         loop {
             let trouble = match admin.describe_queue(group, std::slice::from_ref(topic), None).await {
                 Ok(states) if *drain && states.iter().all(|partition| partition.state.unsettled == 0) => return Ok(()),
@@ -242,6 +242,9 @@ impl Task<'_> {
             };
             if let Some(trouble) = trouble.as_ref().filter(|_| trouble != said) {
                 self.bar.suspend(|| output::tell(trouble.clone()));
+            }
+            if said.is_some() && trouble.is_none() {
+                self.bar.suspend(|| output::tell("the queue goes on".to_owned()));
             }
             said = trouble;
             tokio::time::sleep(if *drain { LOOK_EVERY } else { LOOK_SELDOM }).await;

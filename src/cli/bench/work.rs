@@ -233,7 +233,7 @@ async fn drain(
             serde_json::json!({ "backlog": backlog, "batch": most, "acks_per_s": rate, "acquire_ms": acquire_ms });
         let text =
             || format!("{backlog} waiting, {most} at a time: {rate} done a second; acquire {}", said(acquire_ms));
-        context.output.value(&row, text)?;
+        output::say(if context.output == output::Output::Json { row.to_string() } else { text() })?;
     }
     Ok(ExitCode::SUCCESS)
 }

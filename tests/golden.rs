@@ -195,7 +195,7 @@ fn controller_machine() {
     );
     let others: Vec<_> = commands.iter().map(|command| command.kind).collect();
     let raise = [C::RaiseLevel(controller::RaiseLevel { level: 2 }).encode()];
-    check::<controller::ControllerMachine>("controller-level", controller::CHECKPOINT_VERSION, "", &others, &raise);
+    check::<controller::ControllerMachine>("controller-level", 2, "", &others, &raise);
 }
 
 #[test]

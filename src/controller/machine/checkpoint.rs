@@ -9,6 +9,8 @@ use std::{borrow::Cow, sync::Arc};
 
 /// Version of the layout; changes with it.
 pub const CHECKPOINT_VERSION: u8 = 1;
+/// Version of a checkpoint with a feature level: the first release refuses it, where it would overlook the field.
+const VERSION_WITH_LEVEL: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
 struct Stored<'a> {
@@ -33,7 +35,7 @@ pub(super) fn write(machine: &ControllerMachine) -> Bytes {
         next_producer_block: machine.next_producer_block,
         feature_level: Some(machine.feature_level).filter(|level| *level > 0),
     };
-    let mut out = vec![CHECKPOINT_VERSION];
+    let mut out = vec![if machine.feature_level > 0 { VERSION_WITH_LEVEL } else { CHECKPOINT_VERSION }];
     rmp_serde::encode::write_named(&mut out, &stored).expect("plain values in memory always encode");
     out.into()
 }
@@ -41,9 +43,9 @@ pub(super) fn write(machine: &ControllerMachine) -> Bytes {
 pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
     let damaged = |why: String| Damaged { what: "controller checkpoint", why };
     let (version, body) = bytes.split_first().ok_or_else(|| damaged("it is empty".into()))?;
-    if *version != CHECKPOINT_VERSION {
+    if ![CHECKPOINT_VERSION, VERSION_WITH_LEVEL].contains(version) {
         return Err(damaged(format!(
-            "format {version} is of another release, this one reads {CHECKPOINT_VERSION}: run the release that wrote it"
+            "format {version} is of another release, this one reads up to {VERSION_WITH_LEVEL}: run the release that wrote it"
         )));
     }
     let stored: Stored<'_> = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;

@@ -455,7 +455,6 @@ fn at_node() -> Vec<NodeError> {
         NodeError::Identity("the certificate is for node 2, not for node 1".into()),
         NodeError::Listen { what: "listener 127.0.0.1:7420".into(), why: "address in use".into() },
         NodeError::OtherConfig { node: NodeId(2), sections: "[raft]" },
-        NodeError::OtherNode { owner: NodeId(2), node: NodeId(1) },
         NodeError::OtherCluster { stored: 1, found: 2 },
         NodeError::Refused { why: "0 is not a node id: they are 1 to 65535".into() },
         NodeError::Threads("arbiter 0 has stopped".into()),

@@ -5,10 +5,14 @@ use super::{
     replicas::ReplicaManager, segment_repair, startup::Startup, status::NodeHealth,
 };
 use crate::{
+    advice::Advice as _,
     broker::Broker,
     config::{Config, ListenerKind},
     consumer_group::Groups,
-    controller::{Controller, machine::Addresses},
+    controller::{
+        Controller,
+        machine::{Addresses, Refusal},
+    },
     gateway::{self, Gateway, ListenError, http::Admin},
     limits,
     metrics::Metrics,
@@ -202,7 +206,8 @@ impl Builder {
         );
         let seeds = Seeds::new(&config, directory.clone(), peer_client.clone(), env.clone());
         if let Some(owner) = seeds.other_owner() {
-            return Err(NodeError::OtherNode { owner, node });
+            let refusal = Refusal::OtherNodesDirectory { owner, node };
+            return Err(NodeError::Refused { why: format!("{refusal}; {}", refusal.advice()) });
         }
         let answer = seeds.clone();
         host.serve(Arc::new(peer::PeerServer::new(

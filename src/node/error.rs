@@ -52,14 +52,6 @@ pub enum NodeError {
         /// What the seeds say.
         found: u64,
     },
-    /// The directory belongs to another node.
-    #[error("the data directory belongs to node {owner}, and the config says node {node}")]
-    OtherNode {
-        /// Whose it is.
-        owner: NodeId,
-        /// Who the config says this is.
-        node: NodeId,
-    },
     /// The cluster does not take this node.
     #[error("the cluster refuses this node: {why}")]
     Refused {
@@ -84,7 +76,6 @@ impl Advice for NodeError {
             | Self::Listen { .. }
             | Self::OtherConfig { .. }
             | Self::OtherCluster { .. }
-            | Self::OtherNode { .. }
             | Self::Refused { .. }
             | Self::Threads(_) => Reaction::Stop,
         }
@@ -111,7 +102,6 @@ impl Advice for NodeError {
             Self::OtherCluster { .. } => {
                 "use the data directory of this cluster, or an empty one to join it as a new node".into()
             }
-            Self::OtherNode { .. } => "give `node.data_dir` the directory of this node, or correct `node.id`".into(),
             Self::Refused { .. } => "do what the message says, then start the node again".into(),
             Self::Threads(_) => "check the limits of processes and memory for this user; after a panic start the node again, and report it".into(),
         }

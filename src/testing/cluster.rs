@@ -121,6 +121,12 @@ impl Drop for End {
 #[derive(Clone)]
 pub struct TestCluster(Rc<Inner>);
 
+impl fmt::Debug for TestCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TestCluster").field(&self.0.config).finish()
+    }
+}
+
 struct Inner {
     env: Env,
     hub: Hub,

@@ -74,6 +74,7 @@ mod server;
 mod tests;
 
 pub use cluster::{Builder, TestCluster};
+pub use highwater_raft::testing::disk::SimDisk;
 pub use server::Outage;
 #[doc(hidden)]
 pub use server::Server;

@@ -82,7 +82,7 @@ async fn a_node_with_the_disk_of_another_says_whose_it_is_and_ends() {
         let network = world.hub.join(config.node.id.into(), boot, &env);
         let started = Node::builder(config).env(env).boot(boot).disk(disk).network(network).start().await;
         let said = started.err().map(|error| error.to_string());
-        assert_eq!(said.as_deref(), Some("the data directory belongs to node 2, and the config says node 1"));
+        assert!(said.unwrap().contains("the data directory belongs to node 2, and the config says node 1; give"));
     })
     .await;
 }

@@ -5,7 +5,7 @@
 //! bulk on the runtime of the caller.
 //!
 //! ```text
-//!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 4 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
+//!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 2 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
 //! ```
 //!
 //! **Invariant:** HELLO is the first message of a connection, and its node is the one that the certificate proves; every

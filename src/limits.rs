@@ -210,9 +210,9 @@ pub const ELECTION_MS_MAX_DEFAULT: u64 = 800;
 pub const SUSPICION_MS_DEFAULT: u64 = 500;
 /// The k-th live voter waits this long (k−1) times before it stands for election, in milliseconds.
 pub const RANK_STEP_MS_DEFAULT: u64 = 150;
-/// Time that each live voter waits for the one before it in rank to be elected, in milliseconds: the k-th waits (k−1) times as long.
+/// Timeout of a leadership transfer, in milliseconds.
 pub const TRANSFER_MS_DEFAULT: u64 = 500;
-/// Time after which a transfer of leadership has failed, in milliseconds.
+/// Highest Raft term: clients see it as the leader epoch, a signed 32-bit number.
 pub const TERM_MAX: u64 = i32::MAX as u64;
 
 // ---- nodes and ids
@@ -246,9 +246,9 @@ pub const PORT_NATIVE: u16 = 7_420;
 pub const PORT_PEER: u16 = 7_421;
 /// Heartbeats and votes between nodes, UDP.
 pub const PORT_CONTROL: u16 = 7_422;
-/// Distance between the ports of two neighbouring nodes of `dev`.
+/// Health and metrics over HTTP, TCP.
 pub const PORT_HTTP: u16 = 7_423;
-/// From one node of `dev` to the next.
+/// Distance between the ports of neighbouring nodes of `dev`.
 pub const PORT_STEP: u16 = 10;
 /// Kafka's protocol, TCP: where its clients look for it. Each further node of `dev` has the next one.
 pub const PORT_KAFKA: u16 = 9_092;

@@ -1,4 +1,4 @@
-//! What a node counts, in Prometheus' text format (`/metrics`).
+//! A node's metrics, in Prometheus' text format (`/metrics`).
 //!
 //! Owned by the node and handed down; each field is written by the one place that its doc names. Counters and gauges
 //! without labels are single atomics: hot paths touch no lock, but for a read lock in what is counted by topic. Labels have few
@@ -28,7 +28,7 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 /// The media type of [`as_text`].
 pub const CONTENT_TYPE_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The text of [`Metrics::encode`] in Prometheus' older format: values are the same, families are called as their values are.
+/// Converts the text of [`Metrics::encode`] to Prometheus' older format: the same samples, with families named like their samples.
 pub fn as_text(open_metrics: &str) -> String {
     let mut kinds = BTreeMap::new();
     let described = open_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
@@ -58,7 +58,7 @@ pub struct Metrics(Arc<Inner>);
 struct Inner {
     registry: Registry,
     families: Families,
-    /// Topics that are named.
+    /// The topics that have a label of their own.
     topics: RwLock<BTreeSet<String>>,
 }
 
@@ -87,7 +87,7 @@ pub struct Families {
     pub topic_fetch_bytes: Family<OfTopic, Counter>,
     /// Records that a group has not committed yet. Written by the node that is the group's coordinator, now and then.
     pub group_lag_records: Family<OfGroup, Gauge>,
-    /// The age of the oldest of them, about. Written by the node that is the group's coordinator, now and then.
+    /// Approximate age of a group's oldest uncommitted record. Written by the node that is the group's coordinator, now and then.
     pub group_lag_seconds: Family<OfGroup, Gauge>,
     /// Fetches that wait for records. Written by sessions.
     pub fetches_parked: Gauge,
@@ -148,7 +148,7 @@ pub struct OfTopic {
     pub topic: String,
 }
 
-/// What a group reads of a topic.
+/// The labels of a group's consumption of a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OfGroup {
     /// The group's name.
@@ -167,7 +167,7 @@ pub struct Pool {
     pub pool: &'static str,
 }
 
-/// How a node looks from another.
+/// The label for a peer's liveness.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct PeerState {
     /// `alive`, `suspected` or `unknown`.

@@ -1,5 +1,5 @@
-//! Negative controls: each plants one bug in the product and has the general checker look at histories. What it does not find
-//! there counts as not found, whatever panicked on the way; only a livelock is caught by itself.
+//! Negative controls: each plants one bug in the product and runs the general checker on the histories. A bug that the checker misses
+//! counts as not found, even if something panicked; only a livelock counts by itself.
 //!
 //! A control is a script in `chaos/controls`, named like its bug: the storm that goes for the weakness, or the faults one by one. Seeds
 //! are tried until a history shows the bug; that seed must be clean without it. A control runs in a process of its own, since a bug is
@@ -19,10 +19,10 @@ use std::{
     time::Duration,
 };
 
-/// Where the scripts are.
+/// The folder of the scripts.
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/controls");
 
-/// What a search without a number tries: five times what the hardest control took, and as many as CI's `sim --plant` has.
+/// Default number of seeds in a search: five times what the hardest control needs, and as many as CI's `sim --plant` has.
 const SEARCH: &str = "100";
 
 /// Most seeds that a control tries.
@@ -31,8 +31,7 @@ const TRIES: u64 = 40;
 /// Virtual seconds of storm of a control at most: two runs of it, without the bug and with it, take a few seconds.
 const SECONDS_MAX: u64 = 30;
 
-/// Wall time of one run at most. What turns for ever within one step is seen by no budget of steps; the longest that end take a few
-/// seconds.
+/// Wall-time limit of one run, since no poll budget catches an endless loop within one poll. The longest runs take a few seconds.
 const RUN_MAX: Duration = Duration::from_secs(60);
 
 /// What is asked of the controls.
@@ -79,20 +78,20 @@ pub struct One {
     keep: Option<PathBuf>,
 }
 
-/// What a control's process prints: before each run, and at last.
+/// The status that a control's process prints before each run and at the end.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Found {
-    /// Which run begins; absent in the last word.
+    /// The run that begins; absent in the final status.
     run: Option<Run>,
-    /// By which seed's history; absent when none showed it.
+    /// The seed whose history showed the bug, if any.
     seed: Option<u64>,
     /// Seeds that were run.
     runs: u64,
-    /// What the history shows: a line per kind of anomaly.
+    /// The anomalies in the history, a line per kind.
     evidence: Vec<String>,
-    /// What else went wrong, which alone proves nothing.
+    /// Number of other failures, which alone prove nothing.
     beside: usize,
-    /// What is wrong without the bug.
+    /// Problems in runs without the bug.
     wrong: Vec<String>,
     seconds: f64,
 }
@@ -105,7 +104,7 @@ struct Run {
 }
 
 impl Found {
-    /// What a process found that ended like this behind its last word; killed, if it has no status.
+    /// Builds the result from a process's last line and exit status; no status means that it was killed.
     fn of(word: &str, status: Option<ExitStatus>) -> anyhow::Result<Self> {
         let found: Self = serde_json::from_str(word).with_context(|| match status {
             Some(status) => format!("ended with {status} and said {word:?}"),
@@ -210,7 +209,7 @@ pub fn one(args: &One, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     Ok(found.wrong.is_empty() && (args.clean || found.seed.is_some()))
 }
 
-/// A planted bug that an assertion stops shows in no history.
+/// Rejects builds with debug assertions: a planted bug that an assertion stops shows in no history.
 fn optimised(debug_assertions: bool) -> anyhow::Result<()> {
     anyhow::ensure!(
         !debug_assertions,
@@ -227,8 +226,7 @@ fn read(folder: &Path, bug: Bug) -> anyhow::Result<Script> {
     Ok(script)
 }
 
-/// Runs all of them, or those named, each in a process of its own. Gives whether each was caught, and was clean without its
-/// bug.
+/// Runs all controls, or those named, each in its own process. Returns whether each was caught, and was clean without its bug.
 ///
 /// # Errors
 /// When a process cannot be started or prints no result.
@@ -277,7 +275,7 @@ pub fn all(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     Ok(good == of)
 }
 
-/// The last line that a process says, and how it ended. One that says nothing for so long is killed.
+/// Returns a process's last output line and exit status. Kills it if it prints nothing for `silence`.
 fn last_word(mut child: Child, silence: Duration) -> io::Result<(String, Option<ExitStatus>)> {
     let (said, lines) = mpsc::channel();
     let stdout = child.stdout.take().map(BufReader::new);

@@ -68,7 +68,7 @@ fn topic() -> TopicName {
     "work".parse().expect("a good name")
 }
 
-/// Jobs are there, or their dead letters.
+/// Whether a topic holds the queue's jobs or its dead letters.
 pub(crate) fn is_of_queue(name: &TopicName) -> bool {
     name.to_string() == "work" || name.to_string().starts_with("work.")
 }

@@ -140,7 +140,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// A reader that had enough (`| head`) ends nothing: the exit code is the verdict.
+/// Prints a line and ignores a closed pipe (`| head`): the exit code is the verdict.
 fn say(line: String) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }

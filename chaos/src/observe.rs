@@ -1,5 +1,4 @@
-//! Hears what nodes say of themselves ([`Fact`]): of a simulation's for the history of the world that runs on this thread, of
-//! this process's own node for a file.
+//! Collection of nodes' internal events ([`Fact`]): into the history of this thread's simulation, or into a file for a real node.
 
 use crate::history::Fact;
 use anyhow::Context as _;
@@ -30,14 +29,14 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-/// Takes a fact, with the label of the node's life whose task said it.
+/// A receiver of facts, each with the label of the node's boot that emitted it.
 type Sink = Rc<dyn Fn(u64, Fact)>;
 
 thread_local! {
     static SINK: RefCell<Option<Sink>> = const { RefCell::new(None) };
 }
 
-/// Where facts of this thread go from now on.
+/// Sets the sink for this thread's facts.
 pub fn listen(sink: Option<Sink>) {
     SINK.replace(sink);
 }
@@ -132,7 +131,7 @@ impl Visit for Fields {
     }
 }
 
-/// A file, and the line that is made for it.
+/// A tracing layer that writes facts to a file, with its line buffer.
 struct Recorder(Mutex<(File, String)>);
 
 impl<S: Subscriber> Layer<S> for Recorder {
@@ -152,7 +151,7 @@ impl<S: Subscriber> Layer<S> for Recorder {
     }
 }
 
-/// Fields as JSON, each behind a comma.
+/// Fields as JSON, each preceded by a comma.
 struct Written(String);
 
 impl Written {

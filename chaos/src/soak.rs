@@ -51,7 +51,7 @@ pub struct Seeds {
 }
 
 impl Seeds {
-    /// What one of them runs.
+    /// Returns the simulation options for a seed.
     pub fn options(&self, seed: u64) -> sim::Options {
         let base = if self.brief { sim::Options::brief(seed) } else { sim::Options::new(seed) };
         let full = self.full_every > 0 && seed.is_multiple_of(self.full_every);
@@ -59,7 +59,7 @@ impl Seeds {
         if self.uneven { options.uneven() } else { options }
     }
 
-    /// Virtual seconds of storm of each.
+    /// Returns the virtual seconds of storm per seed.
     pub(crate) fn seconds(&self) -> u64 {
         self.options(self.seed).seconds
     }
@@ -85,7 +85,7 @@ struct Block {
 }
 
 impl Block {
-    /// Waits for it; tells what is wrong in it.
+    /// Waits for the process and reports its failed seeds.
     fn end(self, say: &mut impl FnMut(String)) -> anyhow::Result<Tally> {
         let Self { seed, runs, child } = self;
         let output = child.wait_with_output()?;

@@ -1,5 +1,4 @@
-//! What loads have in common, simulated and real: records that carry a value, what became of what an administrator asked for, and
-//! how one replica is read by itself.
+//! Workload code shared by simulated and real runs: records that carry a value, outcomes of admin operations, and reading a single replica.
 
 use crate::history::{Because, GARBAGE, Operation, Value, What};
 use highwater::{
@@ -14,7 +13,7 @@ use std::ops::Range;
 
 /// Bytes of a record: enough for frames of several records to cross sectors.
 const BYTES: usize = 96;
-/// All of them behind the value.
+/// The padding byte after the value.
 const FILL: u8 = b'.';
 /// Bytes of one answer of a replica.
 const ANSWER_BYTES: u32 = 1 << 20;
@@ -25,7 +24,7 @@ pub(crate) fn encode(value: Value) -> Vec<u8> {
     bytes
 }
 
-/// The value of a record that [`encode`] made; that of any other is nobody's.
+/// Returns the value of a record that [`encode`] made, or `GARBAGE` for any other.
 pub(crate) fn decode(record: &Delivery) -> Value {
     record.value.as_deref().and_then(value_of).unwrap_or(GARBAGE)
 }
@@ -36,7 +35,7 @@ fn value_of(bytes: &[u8]) -> Option<Value> {
     is_whole.then(|| Value::from_be_bytes(*value))
 }
 
-/// What an administrator was told of what it asked for.
+/// Converts the result of an admin operation to a history event.
 pub(crate) fn told<T>(operation: Operation, answer: &Result<T, AdminError>) -> What {
     let topics = !matches!(operation, Operation::Reset { .. });
     let Err(error) = answer else { return What::AdminOk { operation } };
@@ -51,7 +50,7 @@ pub(crate) fn told<T>(operation: Operation, answer: &Result<T, AdminError>) -> W
     }
 }
 
-/// What a replica serves: first offset, next offset, and a hash over the bytes in between.
+/// A summary of a replica's content: first offset, next offset, and a hash over the bytes in between.
 pub(crate) type Served = (u64, u64, u64);
 
 /// Reads a range of one replica, as its node would serve it to a consumer nearby. `damaged` is told of a batch that does not verify.

@@ -1,7 +1,7 @@
-//! Monotonic time: [`now`] is how everything here looks at the clock.
+//! Monotonic time: all code here reads the clock through [`now`].
 //!
-//! Two looks at a real clock never agree. In virtual time they do, and whoever decides by one look and sleeps by another
-//! seems right there. So a simulation can let time pass: each look moves its clock a little.
+//! Two readings of a real clock never agree. In virtual time they do, which hides bugs in code that decides by one reading and sleeps by
+//! another. So a simulation can make each reading advance its clock a little.
 
 use tokio::time::Instant;
 
@@ -26,15 +26,15 @@ mod passing {
         time::Duration,
     };
 
-    /// The longest of so many steps, each half as long as the one before.
+    /// Number of step sizes, each half as long as the one before.
     const SHARES: u64 = 8;
 
     thread_local! {
         static STEP: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
     }
 
-    /// Simulation: from now on each look of this thread moves its runtime's paused clock by up to `most`, drawn from `seed`;
-    /// with `None` it stands still between timers again.
+    /// Simulation: makes each clock reading on this thread advance the paused clock by up to `most`, drawn from `seed`. With `None` the
+    /// clock stands still between timers again.
     pub fn let_time_pass(steps: Option<(u64, Duration)>) {
         STEP.set(steps.map(|(seed, most)| (seed, u64::try_from(most.as_nanos()).unwrap_or(u64::MAX).max(1))));
     }

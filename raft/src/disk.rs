@@ -1,6 +1,6 @@
 //! The seam for faults: everything that touches a file goes through [`Disk`].
 //!
-//! The real disk completes each call at once, blocking, on the thread of whoever calls (the WAL thread, a reader);
+//! The real disk completes each call at once, blocking the calling thread (the WAL thread, a reader);
 //! the simulated one (`testing::disk`) waits in virtual time, loses unsynced bytes, tears, flips, fills up, stalls and fails.
 //! Paths are relative to the data directory and use `/`.
 
@@ -34,13 +34,13 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self) -> io::Result<u64>;
 }
 
-/// Bytes that disks write as one, or more than they do.
+/// Block size in bytes: at least the unit in which disks write.
 pub const BLOCK: u64 = 4096;
 
 /// One open file.
 #[allow(clippy::len_without_is_empty, reason = "nobody asks a file whether it is empty")]
 pub trait File: Send + Sync + 'static {
-    /// Writes `parts` one behind the other at `position`; durable only after `sync`.
+    /// Writes `parts` consecutively at `position`; durable only after `sync`.
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>>;
     /// Reads up to `len` bytes; fewer only at the end of the file.
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>>;
@@ -50,12 +50,12 @@ pub trait File: Send + Sync + 'static {
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>>;
     /// Cuts or extends with zeros.
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>>;
-    /// Drops what the system holds of it in memory, where it can: what is read next comes from the medium.
+    /// Evicts the file from the page cache where possible, so that the next read comes from the medium.
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
-    /// Writes whole blocks: `position` and the sum of `parts` are multiples of [`BLOCK`]. As `write_at`, but past the page
-    /// cache where the file system can do that: for what will hardly be read soon.
+    /// Writes whole blocks: `position` and the sum of `parts` are multiples of [`BLOCK`]. Like `write_at`, but with direct I/O where the
+    /// file system supports it: for data that is unlikely to be read soon.
     fn write_blocks<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
         debug_assert!(is_whole(position, parts), "whole blocks");
         self.write_at(position, parts)

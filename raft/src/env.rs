@@ -31,11 +31,11 @@ use tokio::{
 /// A future that stays on its thread.
 pub type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Where a node takes its surroundings from. Clones share.
+/// A node's source of wall-clock time, randomness, tasks and sockets. Clones share state.
 #[derive(Clone)]
 pub struct Env(Arc<Kind>, Failure);
 
-/// Why a node cannot go on, once that is so.
+/// The reason for the node's fatal failure, once there is one.
 type Failure = Arc<tokio::sync::watch::Sender<Option<String>>>;
 
 enum Kind {
@@ -108,14 +108,14 @@ impl Env {
         if limit == 0 { 0 } else { self.random_u64() % limit }
     }
 
-    /// Simulation: from now on [`Env::dawdle`] gives a little time now and then.
+    /// Simulation: makes [`Env::dawdle`] return occasional delays.
     pub fn let_dawdle(&self) {
         if let Kind::Simulated { dawdles, .. } = &*self.0 {
             dawdles.store(true, Relaxed);
         }
     }
 
-    /// A little time for others to come in between, at a place where on a real node another thread could; else none.
+    /// Returns an occasional short delay in simulation, for places where another thread could interleave on a real node.
     pub fn dawdle(&self) -> Option<Duration> {
         match &*self.0 {
             Kind::Simulated { dawdles, .. } if dawdles.load(Relaxed) => {
@@ -191,11 +191,9 @@ impl Env {
     }
 }
 
-/// Tasks that run before sockets are looked at again, while there are any: each look is a system call, and what came
-/// meanwhile is taken together.
+/// Task polls between two checks of the sockets on a busy runtime: each check is a system call, and handles all that arrived meanwhile.
 const POLLS_PER_LOOK: u32 = 128;
-/// Tasks that run before one that another thread woke, such as by a flush, while there are any. A look that finds none costs next to
-/// nothing.
+/// Task polls between two checks for tasks woken by another thread (after a flush, say). An empty check costs next to nothing.
 const POLLS_PER_NEWS: u32 = 8;
 
 /// Splitmix64: one step.
@@ -207,8 +205,8 @@ pub(crate) fn splitmix(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A runtime of the current thread on which tasks may be local. All tasks stand in one queue: in a `LocalSet` beside a runtime
-/// each wake-up from one to the other is a system call.
+/// Builds a current-thread runtime that can run local tasks. All tasks share one queue: with a separate `LocalSet`, each wake-up between it
+/// and the runtime is a system call.
 fn local_runtime(enable: fn(&mut Builder) -> &mut Builder) -> std::io::Result<LocalRuntime> {
     let mut builder = Builder::new_current_thread();
     builder.event_interval(POLLS_PER_LOOK).global_queue_interval(POLLS_PER_NEWS);
@@ -225,7 +223,7 @@ thread_local! {
     static CURRENT: RefCell<Option<TaskSet>> = const { RefCell::new(None) };
 }
 
-/// All tasks of one simulated node's life.
+/// All tasks of one boot of a simulated node.
 #[derive(Clone, Default)]
 pub struct TaskSet(Arc<Shared>);
 
@@ -237,7 +235,7 @@ struct Shared {
     tasks: Mutex<Tasks>,
 }
 
-/// How late tasks run that could.
+/// Random scheduling delay of runnable tasks.
 #[derive(Clone, Copy)]
 struct Late {
     seed: u64,
@@ -249,7 +247,7 @@ struct Late {
 struct Tasks {
     dead: bool,
     handles: Vec<AbortHandle>,
-    /// Of tasks that were to run while the set was paused.
+    /// Wakers of tasks that became runnable while the set was paused.
     waiting: Vec<Waker>,
 }
 
@@ -268,20 +266,20 @@ impl TaskSet {
         self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on no task of the set runs, as in a process that was stopped: what comes in waits, and time goes on.
+    /// Suspends all tasks of the set, as in a stopped process: input waits, and time goes on.
     pub fn pause(&self) {
         self.0.paused.store(true, Relaxed);
     }
 
-    /// The tasks run again, those first that waited longest.
+    /// Resumes the tasks, longest-waiting first.
     pub fn resume(&self) {
         self.0.paused.store(false, Relaxed);
         let waiting = std::mem::take(&mut self.tasks().waiting);
         waiting.iter().for_each(Waker::wake_by_ref);
     }
 
-    /// From now on one in so many steps of its tasks begins late, by up to `most`, drawn from `seed`: as on a thread that has other
-    /// things to do. What woke the task, a timer too, may be over when it looks. 0: none is late.
+    /// Delays one in `one_in` polls by up to `most`, drawn from `seed`, as on a busy thread; 0 disables this. The event that woke a task,
+    /// even a timer, may be long past when the task runs.
     pub fn be_late(&self, seed: u64, one_in: u64, most: Duration) {
         *self.late() = (one_in > 0 && !most.is_zero()).then_some(Late { seed, one_in, most });
     }
@@ -290,7 +288,7 @@ impl TaskSet {
         self.0.late.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How late the next step of a task is, if it is.
+    /// Draws the delay of the next poll, if any.
     fn lateness(&self) -> Option<Duration> {
         let mut late = self.late();
         let Late { seed, one_in, most } = late.as_mut()?;
@@ -349,11 +347,11 @@ impl TaskSet {
 struct Tagged<F> {
     set: TaskSet,
     future: Pin<Box<F>>,
-    /// Until then the task does not run, though it could.
+    /// Injected delay: the task is not polled until it ends.
     late: Option<Pin<Box<tokio::time::Sleep>>>,
 }
 
-/// Polls of tasks of this thread within a virtual second.
+/// Budget of task polls on this thread per virtual second.
 #[derive(Clone, Copy)]
 struct Budget {
     most: u64,
@@ -366,8 +364,8 @@ thread_local! {
     static BUDGET: std::cell::Cell<Option<Budget>> = const { std::cell::Cell::new(None) };
 }
 
-/// Simulation: how many polls the tasks of all [`TaskSet`]s of this thread may have per virtual second. When that is spent they
-/// stand still for good, so that a livelock ends. Gives whether the bound before this one was spent.
+/// Simulation: limits the polls per virtual second of all [`TaskSet`]s on this thread. Past the limit their tasks stop for good, which ends
+/// a livelock. Returns whether the previous limit was exceeded.
 pub fn limit_polls(per_second: Option<u64>) -> bool {
     let budget = per_second.map(|most| {
         let until = tokio::time::Instant::now() + Duration::from_secs(1);

@@ -23,18 +23,18 @@ id!(
     NodeId(u32), "{}"
 );
 id!(
-    /// A Raft group: 0 the controller, 1–16 the homes of consumer groups, 1,024 and above partitions.
+    /// A Raft group: 0 the controller, 1–16 the coordinators of consumer groups, 1,024 and above partitions.
     GroupId(u64), "{}"
 );
 id!(
-    /// openraft's NodeId: one life of one voter of one group. Given out by the controller, never used twice.
+    /// An incarnation of a group's member (openraft's NodeId). Assigned by the controller, never reused.
     ReplicaId(u64), "{}"
 );
 id!(
-    /// A data directory's life: random at first start, stored. A changed one means that all its replicas are dead.
+    /// A data directory's id: random at first start, stored. A changed one means that all its replicas are dead.
     DirectoryId(u64), "{:016x}"
 );
 id!(
-    /// A process's life: random per start. A new one means that the old process is dead.
+    /// A process's id: random per start. A new one means that the old process is dead.
     BootId(u64), "{:016x}"
 );

@@ -19,7 +19,7 @@
 //!
 //! **Invariant:** an entry is reported flushed only after `fdatasync` of the frame that holds it and of all before it.
 //! **Invariant:** `purged ≤ checkpoint ≤ applied ≤ committed ≤ last`; a checkpoint never runs ahead of its durable log.
-//! **Invariant:** a replica id is used once. What lost its disk comes back under a new id.
+//! **Invariant:** a replica id is used once. A replica that lost its disk comes back under a new id.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by panicking"))]
 

@@ -13,7 +13,7 @@
 use crate::Payload;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Where and when an entry stands.
+/// The log position and timestamp of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
     /// Raft index.
@@ -27,7 +27,7 @@ pub struct At {
 /// One command of an entry. `kind` is the machine's own numbering.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// Which command.
+    /// The command's type.
     pub kind: u8,
     /// Its bytes: shared with log and network.
     pub body: Bytes,
@@ -37,12 +37,12 @@ pub struct Command {
 ///
 /// `apply` is total: any bytes give a reply, never a panic. Equal logs give equal checkpoints, byte for byte.
 pub trait Machine: Send + 'static {
-    /// What the proposer of a command is told.
+    /// The result returned to a command's proposer.
     type Reply: Send + 'static;
-    /// What the leader does because of it.
+    /// A side effect of a command, executed by the leader.
     type Effect: Send + 'static;
 
-    /// Takes one command.
+    /// Applies one command.
     fn apply(&mut self, at: At, command: &Command, effects: &mut Vec<Self::Effect>) -> Self::Reply;
     /// The whole state as bytes.
     fn checkpoint(&self) -> Bytes;
@@ -56,13 +56,13 @@ pub trait Machine: Send + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {why}")]
 pub struct Damaged {
-    /// What was to be decoded.
+    /// The kind of data being decoded.
     pub what: &'static str,
-    /// What is wrong with it.
+    /// Description of the problem.
     pub why: String,
 }
 
-/// The head of an entry: who proposed it and what is in it.
+/// The header of an entry: the proposal's identity and the layout of its commands.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Head {
     /// The term in which it was proposed.
@@ -95,7 +95,7 @@ pub fn encode(term: u64, n: u64, stamp_ms: u64, commands: &[Command]) -> Payload
     Payload::new(std::iter::once(head.freeze()).chain(commands.iter().map(|c| c.body.clone())))
 }
 
-/// The stamp of an entry, without a look at its commands. `None` when it is not of this envelope.
+/// Reads an entry's timestamp without decoding its commands. `None` when the payload is not in this envelope format.
 pub fn stamp_ms(payload: &Payload) -> Option<u64> {
     let mut head = payload.reader().take(4 + 1 + 8 * 3)?;
     head.advance(4);

@@ -1,4 +1,4 @@
-//! Bytes in parts: what an entry or a frame carries, without a copy on the way through.
+//! Multi-part byte buffers, which carry the content of an entry or frame without copying.
 
 use bytes::{Bytes, BytesMut};
 use std::{fmt, ops::Range, sync::Arc};
@@ -62,7 +62,7 @@ impl Payload {
         Some(Bytes::new())
     }
 
-    /// Takes it apart from the front.
+    /// Returns a reader positioned at the start.
     pub fn reader(&self) -> Reader<'_> {
         Reader { parts: &self.parts, offset: 0, left: self.len }
     }
@@ -73,10 +73,10 @@ impl Payload {
     }
 }
 
-/// Takes a payload apart, piece by piece; linear in its parts, where each [`Payload::slice`] counts from the first one.
+/// A sequential reader of a payload. Linear in its parts, whereas each [`Payload::slice`] counts from the first one.
 pub struct Reader<'p> {
     parts: &'p [Bytes],
-    /// What of the first part is taken.
+    /// Bytes consumed of the first part.
     offset: usize,
     left: usize,
 }

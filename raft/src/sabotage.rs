@@ -11,10 +11,10 @@ macro_rules! bugs {
         }
 
         impl Bug {
-            /// All of them.
+            /// All bugs.
             pub const ALL: &[Bug] = &[$(Bug::$bug,)*];
 
-            /// What commands call it.
+            /// Returns the bug's name on the command line.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Bug::$bug => $name,)*
@@ -33,8 +33,8 @@ bugs! {
     LeaderRestore = "leader-restore",
     /// A batch's offset is what the leader guessed when it proposed it.
     OffsetsAtPropose = "offsets-at-propose",
-    /// Proposals count whatever their number within the term. The gate would hide it, which proposes nothing more once Raft
-    /// refused something: it stays open then, as it could if it relied on the fence alone.
+    /// Apply accepts proposals whatever their number within the term. The proposal queue would hide this by pausing after a refusal, so it
+    /// stays open too, as it could if it relied on the proposal sequence alone.
     Unfenced = "unfenced-proposal",
     /// A new term begins without its producers' sequences.
     ProducersDropped = "producers-dropped",
@@ -44,17 +44,17 @@ bugs! {
     ReadAboveMark = "read-above-watermark",
     /// A leader answers without showing that it still is one.
     StaleLeader = "stale-leader",
-    /// Checksums of what lies on disk are not looked at.
+    /// Checksums of data on disk are not verified.
     CrcIgnored = "crc-ignored",
     /// A node with an empty disk keeps the replica ids that it had.
     WipedKeepsId = "wiped-keeps-id",
     /// A restart checkpoint is written before the entries that it holds are.
     CheckpointAhead = "checkpoint-ahead",
-    /// A write-ahead log file is recycled before what is still needed of it stands elsewhere.
+    /// A write-ahead log file is recycled before its live data is stored elsewhere.
     RecycledEarly = "recycled-early",
-    /// Whoever commits or reports is believed, in whatever generation.
+    /// Commits and reports of group members are accepted from any generation.
     GenerationUnchecked = "generation-unchecked",
-    /// What was delivered to a subscription does not count.
+    /// Deliveries to a subscription are not charged to its credit.
     CreditOvershot = "credit-overshot",
     /// Retention goes by the node's wall clock, whatever the other nodes' clocks say.
     ClockBelieved = "clock-believed",
@@ -74,13 +74,13 @@ bugs! {
     FencedTooLong = "fenced-too-long",
     /// A consumer with little room asks the first node only.
     FirstNodeOnly = "first-node-only",
-    /// A replica whose pause ends while another one is opened is forgotten.
+    /// A replica whose restart back-off ends while another one is being opened is forgotten.
     PauseForgotten = "pause-forgotten",
     /// Calls whose answers went into a connection that is gone wait for their deadline.
     AnswersIntoNothing = "answers-into-nothing",
-    /// A leader that is late itself takes the others for silent.
+    /// A leader that is itself delayed concludes that its followers are silent.
     LateLeaderGivesUp = "late-leader-gives-up",
-    /// Replication sleeps on behind a suspicion that nobody saw.
+    /// Replication stays in back-off after a suspicion that began and ended unnoticed.
     SuspicionUnseen = "suspicion-unseen",
     /// Leases of a queue that keeps an order are known to their leader alone.
     LeasesNotLogged = "leases-not-logged",

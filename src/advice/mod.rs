@@ -1,4 +1,4 @@
-//! What to do about an error: for the program that got it ([`Reaction`]) and for the person who reads it.
+//! Advice on errors: for the program that got one ([`Reaction`]) and for the person who reads it.
 //!
 //! Every public error enum of the workspace implements [`Advice`] by a `match` that names each variant, so that a new
 //! variant does not compile before somebody has thought about both. Those of `highwater-raft`,
@@ -9,7 +9,7 @@ mod raft;
 
 use crate::types::{NAME_BYTES_MAX, NameError};
 
-/// What a program does next. Clients decide on nothing else, so that a new error needs no new client.
+/// A program's next step after an error. Clients decide on nothing else, so that a new error needs no new client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reaction {
     /// The same request may succeed later, at the same node.
@@ -21,7 +21,7 @@ pub enum Reaction {
     Refresh,
     /// The request itself is wrong or not allowed: it will never succeed unchanged.
     Reject,
-    /// Whoever got it must stop: going on would lie or lose data.
+    /// The caller must stop: going on would give wrong answers or lose data.
     Stop,
 }
 
@@ -34,9 +34,9 @@ impl Reaction {
 
 /// Implemented by every error: `Display` says what happened, with facts; this says what to do.
 pub trait Advice {
-    /// What the program that got the error does next.
+    /// Returns the next step for the program that got the error.
     fn reaction(&self) -> Reaction;
-    /// What the person who reads it does next: one sentence that begins with a verb and has no full stop.
+    /// Returns the next step for a human reader: one sentence that begins with a verb and has no full stop.
     fn advice(&self) -> String;
 }
 

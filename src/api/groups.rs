@@ -176,8 +176,8 @@ pub struct Commit {
     /// Newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// Number of the commit, counted by the member from 1. One that arrives after a later one is refused, so that a late repeat moves no
-    /// offset back. 0: not counted.
+    /// Number of the commit, counted by the member from 1. A commit that arrives after a later one is refused, so that a late repeat
+    /// moves no offset back. 0: not counted.
     #[serde(rename = "n", default)]
     pub n: u64,
     /// Offsets to commit.

@@ -13,7 +13,7 @@ pub const EXPIRY_HEADER: &str = "expires-at-ms";
 /// Asks for records of a queue, in partitions that the asked node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
-    /// Whose queue.
+    /// The group that owns the queue.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Partitions that records may come from, in the order in which they are tried.
@@ -42,10 +42,10 @@ pub struct Acquired {
 /// One partition of an [`Acquired`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AcquiredPartition {
-    /// Which topic.
+    /// The topic's id.
     #[serde(rename = "t")]
     pub topic: TopicId,
-    /// Which partition.
+    /// The partition's number.
     #[serde(rename = "p", default)]
     pub partition: u32,
     /// Instead of records.
@@ -68,10 +68,10 @@ pub struct Lease {
     /// The first record.
     #[serde(rename = "f", default)]
     pub first: u64,
-    /// Behind the last one.
+    /// The offset after the last record.
     #[serde(rename = "e", default)]
     pub end: u64,
-    /// Which lease. 0, in a request: whatever this connection has of these records.
+    /// The lease's id. In a request, 0 means all leases that this connection holds on these records.
     #[serde(rename = "i", default)]
     pub lease: u64,
     /// How often they were given, this time included.
@@ -82,7 +82,7 @@ pub struct Lease {
 /// Says what became of records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settle {
-    /// Whose queue.
+    /// The group that owns the queue.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// By partition.
@@ -93,10 +93,10 @@ pub struct Settle {
 /// One partition of a [`Settle`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettlePartition {
-    /// Which topic.
+    /// The topic's id.
     #[serde(rename = "t")]
     pub topic: TopicId,
-    /// Which partition.
+    /// The partition's number.
     #[serde(rename = "p", default)]
     pub partition: u32,
     /// Records, each with what became of them.
@@ -104,7 +104,7 @@ pub struct SettlePartition {
     pub settled: Vec<(Lease, Verdict)>,
 }
 
-/// What became of a record.
+/// A worker's verdict on a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// It is done.
@@ -186,7 +186,7 @@ pub struct SettledPartition {
 /// A worker is still at these records: their leases begin anew.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renew {
-    /// Whose queue.
+    /// The group that owns the queue.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// By partition.
@@ -197,13 +197,13 @@ pub struct Renew {
 /// One partition of a [`Renew`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewPartition {
-    /// Which topic.
+    /// The topic's id.
     #[serde(rename = "t")]
     pub topic: TopicId,
-    /// Which partition.
+    /// The partition's number.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// What the worker has.
+    /// The leases that the worker holds.
     #[serde(rename = "l", default)]
     pub leases: Vec<Lease>,
 }
@@ -211,16 +211,16 @@ pub struct RenewPartition {
 /// Asks how a queue stands in partitions that the asked node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeQueue {
-    /// Whose queue.
+    /// The group that owns the queue.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Which partitions.
+    /// The partitions to describe.
     #[serde(rename = "p", default)]
     pub partitions: Vec<(TopicId, u32)>,
-    /// What happened to this record of each.
+    /// The offset of a record to describe in each partition.
     #[serde(rename = "o", default)]
     pub record: Option<u64>,
-    /// Which records behind the oldest one are settled.
+    /// Whether to list the settled records after the oldest unsettled one.
     #[serde(rename = "r", default)]
     pub with_settled: bool,
 }
@@ -228,13 +228,13 @@ pub struct DescribeQueue {
 /// Removes records from a queue by hand: nobody will work on them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeQueue {
-    /// Whose queue.
+    /// The group that owns the queue.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Which topic.
+    /// The topic's id.
     #[serde(rename = "t")]
     pub topic: TopicId,
-    /// Which partition.
+    /// The partition's number.
     #[serde(rename = "p", default)]
     pub partition: u32,
     /// Records, each `first .. end`.
@@ -328,7 +328,7 @@ pub struct Blocked {
     pub worst: u64,
 }
 
-/// What happened to one record in a queue.
+/// The state and history of one record in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordState {
     /// Where it is in its life.
@@ -343,7 +343,7 @@ pub struct RecordState {
     /// When the last one did.
     #[serde(rename = "l", default)]
     pub last_ms: u64,
-    /// What was said of the last one.
+    /// The reason for the last failure.
     #[serde(rename = "r", default)]
     pub reason: String,
     /// It is given again from then on.

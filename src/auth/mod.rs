@@ -1,12 +1,12 @@
-//! Who a client is, and whether it is let in. Now: certificates of the cluster's CA, or anybody where the listener's
-//! config says so by name or only this machine can reach it.
+//! Authentication and admission of clients. A listener requires certificates of the cluster's CA, or admits anybody if its
+//! config says so explicitly or only this machine can reach it.
 //!
 //! **Invariants**
 //! - No listener is open to the network by accident: [`admission`] is asked before it is bound, whoever made the config.
 //! - Each request passes [`allow`]; a request without a rule does not compile.
 //! - Each administrative request leaves a line in the log that says who sent it ([`Caller`]).
 //!
-//! Comes later: SASL, principals with ACLs per topic and group, tokens.
+//! Not supported: SASL, principals with ACLs per topic and group, tokens.
 
 mod rights;
 
@@ -18,22 +18,22 @@ use crate::{
 };
 use std::net::SocketAddr;
 
-/// Whom a listener lets in.
+/// A listener's admission policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// Whoever reaches it.
+    /// Any client that can reach the listener.
     Anybody,
-    /// Who has a certificate of the cluster's CA.
+    /// Clients with a certificate of the cluster's CA.
     Certificate,
 }
 
 /// A listener that would let in anybody from the network without having been told to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
-    /// Neither loopback, nor certificates, nor anonymous by name.
+    /// The listener is not on loopback, requires no certificates, and is not explicitly anonymous.
     #[error("a listener on {bind} would let in anybody who reaches it")]
     OpenToNetwork {
-        /// Where it was to listen.
+        /// The listener's address.
         bind: SocketAddr,
     },
 }
@@ -56,7 +56,7 @@ impl Advice for AdmissionError {
     }
 }
 
-/// Whom this listener lets in.
+/// Returns a listener's admission policy.
 pub fn admission(listener: &Listener) -> Result<Admission, AdmissionError> {
     match (listener.client_certificates, listener.anonymous || listener.bind.ip().is_loopback()) {
         (true, _) => Ok(Admission::Certificate),

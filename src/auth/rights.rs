@@ -1,4 +1,4 @@
-//! Who asks, and what may be asked for.
+//! A client's identity, and the authorisation of its requests.
 
 use crate::{
     api::{Code, Kind, Message, Refused},
@@ -24,21 +24,21 @@ impl Caller {
         Self { address: "this process".into(), client: String::new(), certificate: None, manages: true }
     }
 
-    /// Notes in the log who asks for something administrative.
+    /// Logs an administrative request with its sender.
     pub fn log(&self, request: &Message) {
         let what = describe(request);
         let certificate = self.certificate.as_deref().unwrap_or("none");
         tracing::info!(what, address = self.address, client = self.client, certificate, "administrative request");
     }
 
-    /// Notes in the log that it was not done.
+    /// Logs the refusal of an administrative request.
     pub fn log_refusal(&self, kind: Kind, refused: &Refused) {
         let why = &refused.message;
         tracing::info!(?kind, address = self.address, client = self.client, why, "administrative request refused");
     }
 }
 
-/// Changes what belongs to others: topics, the offsets of whole groups, leaderships.
+/// Whether a request changes shared state: topics, the offsets of whole groups, leaderships.
 pub fn is_administrative(request: &Message) -> bool {
     use Message as M;
     match request {

@@ -28,7 +28,7 @@ impl Builder {
         Self { compression, ..Self::default() }
     }
 
-    /// Says who produces it. May be called until the batch is built.
+    /// Sets the idempotent producer. May be called until the batch is built.
     pub fn producer(&mut self, producer: Option<Producer>) -> &mut Self {
         self.producer = producer;
         self
@@ -105,7 +105,7 @@ impl Builder {
         self.count
     }
 
-    /// Whether it has none.
+    /// Whether the batch has no records.
     pub const fn is_empty(&self) -> bool {
         self.count == 0
     }

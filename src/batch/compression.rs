@@ -12,7 +12,7 @@ use std::{
 /// Codecs that native producers write. Batches of Kafka's clients may also have gzip or snappy, which are read too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Compression {
-    /// As they are.
+    /// Uncompressed.
     #[default]
     None,
     /// LZ4 frames: cheapest.
@@ -22,7 +22,7 @@ pub enum Compression {
 }
 
 impl Compression {
-    /// All that can be chosen.
+    /// The codecs that can be chosen for writing.
     pub const ALL: [Self; 3] = [Self::None, Self::Lz4, Self::Zstd];
 
     /// The number in the lowest three attribute bits.
@@ -104,7 +104,7 @@ impl FromStr for Compression {
     }
 }
 
-/// `None` when compressing does not make it smaller.
+/// Compresses records; `None` if that does not make them smaller.
 pub(super) fn compress(codec: Compression, records: &[u8]) -> Option<Vec<u8>> {
     let out = match codec {
         Compression::None => return None,
@@ -122,7 +122,7 @@ fn lz4(records: &[u8]) -> io::Result<Vec<u8>> {
     Ok(encoder.finish()?)
 }
 
-/// Zero-copy for `None`.
+/// Decompresses records; zero-copy for `None`.
 pub(super) fn decompress(codec: Compression, records: &Bytes) -> Result<Bytes, RecordsError> {
     match codec {
         Compression::None => Ok(records.clone()),
@@ -148,9 +148,9 @@ fn zstd_stream(records: &Bytes) -> Result<Bytes, RecordsError> {
     read_all(decoder, corrupt)
 }
 
-/// Begins what Java's clients write: then two versions, and blocks with their lengths. Others write one block as it is.
+/// The magic of Java clients' snappy framing, followed by two versions and length-prefixed blocks. Others write one raw block.
 const SNAPPY_BLOCKS: &[u8] = b"\x82SNAPPY\0";
-/// Bytes that snappy makes of one at most: three copy up to 64.
+/// A bound on snappy's expansion factor: three bytes copy up to 64.
 const SNAPPY_LARGER_MAX: usize = 32;
 
 fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {

@@ -1,4 +1,4 @@
-//! Why bytes are not a batch, a batch's records are not readable, or records do not make a batch.
+//! Errors of parsing a batch, reading its records, and building one.
 
 use super::Compression;
 use crate::advice::{Advice, Reaction};
@@ -63,7 +63,7 @@ pub enum BatchError {
     Records {
         /// Records, as the header says.
         count: u32,
-        /// So many of the smallest fit.
+        /// The most records that fit, at minimum size.
         most: u32,
     },
     /// Compressed with something that is not served.
@@ -136,12 +136,12 @@ impl Advice for BatchError {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum RecordsError {
-    /// The codec cannot read what it should have written.
+    /// Decompression failed.
     #[error("the records do not decompress as {codec}: {why}")]
     Compressed {
         /// The batch's codec.
         codec: Compression,
-        /// What the codec says.
+        /// The codec's error message.
         why: String,
     },
     /// More bytes than a batch may decompress to.
@@ -150,20 +150,20 @@ pub enum RecordsError {
         /// The cap.
         bytes_max: u32,
     },
-    /// The bytes of a record are not one.
+    /// A record is malformed.
     #[error("record {index} is malformed at byte {position} ({what})")]
     Malformed {
-        /// Which record, from 0.
+        /// The record's index, from 0.
         index: u32,
-        /// Where, in the decompressed records.
+        /// The byte position in the decompressed records.
         position: u64,
-        /// What is wrong there.
+        /// A description of the defect.
         what: &'static str,
     },
     /// Bytes behind the last record.
     #[error("{extra} bytes follow the last record")]
     Trailing {
-        /// How many.
+        /// The number of extra bytes.
         extra: u64,
     },
 }
@@ -215,7 +215,7 @@ pub enum BuildError {
     /// Too many headers on one record.
     #[error("the record has {count} headers, at most {count_max} are accepted")]
     Headers {
-        /// How many it has.
+        /// The record's number of headers.
         count: usize,
         /// The limit.
         count_max: u32,

@@ -23,7 +23,7 @@ pub(super) const LOG_APPEND_TIME: u16 = 1 << 3;
 const TRANSACTIONAL: u16 = 1 << 4;
 const CONTROL: u16 = 1 << 5;
 
-/// Who produced a batch, for idempotence.
+/// The idempotent producer of a batch, with its epoch and sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Producer {
     /// Its id.
@@ -154,7 +154,7 @@ impl Header {
         self.attributes & !(CODEC_MASK | LOG_APPEND_TIME)
     }
 
-    /// Who produced it; `None` without idempotence.
+    /// Returns the batch's producer; `None` without idempotence.
     pub fn producer(&self) -> Option<Producer> {
         let epoch = u16::try_from(self.producer_epoch).ok()?;
         let sequence = u32::try_from(self.base_sequence).ok()?;

@@ -113,7 +113,7 @@ impl Batch {
         u32::try_from(self.bytes.len()).expect("a batch is below its limit")
     }
 
-    /// Who produced it; `None` without idempotence.
+    /// Returns the batch's producer; `None` without idempotence.
     pub fn producer(&self) -> Option<Producer> {
         self.header.producer()
     }
@@ -134,7 +134,7 @@ impl Batch {
         Self { header, bytes: bytes.into() }
     }
 
-    /// The largest timestamp of the records. Reads all of them, and keeps none: where this works, consumers can read the batch.
+    /// Validates all records without keeping any, and returns their largest timestamp. Consumers can read a batch that passes.
     pub fn check_records(&self) -> Result<i64, RecordsError> {
         records::newest(self)
     }
@@ -206,7 +206,7 @@ fn pieces(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
     })
 }
 
-/// Gives a stored batch its place in the partition: the first 16 bytes anew, the rest shared.
+/// Stamps a stored batch with its offset and leader epoch: the first 16 bytes are new, the rest is shared.
 ///
 /// # Panics
 /// When `batch` is shorter than a header, or offset or epoch are beyond Kafka's signed types: programming errors.

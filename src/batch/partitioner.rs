@@ -1,4 +1,4 @@
-//! Which partition a key belongs to: the same choice as Kafka's default partitioner, so that producers of both kinds
+//! The mapping of keys to partitions: the same as Kafka's default partitioner, so that producers of both kinds
 //! can share a topic and keep the order of their keys.
 
 /// The partition, of `partitions`, that records with this key go to.

@@ -11,15 +11,15 @@ pub struct Record {
     pub offset: u64,
     /// Milliseconds since 1970.
     pub timestamp: i64,
-    /// What decides the partition and the order.
+    /// The key, which decides the partition and the order.
     pub key: Option<Bytes>,
     /// The content; `None` deletes the key in a compacted topic.
     pub value: Option<Bytes>,
-    /// In the order in which the producer gave them; a name may come twice.
+    /// The headers, in the producer's order; a name may occur twice.
     pub headers: Vec<RecordHeader>,
 }
 
-/// A named fact beside a record's value.
+/// A record header: a name with an optional value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordHeader {
     /// Its name.
@@ -71,7 +71,7 @@ impl Records {
     }
 }
 
-/// The largest timestamp of a batch's records, all of which are looked at and none kept: what passes here can be read.
+/// Validates all records of a batch without keeping any, and returns their largest timestamp.
 pub(super) fn newest(batch: &Batch) -> Result<i64, RecordsError> {
     let codec = batch.header().codec().unwrap_or(Codec::NONE);
     let records = codec.decompress(&batch.bytes().slice(HEADER_LEN..))?;
@@ -126,7 +126,7 @@ impl Cursor<'_> {
         }
     }
 
-    /// What stands before the key; gives the timestamp.
+    /// Reads the fields before the key and returns the timestamp.
     fn begin(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
         let header = batch.header();
         let len =
@@ -165,7 +165,7 @@ impl Cursor<'_> {
         Ok(count)
     }
 
-    /// Moves behind a record; gives its timestamp. Copies nothing.
+    /// Skips a record without copying, and returns its timestamp.
     fn pass(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
         let timestamp = self.begin(batch)?;
         self.pass_field("the key")?;
@@ -180,7 +180,7 @@ impl Cursor<'_> {
         Ok(timestamp)
     }
 
-    /// Whether the field is there.
+    /// Skips a field. Returns false if it is null.
     fn pass_field(&mut self, what: &'static str) -> Result<bool, RecordsError> {
         let len = self.length(what)?;
         self.position += len.unwrap_or(0);

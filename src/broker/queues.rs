@@ -65,7 +65,7 @@ struct Queue {
 /// An answer to an [`api::Acquire`] with its body.
 #[derive(Default)]
 pub struct Acquired {
-    /// What is said of partitions.
+    /// The result for each partition.
     pub acquired: api::Acquired,
     /// Batches with the records.
     pub body: Vec<Bytes>,
@@ -262,7 +262,7 @@ impl Broker {
         Ok(None)
     }
 
-    /// Says what became of records. What partitions are told they are told before this returns, so that calls keep their order.
+    /// Submits verdicts on records. They are sent to the partitions before this returns, so that calls keep their order.
     pub fn settle(
         &self,
         holder: &Leaseholder,

@@ -66,7 +66,7 @@ pub(super) struct Place {
     days: Option<u32>,
 }
 
-/// For which nodes there are certificates.
+/// The exclusive upper bound of node ids in certificates.
 const NODE_ID_END: i64 = limits::NODE_ID_END as i64;
 
 impl Place {
@@ -74,7 +74,7 @@ impl Place {
         self.days.unwrap_or(default)
     }
 
-    /// What comes next, with the options that say where this was made and for whom.
+    /// Returns the command to suggest next, with this folder and cluster name.
     fn next(&self) -> String {
         let mut words = format!("highwater cert node --out {}", output::quoted(&self.out.display().to_string()));
         if self.cluster_name != CLUSTER_NAME {

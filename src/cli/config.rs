@@ -32,19 +32,19 @@ pub(super) enum Command {
 /// Free bytes below which `dev` refuses to produce.
 const DEV_FREE_BYTES_MIN: u64 = 128 << 20;
 
-/// What is said of a file.
+/// The result of checking a file.
 #[derive(serde::Serialize)]
 struct Checked {
     file: PathBuf,
     node: Option<u32>,
     cluster: Option<String>,
-    /// What is wrong, each with its line; nothing when it is good.
+    /// The errors, each with its line; empty for a valid file.
     problems: Vec<String>,
-    /// What is allowed and seldom meant.
+    /// Warnings about settings that are allowed but seldom intended.
     remarks: Vec<String>,
 }
 
-/// What to say of a good file, behind others that were good.
+/// Returns the warnings for a valid file, given the valid files checked before it.
 fn remarks(file: &Path, config: &Config, before: &[(PathBuf, Config)]) -> Vec<String> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let nameless = (!Config::names_its_node(&text))
@@ -52,7 +52,7 @@ fn remarks(file: &Path, config: &Config, before: &[(PathBuf, Config)]) -> Vec<St
     nameless.into_iter().chain(config.remarks()).chain(between(config, before)).collect()
 }
 
-/// What keeps nodes of one cluster apart.
+/// Finds conflicts with the configs of other nodes of the same cluster.
 fn between(config: &Config, before: &[(PathBuf, Config)]) -> Vec<String> {
     let mut said = Vec::new();
     for (file, other) in before.iter().filter(|(_, other)| other.cluster.name == config.cluster.name) {
@@ -127,7 +127,7 @@ pub(super) fn load(path: &Path) -> anyhow::Result<Config> {
     Config::load(path).map_err(|problems: Problems| anyhow::anyhow!("{problems}"))
 }
 
-/// What clients need of a cluster, taken from one node's config: the other nodes are asked for.
+/// Derives a client's cluster file from one node's config; the other nodes are discovered from that one.
 pub(super) fn cluster_of(path: &Path) -> anyhow::Result<ClusterFile> {
     let config = load(path)?;
     let node = cluster_node(&config, path.to_owned());

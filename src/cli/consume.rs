@@ -59,12 +59,12 @@ pub(super) struct Args {
     key_separator: Option<Separator>,
 }
 
-/// One wait for records.
+/// The timeout of one poll.
 const POLL: Duration = Duration::from_millis(500);
 /// How often the group is asked how far it is: partitions may be with other members.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// A wait without records is spoken of from here on.
+/// The time without records after which the user is told about the wait.
 const QUIET: Duration = Duration::from_secs(1);
 /// After a signal, how long the last lines may take to be printed, and the group to be told.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -127,16 +127,16 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
     }
 }
 
-/// What is known of a wait for records.
+/// The state of a wait for records.
 struct Quiet {
-    /// Nothing while records are being printed.
+    /// The start of the wait; `None` while records are being printed.
     since: Cell<Option<Instant>>,
     /// Partitions that are not read to their end.
     left: RefCell<Vec<u32>>,
 }
 
 impl Quiet {
-    /// What is waited for, once nothing has come for a while.
+    /// Describes the wait, once no record has come for a while.
     fn said(&self, args: &Args) -> Option<String> {
         self.since.get().filter(|since| since.elapsed() >= QUIET)?;
         Some(match (args.count, args.follow) {
@@ -163,7 +163,7 @@ struct Reader<'a> {
     consumer: Consumer,
     printer: Printer,
     bar: ProgressBar,
-    /// Where the partitions ended when it began, as far as they are not read. Nothing, when it ends elsewhere.
+    /// The end offsets, as of the start, of partitions not yet fully read. Empty if reading does not stop there.
     left: BTreeMap<u32, u64>,
     /// Numbers of removed records that were reported when the group was joined, by topic and partition.
     reported: BTreeMap<(String, u32), u64>,
@@ -309,7 +309,7 @@ fn report_removed(consumer: &Consumer, reported: &mut BTreeMap<(String, u32), u6
     }
 }
 
-/// Counts on a terminal what goes elsewhere.
+/// Creates a progress bar, hidden if the records themselves go to the terminal.
 fn bar(count: Option<u64>) -> ProgressBar {
     if std::io::stdout().is_terminal() {
         return ProgressBar::hidden();
@@ -322,7 +322,7 @@ fn bar(count: Option<u64>) -> ProgressBar {
     ProgressBar::with_draw_target(count, ProgressDrawTarget::stderr()).with_style(style)
 }
 
-/// Who asks for an offset is told where it is not there, before anything is read or a group is made.
+/// Checks that a requested offset is in range, before anything is read or a group is created.
 async fn check_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::Result<()> {
     let Some(Position::Offset(offset)) = args.from else { return Ok(()) };
     let starts = admin.list_offsets(&args.topic, Position::Earliest).await.map_err(super::advise)?;
@@ -344,7 +344,7 @@ fn is_done(consumer: &Consumer, topic: &TopicName, left: &mut BTreeMap<u32, u64>
     left.is_empty()
 }
 
-/// Until the group has committed up to these ends, whoever of its members did. What keeps it from answering, the consumer says.
+/// Waits until the group's members have committed up to `ends`. Errors are left for the consumer to report.
 async fn reached(admin: &Admin, group: Option<&GroupName>, topic: &TopicName, ends: BTreeMap<u32, u64>) {
     let Some(group) = group else { return pending().await };
     loop {
@@ -356,7 +356,7 @@ async fn reached(admin: &Admin, group: Option<&GroupName>, topic: &TopicName, en
     }
 }
 
-/// The first of each partition.
+/// Returns the first record of each partition.
 fn firsts<'a>(records: impl Iterator<Item = &'a Delivery>) -> Vec<&'a Delivery> {
     let mut firsts: BTreeMap<u32, &Delivery> = BTreeMap::new();
     for record in records {

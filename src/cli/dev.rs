@@ -116,7 +116,7 @@ struct Node {
     trouble: Trouble,
 }
 
-/// What does not work and is tried again: said once.
+/// The last error of a retried operation, kept so that it is reported only once.
 #[derive(Default)]
 struct Trouble(String);
 
@@ -204,8 +204,8 @@ fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
     ports.with_context(|| format!("there are not enough ports for {} nodes", args.nodes))
 }
 
-/// What to do when others listen where the cluster's nodes would: another `dev` may run them, and nodes that are paused outlive
-/// one that was killed.
+/// Returns advice for when the cluster's ports are in use: another `dev` may be running, and paused nodes outlive
+/// a `dev` that was killed.
 fn in_use(before: &ClusterFile) -> String {
     let running = before.nodes.iter().filter_map(|node| node.pid.filter(|pid| runs(*pid, node)));
     let running: Vec<_> = running.map(|pid| pid.to_string()).collect();

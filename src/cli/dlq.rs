@@ -15,9 +15,9 @@ use jiff::Timestamp;
 use serde::Serialize;
 use std::{collections::BTreeMap, io::Write as _, process::ExitCode};
 
-/// The queue of each dead-letter topic that says what of it is left.
+/// The queue that tracks which records of a dead-letter topic remain.
 const DLQ: &str = "dlq";
-/// Headers that say what happened to a record begin so.
+/// The prefix of the headers that describe a dead record's history.
 const PREFIX: &str = "dead-letter-";
 
 /// `highwater dlq …`
@@ -238,7 +238,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
     Ok(())
 }
 
-/// The next ones that are meant.
+/// Reads the next page of dead records that match `which`.
 async fn page(left: &mut Browse, which: &Which, group: &GroupName) -> anyhow::Result<Option<Vec<(Letter, Delivery)>>> {
     while let Some(records) = left.next().await.map_err(super::advise)? {
         let letters = records.into_iter().map(|record| (Letter::from(&record), record));

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 /// Where `dev` leaves its cluster file, below the working directory.
 pub const DEV_FILE: &str = "highwater-dev/dev.toml";
 
-/// What a client must know of a cluster.
+/// The information that a client needs to reach a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
     /// The cluster's name.

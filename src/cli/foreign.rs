@@ -1,8 +1,8 @@
-//! Words of other tools: what to type here instead of them.
+//! Suggestions for commands and options that users know from other tools.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Commands that are none, and what is meant.
+/// Commands of other tools, with their equivalents here.
 const COMMANDS: [(&[&str], &str); 11] = [
     (&["status", "health", "info"], "highwater cluster status"),
     (&["start", "up", "run", "server"], "highwater dev (a cluster on this machine) or highwater serve (one node)"),
@@ -17,7 +17,7 @@ const COMMANDS: [(&[&str], &str); 11] = [
     (&["reset", "lag", "offsets"], "highwater group reset GROUP or highwater group describe GROUP"),
 ];
 
-/// Options that are none.
+/// Options of other tools, with their equivalents here.
 const OPTIONS: [(&[&str], &str); 8] = [
     (&["--topic", "-t"], "the topic stands by itself, as in `highwater consume orders`"),
     (&["-n", "-c", "--max-messages", "--limit", "--max"], "use --count N"),
@@ -35,7 +35,7 @@ const OPTIONS: [(&[&str], &str); 8] = [
     (&["--format", "--json"], "use -o json"),
 ];
 
-/// The error with what to type, where the word is known.
+/// Adds a suggestion to the error if the unknown word is in these tables.
 pub(super) fn explained(mut error: clap::Error) -> clap::Error {
     let (kind, words) = match error.kind() {
         ErrorKind::InvalidSubcommand => (ContextKind::InvalidSubcommand, &COMMANDS[..]),

@@ -195,7 +195,7 @@ struct Described {
     kind: &'static str,
     generation: u64,
     start: String,
-    /// Absent when that of one partition is not known.
+    /// The total lag; absent if any partition's is unknown.
     lag: Option<u64>,
     members: Vec<String>,
     partitions: Vec<LagRow>,
@@ -236,7 +236,7 @@ pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeM
     removed
 }
 
-/// What is said of such records.
+/// Formats the notice about records that retention removed before the group read them.
 pub(super) fn said_of_removed(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
     let count = removed.values().sum();
     let were = if count == 1 { "was" } else { "were" };

@@ -1,5 +1,5 @@
-//! Logs on stderr. They never hold up or end who writes them: whatever stderr does not take at once is left out, and that is said
-//! as soon as it takes something again. A reader may be gone (`| tee`, a closed session) or stand still (`less`), a disk may be full.
+//! Logging to stderr that never blocks or ends the caller: lines that stderr does not take at once are dropped, which is reported
+//! as soon as it takes output again. A reader may be gone (`| tee`, a closed session) or stalled (`less`), a disk may be full.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
@@ -9,7 +9,7 @@ use std::{
 };
 use tracing_subscriber::EnvFilter;
 
-/// What a pipe that has room takes without waiting, by POSIX at least 512 bytes and on Linux a page.
+/// The bytes that a writable pipe takes without blocking: at least 512 by POSIX, a page on Linux.
 const ROOM: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
 
 /// Lines that were left out and are not accounted for yet.
@@ -37,7 +37,7 @@ struct Lines<'a, W> {
 }
 
 impl<W: Write + AsFd> Lines<'_, W> {
-    /// Writes as long as that waits for nobody.
+    /// Writes a line as far as that is possible without blocking.
     fn offer(&mut self, line: &[u8]) -> io::Result<()> {
         for piece in line.chunks(ROOM) {
             let mut out = [PollFd::new(&self.out, PollFlags::OUT)];

@@ -120,7 +120,7 @@ enum Command {
     },
 }
 
-/// What every client command needs to know.
+/// The options common to all client commands.
 pub(crate) struct Context {
     cluster: Option<PathBuf>,
     /// The files of the client's own certificate and key.
@@ -135,7 +135,7 @@ impl Context {
         find(self.cluster.as_deref())
     }
 
-    /// A client of it.
+    /// Connects a client to the cluster.
     async fn client(&self) -> anyhow::Result<Client> {
         let cluster = self.cluster()?;
         let roots = Roots::read(&cluster.ca).map_err(advise)?;
@@ -149,7 +149,7 @@ impl Context {
         })
     }
 
-    /// What the client shows to a cluster that asks who it is.
+    /// Loads the client's certificate and key, if given.
     fn identity(&self) -> anyhow::Result<Option<Identity>> {
         match (&self.certificate, &self.key) {
             (None, None) => Ok(None),
@@ -159,7 +159,7 @@ impl Context {
         }
     }
 
-    /// Says to a person what may come next.
+    /// Prints a hint for a human reader, unless the output is JSON.
     fn hint(&self, text: impl FnOnce() -> String) {
         if self.output == Output::Table {
             output::tell(text());
@@ -227,7 +227,7 @@ fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
 }
 
-/// Questions to the cluster say when the answer takes long.
+/// Awaits a request to the cluster, telling the user if it takes long.
 async fn answered<T>(command: impl Future<Output = T>) -> T {
     waiting::told(|| Some("waits for the cluster's answer".into()), command).await
 }

@@ -1,5 +1,5 @@
-//! Tables for people, JSON for machines: the same rows. A reader that had enough (`| head`) is an error here, which `main`
-//! takes for the end; `println!` would panic. What is said beside the results goes to stderr, whether or not somebody reads it.
+//! Output of the same rows as tables for people or JSON for machines. A closed pipe (`| head`) is an error here, which `main`
+//! treats as a normal end; `println!` would panic. Messages other than results go to stderr, whether or not it is read.
 
 use serde::Serialize;
 use std::{
@@ -46,7 +46,7 @@ impl Output {
     }
 }
 
-/// Says a line on stderr. Nobody may read it: what is being done goes on all the same.
+/// Prints a line to stderr, ignoring errors so that the command goes on.
 pub(crate) fn tell(line: impl Display) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -70,7 +70,7 @@ pub(crate) fn counted(n: u64, what: &str) -> String {
     format!("{} {what}{}", count(n), if n == 1 { "" } else { "s" })
 }
 
-/// Text for a terminal, which would obey what is in it: control characters and bytes that are no text show as `\x1b`.
+/// Escapes text for a terminal: control characters and invalid UTF-8 are shown like `\x1b`.
 pub(crate) fn harmless(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -86,7 +86,7 @@ pub(crate) fn harmless(bytes: &[u8]) -> String {
     text
 }
 
-/// Columns aligned: numbers to the right. A table of few rows that is wider than the terminal stands on its side.
+/// Formats aligned columns, numbers to the right. A table of few rows that is wider than the terminal is transposed.
 pub(crate) fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let rows: Vec<Vec<String>> = rows.into_iter().collect();
     let upright = aligned(columns, rows.clone());

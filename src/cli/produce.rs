@@ -1,5 +1,5 @@
-//! `highwater produce`: lines in, records out. What is said of them is what `--ack` lets be said: by default that a majority has them on disk.
-//! A line that can be no record fails alone.
+//! `highwater produce`: lines in, records out. The summary claims only as much as `--ack` guarantees: by default, that a majority has
+//! them on disk. An invalid line fails alone.
 
 mod lines;
 
@@ -89,7 +89,7 @@ pub(super) enum Ack {
 }
 
 impl Ack {
-    /// What may be said of records that count as sent.
+    /// Returns the summary's wording for records sent at this level.
     fn said(self) -> &'static str {
         match self {
             Self::Quorum => "acknowledged",
@@ -129,9 +129,9 @@ impl From<Codec> for Compression {
 
 /// Records whose receipts may be open; the producer's buffer bounds their bytes.
 const OPEN_MAX: usize = 100_000;
-/// A record that waits longer for its acknowledgement is spoken of.
+/// The wait for an acknowledgement after which the user is told.
 const SLOW: Duration = Duration::from_secs(1);
-/// After a signal, how long an acknowledgement is waited for: a leader that fell has its heir within that time.
+/// The wait for an acknowledgement after a signal: long enough for a failed leader to be replaced.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<ExitCode> {
@@ -217,7 +217,7 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
     })
 }
 
-/// What keeps a batch from being acknowledged.
+/// Describes why a batch is not acknowledged.
 fn why(error: &ProduceError) -> String {
     match error {
         ProduceError::TimedOut { topic, partition, last, .. } => {
@@ -242,7 +242,7 @@ struct Sent<'a> {
 
 struct Load {
     progress: ProgressBar,
-    /// Each with the number of its line.
+    /// The pending receipts, each with its line number.
     open: VecDeque<(u64, Receipt)>,
     lines: u64,
     acked: u64,
@@ -299,7 +299,7 @@ impl Load {
         Ok(())
     }
 
-    /// The record of a line; none of an empty line between those of JSON.
+    /// Builds a line's record; `None` for an empty line in JSON input.
     fn record(&mut self, args: &Args, line: Bytes) -> Result<Option<Record>, String> {
         let mut record = match args.json {
             true if line.trim_ascii().is_empty() => return Ok(None),
@@ -324,7 +324,7 @@ impl Load {
         Ok(Some(record))
     }
 
-    /// The first failure is said at once: the input may have no end.
+    /// Counts a failure. The first is printed at once, since the input may never end.
     fn fail(&mut self, line: u64, why: &str) {
         self.failed += 1;
         if self.first_failure.is_none() {
@@ -334,7 +334,7 @@ impl Load {
         }
     }
 
-    /// May be dropped while it waits: the record stays open.
+    /// Waits for the oldest receipt. Cancel-safe: the record stays pending.
     async fn settle_one(&mut self) {
         let Some((_, receipt)) = self.open.front_mut() else { return };
         let outcome = receipt.await;
@@ -349,7 +349,7 @@ impl Load {
         }
     }
 
-    /// Waits for all that is open; says whether that came to an end, or nothing came for as long as it has patience.
+    /// Waits for all pending receipts. Returns false if none resolved within `patience`.
     async fn settle(&mut self, patience: Option<Duration>) -> bool {
         while !self.open.is_empty() {
             match patience {
@@ -361,7 +361,7 @@ impl Load {
         true
     }
 
-    /// Takes the outcomes that are there, behind one that is not.
+    /// Collects the receipts that are already resolved, even behind a pending one.
     fn settle_known(&mut self) {
         for _ in 0..self.open.len() {
             let Some((_, receipt)) = self.open.front_mut() else { return };
@@ -372,7 +372,7 @@ impl Load {
         }
     }
 
-    /// Who gives a separator expects keys.
+    /// Returns a warning if some lines lacked the key separator.
     fn said_of_keys(&self) -> Option<String> {
         let lines = output::counted(self.lines, "line");
         (self.without_key > 0).then(|| {
@@ -384,7 +384,7 @@ impl Load {
     }
 }
 
-/// What a file or stdin has, read on a thread of its own: stdin blocks.
+/// Reads the lines of a file or stdin on a separate thread, because stdin blocks.
 fn read_lines(file: Option<PathBuf>, raw: bool) -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<Input>>>> {
     let (sender, receiver) = mpsc::channel(4);
     let name = file.as_ref().map_or_else(|| "stdin".into(), |path| path.display().to_string());

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
 
-/// What stands between key and value. `\t` and the like are taken as other tools take them.
+/// The separator between key and value. Escapes such as `\t` work as in other tools.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Separator(pub(super) Bytes);
 
@@ -101,7 +101,7 @@ fn text(bytes: Option<&Bytes>) -> (Option<String>, Option<String>) {
     }
 }
 
-/// What is taken of a line. Where it came from (topic, partition, offset) says nothing of where it goes.
+/// The fields read from a JSON line. Its topic, partition and offset are ignored.
 #[derive(Deserialize)]
 struct Given {
     #[serde(default)]

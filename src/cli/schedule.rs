@@ -37,7 +37,7 @@ fn id(text: &str) -> Result<(u32, u64), String> {
     parts.ok_or_else(|| "not an id as `highwater schedule list` shows it, such as 0:17".into())
 }
 
-/// Text of a record that is shown.
+/// The number of characters shown of a record's value.
 const VALUE_CHARS: usize = 60;
 
 #[derive(Serialize)]

@@ -18,7 +18,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-/// What a node logs unless `RUST_LOG` says otherwise.
+/// The log filter, unless `RUST_LOG` is set.
 pub const LOGS: &str = "info,openraft=error";
 
 /// Which node.
@@ -102,7 +102,7 @@ fn strange_keys(config: &Config) -> Option<String> {
     (!others.is_empty()).then(|| others.join(", "))
 }
 
-/// What a supervisor holds the other end of. A pipe works where a parent's death is no signal, and reading it needs no thread.
+/// Opens stdin as the pipe that the supervisor holds. This works where a parent's death sends no signal, and needs no thread.
 fn lifeline() -> anyhow::Result<pipe::Receiver> {
     let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
     pipe::Receiver::from_owned_fd(stdin).context("with --supervised, stdin has to be a pipe")

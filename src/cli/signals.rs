@@ -1,26 +1,26 @@
-//! Ctrl-C and SIGTERM, of commands that end in order.
+//! Handling of Ctrl-C and SIGTERM for commands that shut down cleanly.
 
 use std::io;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// As a shell ends with after Ctrl-C.
+/// The shell's exit code after Ctrl-C.
 const INTERRUPTED: u8 = 130;
-/// As a shell ends with after SIGTERM.
+/// The shell's exit code after SIGTERM.
 const TERMINATED: u8 = 143;
 
-/// What ends a command early.
+/// The signals that end a command early.
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl Signals {
-    /// From here on they end nothing by themselves.
+    /// Installs the handlers; from then on these signals no longer kill the process.
     pub(super) fn heard() -> io::Result<Self> {
         Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
     }
 
-    /// The exit code of a command that the next one ends.
+    /// Waits for a signal and returns its exit code.
     pub(super) async fn next(&mut self) -> u8 {
         tokio::select! {
             biased;

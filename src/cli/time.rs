@@ -4,12 +4,12 @@ use crate::types::Position;
 use highwater_raft::env::Env;
 use jiff::{Span, SpanRelativeTo, Timestamp, civil, tz::TimeZone};
 
-/// Seconds since 1970 from 2001 on. Whatever is smaller counts milliseconds, and is older than any record of today either way.
+/// The numbers read as seconds since 1970: from 2001 on. Smaller ones are milliseconds, and predate today's records either way.
 const SECONDS: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
 /// Milliseconds since 1970 in the year 5138. Larger numbers count something finer.
 const MILLISECONDS_END: i64 = 100_000_000_000_000;
 
-/// What may stand where a position is asked for.
+/// The hint that lists the accepted forms of a position.
 const POSITIONS: &str = "use earliest, latest, an offset from 0 on, a time such as 2026-01-31T10:00Z or \
                          @SECONDS since 1970, or an age such as 2h or 7d";
 
@@ -84,7 +84,7 @@ pub(super) fn setting(name: &str, value: &str) -> Result<String, String> {
     Ok(ms.to_string())
 }
 
-/// A time that was taken, so that whoever typed it sees what it was taken for.
+/// Formats a position with its time as a date, so that the user sees how it was understood.
 pub(super) fn spelled(position: Position) -> String {
     match position {
         Position::Time(ms) => {
@@ -94,7 +94,7 @@ pub(super) fn spelled(position: Position) -> String {
     }
 }
 
-/// What may surprise about a position: a time to come, of which there are no records yet.
+/// Returns a warning if the position is a future time, for which there are no records yet.
 pub(super) fn ahead(position: Position) -> Option<String> {
     let Position::Time(ms) = position else { return None };
     (ms > now_ms()).then(|| format!("{} is still to come: that is the end of what is there", spelled(position)))

@@ -83,7 +83,7 @@ fn setting(text: &str) -> Result<(String, String), String> {
     Ok((name, value))
 }
 
-/// What a number of milliseconds is: a week in seconds is ten minutes.
+/// Prints millisecond settings as durations, to expose wrong units: a week given in seconds is ten minutes.
 fn say_times(context: &Context, settings: &[(String, String)]) {
     for (name, value) in settings.iter().filter(|(name, _)| name.ends_with(".ms")) {
         if let Ok(ms) = value.parse() {
@@ -162,7 +162,7 @@ struct Described {
     partitions: Vec<PartitionRow>,
 }
 
-/// What is wrong with each offline partition, and what to do about it.
+/// Describes each offline partition's fault and its remedy.
 fn offline(topic: &TopicMetadata) -> impl Iterator<Item = String> {
     let offline = topic.partitions.iter().enumerate().filter(|(_, facts)| facts.offline);
     offline.map(|(partition, facts)| {

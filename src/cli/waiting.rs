@@ -1,10 +1,10 @@
-//! Waits that are long are said to be: whoever looks at a command that does nothing learns what it waits for.
+//! Notices during long waits, which tell the user what a seemingly idle command is waiting for.
 
 use super::output;
 use indicatif::ProgressBar;
 use std::{pin::pin, time::Duration};
 
-/// A wait is long from here on, and what is waited for is looked at again as often.
+/// The delay before the first notice, and the interval at which the reason is checked again.
 const LONG: Duration = Duration::from_secs(1);
 
 /// Waits, and says for what as soon as that takes long, and whenever it becomes something else.
@@ -12,7 +12,7 @@ pub(super) async fn told<T>(what: impl FnMut() -> Option<String>, wait: impl Fut
     watched(what, output::tell, wait).await
 }
 
-/// The same where a bar is drawn.
+/// Like `told`, while a progress bar is drawn.
 pub(super) async fn told_beside<T>(
     bar: &ProgressBar,
     what: impl FnMut() -> Option<String>,

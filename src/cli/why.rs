@@ -41,7 +41,7 @@ impl FromStr for Place {
     }
 }
 
-/// What a group did with it.
+/// The record's history in one group.
 #[derive(Serialize)]
 struct Life {
     group: String,

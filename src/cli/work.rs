@@ -35,7 +35,7 @@ const HOPELESS: i32 = 65;
 const TOO_LARGE: &str = "its key or headers are too large for the environment of a command";
 /// Time between SIGTERM and SIGKILL for a command that has to end.
 const GRACE: Duration = Duration::from_millis(500);
-/// What is left in a job's pipes is waited for so long after its end: what it left behind may keep them open.
+/// The wait for a job's remaining output after it exits; processes that it left behind may keep its pipes open.
 const LAST_WORDS: Duration = Duration::from_millis(100);
 /// Longest wait for the cluster to take back the records of commands that a signal ended.
 const GIVE_BACK: Duration = Duration::from_secs(2);
@@ -69,7 +69,7 @@ pub(super) struct Args {
     command: Vec<OsString>,
 }
 
-/// What became of records so far.
+/// Counts of the records' outcomes so far.
 #[derive(Default, serde::Serialize)]
 struct Tally {
     done: u64,
@@ -102,7 +102,7 @@ enum Ended {
     TooLarge,
 }
 
-/// What every command is given.
+/// The context shared by all runs of the command.
 struct Task<'a> {
     args: &'a Args,
     attempts_max: u32,
@@ -164,7 +164,7 @@ fn bar() -> ProgressBar {
 }
 
 impl Task<'_> {
-    /// Until there is nothing left, a signal comes, or something is wrong with more than a record.
+    /// Runs jobs until the queue is drained, a signal comes, or an error affects more than one record.
     async fn work(
         &self,
         mut jobs: Jobs,

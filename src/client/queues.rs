@@ -53,7 +53,7 @@ impl NewQueue {
         self
     }
 
-    /// Whose records may be worked on at the same time.
+    /// Sets the ordering mode, which decides which records may be worked on at the same time.
     pub fn mode(mut self, mode: QueueMode) -> Self {
         self.spec.mode = mode;
         self

@@ -1,5 +1,5 @@
-//! A coordinator of consumer groups: what its leader does beside the machine. Members' timers and parked heartbeats live here
-//! and die with the term.
+//! The leader's side of a consumer group coordinator, outside the state machine. Members' timers and parked heartbeats live here
+//! and are dropped when the term ends.
 //!
 //! **Invariant:** a heartbeat is answered at once when the member's assignment is news to it; else it is parked until
 //! an entry makes it so, its wait has passed, or the term ends.
@@ -36,9 +36,9 @@ mod tests;
 
 type Key = (GroupName, MemberId);
 
-/// A leader that cannot decide anything just now refuses at once: asking it again at once would never end.
+/// Pause before proposing again. A leader that cannot commit refuses at once, so an immediate retry would spin.
 const PROPOSE_AGAIN: Duration = Duration::from_millis(200);
-/// A turn that comes later than this found its coordinator standing still: whoever spoke meanwhile was not heard.
+/// Delay of a turn beyond which the coordinator counts as stalled, and so unable to hear members meanwhile.
 const LATE_MAX: Duration = Duration::from_millis(500);
 
 /// Messages to a coordinator's replica on this node.
@@ -51,40 +51,40 @@ pub(super) enum Request {
     Commit(api::Commit, Answer<api::Committed>),
     Describe(GroupName, Answer<api::GroupDescription>),
     List(Answer<Vec<api::GroupSummary>>),
-    /// What is committed, for metrics: answered at once, as this replica knows it.
+    /// Committed offsets, for metrics: answered at once from this replica's state.
     Positions(Answer<Vec<Committed>>),
     Reset(api::ResetGroup, Answer<api::Done>),
     Delete(GroupName, Answer<api::Done>),
     DeleteOffsets(api::DeleteOffsets, Answer<api::Done>),
-    /// Of a member that speaks Kafka's protocol.
+    /// A request of a member that speaks Kafka's protocol.
     Classic(classic::Request),
     TopicsChanged,
-    /// Groups that nobody used since then may go.
+    /// Removes groups that have been unused since `before_ms`.
     ForgetIdle {
         before_ms: u64,
-        /// For groups that are in use without an entry that says so, one is written when the last is older.
+        /// Groups whose use leaves no trace in the log get an entry if their last one is older than this time.
         renew_ms: u64,
     },
 }
 
-/// Who waits for a command or a barrier of this coordinator.
+/// A request waiting for a command or a barrier of this coordinator.
 pub(super) enum Slot {
     Join(Answer<api::Joined>),
     Done(Answer<api::Done>),
     Start(Answer<api::Started>),
     Commit(Answer<api::Committed>),
-    /// Goes on when it is known that this is the coordinator still, with what the member said in the log.
+    /// A heartbeat, which continues once leadership is confirmed and the member's report is in the log.
     Heard(Beat),
-    /// With the members that speak Kafka's protocol: they are known here alone.
+    /// Carries the members that speak Kafka's protocol, which only this leader knows.
     Describe(GroupName, Option<classic::Description>, Answer<api::GroupDescription>),
     List(Vec<classic::Overview>, Answer<Vec<api::GroupSummary>>),
     CommitClassic(classic::Reply<api::Committed>),
     Offsets(GroupName, Answer<Vec<CommittedOffset>>),
     DescribeClassic(GroupName, Option<classic::Description>, Answer<Option<classic::Description>>),
     Overview(Vec<classic::Overview>, Answer<Vec<classic::Overview>>),
-    /// What this leader knows of topics: proposed again when it is not applied.
+    /// This leader's update of topics: proposed again if it is not applied.
     Topics,
-    /// Proposed by this leader itself, which will do so again by itself.
+    /// A proposal of the leader itself, which it repeats on its own if needed.
     Own,
 }
 
@@ -105,11 +105,11 @@ pub(super) struct Term {
     /// Members whose parked heartbeats are to be looked at in this turn.
     news: BTreeSet<Key>,
     topics_proposed: u64,
-    /// Groups without members that were told something lately: it may not be applied yet.
+    /// Groups without members for which a command was proposed recently and may not be applied yet.
     told: BTreeSet<GroupName>,
     /// Members that speak Kafka's protocol.
     classic: Classic,
-    /// Members can be heard.
+    /// Whether this leader can hear from members.
     hears: bool,
     /// When the next turn is wanted.
     due: Option<Instant>,
@@ -122,7 +122,7 @@ struct Watch {
 }
 
 impl Term {
-    /// The member is alive: its silence counts from `from` on.
+    /// Restarts a member's session timer at `from`.
     fn touch(&mut self, key: &Key, from: Instant) {
         if let Some(watch) = self.watches.get_mut(key) {
             self.expiries.remove(&(watch.at, key.clone()));
@@ -131,7 +131,7 @@ impl Term {
         }
     }
 
-    /// Every member has a whole session from now on.
+    /// Gives every member a full session from `now`.
     fn hear_all(&mut self, now: Instant) {
         let begins = |watch: &Watch| now + Duration::from_millis(watch.session_ms.into()) > watch.at;
         let keys: Vec<_> = self.watches.iter().filter(|(_, watch)| begins(watch)).map(|(key, _)| key.clone()).collect();
@@ -176,13 +176,13 @@ pub(super) struct CoordinatorLogic {
     around: Arc<dyn ClusterView>,
     /// Heartbeats whose proposal is decided, to be answered or parked in this turn.
     arrived: Vec<Beat>,
-    /// A proposal about topics came to nothing, as far as is known: it is made again then.
+    /// The time to retry a proposal about topics that appears to have failed.
     topics_again: Option<Instant>,
     census: Census,
     last_coordinator: observe::LastCoordinator,
 }
 
-/// This coordinator's part of the node's gauges while it leads; gone with it.
+/// This coordinator's share of the node's gauges while it leads; subtracted on drop.
 struct Census {
     metrics: Metrics,
     groups: i64,
@@ -217,7 +217,7 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Removes groups that nobody used since then. Those of which no entry says when they were used begin their time now.
+    /// Removes groups unused since `before_ms`. Groups with no recorded time of use start their idle time now.
     fn forget_idle(
         term: &mut Term,
         machine: &CoordinatorMachine,
@@ -243,8 +243,8 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Also when there are no topics yet: a coordinator that was told nothing would take the first one for old, and its groups would
-    /// skip what is in it.
+    /// Proposes changes of the cluster's topics. Proposes even if there are no topics yet: otherwise the coordinator would take the
+    /// first topic for an old one, and its groups would skip its records.
     fn propose_topics(&self, term: &mut Term, machine: &CoordinatorMachine, out: &mut Outbox<Self>) {
         let known = machine.topics_version().max(term.topics_proposed);
         if self.around.version() <= known {
@@ -265,7 +265,7 @@ impl CoordinatorLogic {
         out.propose(Command::TopicsChanged(command).encode(), Slot::Topics);
     }
 
-    /// Native members and those of Kafka's protocol do not share partitions with each other.
+    /// Refuses native joins and outside changes while a group has Kafka members: the two kinds cannot share partitions.
     fn mixes(term: &Term, request: &Request) -> Option<Refused> {
         let (group, is_join) = match request {
             Request::Join(join, _) => (&join.group, true),
@@ -392,7 +392,7 @@ impl CoordinatorLogic {
     }
 }
 
-/// Takes the clients' own words from what is committed when the coordinator has too many of them.
+/// Strips client metadata from committed offsets once the coordinator stores too much of it.
 fn spare(machine: &CoordinatorMachine, offsets: &mut [machine::CommitOffset]) {
     if machine.metadata_bytes() >= limits::HOME_METADATA_BYTES_MAX {
         offsets.iter_mut().for_each(|offset| offset.metadata.clear());

@@ -1,4 +1,4 @@
-//! Between the native protocol's words and the coordinator machine's.
+//! Conversions between the types of the native protocol and those of the coordinator's state machine.
 
 use super::{
     actor::Request,
@@ -21,8 +21,8 @@ pub(super) fn unknown_member(group: &GroupName, member: &MemberId) -> Refused {
     refused(&Refusal::UnknownMember { group: group.clone(), member: member.clone() })
 }
 
-/// The name of a group that a request would make, if clients may not: those that are there go on. Asked before the proposal,
-/// as replicas of two releases must apply the same.
+/// Returns the group's name if the request would create a group with a reserved name; existing ones keep working. Checked before
+/// proposing, because replicas of different releases must apply alike.
 pub(super) fn makes_reserved(machine: &CoordinatorMachine, request: &Request) -> Option<String> {
     let group = match request {
         Request::Join(api::Join { group, .. }, _)
@@ -37,7 +37,7 @@ pub(super) fn makes_reserved(machine: &CoordinatorMachine, request: &Request) ->
     (group.as_str().starts_with(limits::RESERVED_PREFIX) && is_new()).then(|| group.to_string())
 }
 
-/// A request that is not even tried.
+/// Refuses a request without trying it.
 pub(super) fn refuse(request: Request, why: &Refused) {
     match request {
         Request::Join(_, slot) => slot.answer(Err(why.clone())),
@@ -172,7 +172,7 @@ pub(super) fn description(
     })
 }
 
-/// All that a group has committed.
+/// Returns all committed offsets of a group.
 pub(super) fn committed_by(machine: &CoordinatorMachine, name: &GroupName) -> Vec<CommittedOffset> {
     let Some(group) = machine.group(name) else { return Vec::new() };
     let committed = |at: TopicPartition| {
@@ -182,7 +182,7 @@ pub(super) fn committed_by(machine: &CoordinatorMachine, name: &GroupName) -> Ve
     group.partitions().into_iter().filter_map(committed).collect()
 }
 
-/// A group without members of Kafka's protocol, as its clients see it.
+/// Describes, for Kafka clients, a group that has no Kafka members.
 pub(super) fn as_classic(machine: &CoordinatorMachine, name: &GroupName) -> Option<classic::Description> {
     let group = machine.group(name)?;
     let member = |id: &MemberId| classic::Member { id: id.to_string(), ..classic::Member::default() };
@@ -198,7 +198,7 @@ pub(super) fn members_of(description: &classic::Description) -> Vec<(MemberId, V
     description.members.iter().filter_map(|member| Some((id(member)?, Vec::new()))).collect()
 }
 
-/// All groups as Kafka's clients see them, of which those with such members are `known`.
+/// Lists all groups for Kafka clients; `known` holds those that have Kafka members.
 pub(super) fn overview(machine: &CoordinatorMachine, mut known: Vec<classic::Overview>) -> Vec<classic::Overview> {
     let has_members: std::collections::BTreeSet<_> = known.iter().map(|one| one.group.clone()).collect();
     let others = machine.groups().iter().filter(|(name, _)| !has_members.contains(*name));

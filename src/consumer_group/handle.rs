@@ -31,26 +31,26 @@ const SYNC_WAIT_MAX: Duration = Duration::from_secs(300);
 #[derive(Clone)]
 pub struct Groups(Arc<Shared>);
 
-/// What coordinators know of the cluster around them: snapshots, never a message.
+/// A coordinator's view of the cluster: read from snapshots, never by message.
 pub trait ClusterView: Send + Sync + 'static {
     /// This node.
     fn node(&self) -> NodeId;
     /// How many coordinators there are.
     fn coordinators(&self) -> u64;
-    /// Who leads which group.
+    /// Returns the known leader of each Raft group.
     fn leaders(&self) -> &Leaders;
     /// The version of what [`ClusterView::topics`] gives now.
     fn version(&self) -> u64;
     /// All topics, with that version.
     fn topics(&self) -> (u64, BTreeMap<TopicId, machine::TopicFacts>);
-    /// Tells of new versions.
+    /// Subscribes to new versions.
     fn changed(&self) -> watch::Receiver<u64>;
 }
 
 /// The groups on one node.
 #[derive(Debug)]
 pub struct Listed {
-    /// Those whose coordinator this node is, by name.
+    /// The groups that this node coordinates, sorted by name.
     pub groups: Vec<api::GroupSummary>,
     /// Coordinators with a replica here that gave no list here, each with its leader as far as known.
     pub elsewhere: Vec<(GroupId, Option<NodeId>)>,
@@ -63,7 +63,7 @@ struct Shared {
     coordinators: ArcSwap<BTreeMap<GroupId, ActorAddress<Request>>>,
 }
 
-/// What a coordinator answers.
+/// A coordinator's answer.
 pub(super) struct Answered<T>(Result<T, Refused>);
 
 impl<T> Lost for Answered<T> {
@@ -72,31 +72,31 @@ impl<T> Lost for Answered<T> {
     }
 }
 
-/// How far a group is in a partition.
+/// A group's committed position in a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Which group.
+    /// The consumer group.
     pub group: GroupName,
-    /// Which partition.
+    /// The topic and partition.
     pub at: TopicPartition,
-    /// The next offset that it wants.
+    /// The next offset to consume.
     pub offset: u64,
 }
 
-/// What a group has committed for a partition.
+/// A group's committed offset for a partition, with its epoch and metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommittedOffset {
-    /// Which partition.
+    /// The topic and partition.
     pub at: TopicPartition,
-    /// The next offset that it wants.
+    /// The next offset to consume.
     pub offset: u64,
     /// Epoch of the leader that the last record came from; 0 when nobody said.
     pub leader_epoch: u64,
-    /// The client's own words.
+    /// Opaque metadata from the client.
     pub metadata: String,
 }
 
-/// Where it answers.
+/// The reply slot for a coordinator's answer.
 #[derive(Debug)]
 pub(super) struct Answer<T>(ReplySlot<Answered<T>>);
 
@@ -108,7 +108,7 @@ impl<T> Answer<T> {
 
 #[cfg(test)]
 impl<T: std::fmt::Debug + Send + 'static> Answer<T> {
-    /// One that is asked for here.
+    /// Creates a reply slot and the future of its answer.
     pub(super) fn channel() -> (Self, impl Future<Output = Result<T, Refused>>) {
         let (slot, answer) = ReplySlot::<Answered<T>>::channel();
         (Self(slot), async move { answer.await.0 })
@@ -116,18 +116,18 @@ impl<T: std::fmt::Debug + Send + 'static> Answer<T> {
 }
 
 impl Groups {
-    /// No coordinator yet.
+    /// Creates a handle that hosts no coordinator yet.
     pub fn new(around: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
         Self(Arc::new(Shared { around, metrics, retention_ms: OnceLock::new(), coordinators: ArcSwap::default() }))
     }
 
-    /// How long groups are kept that have no members and are told nothing, in milliseconds; `None` is for ever, and what holds
-    /// when nobody says so. Said once.
+    /// Sets how long unused groups without members are kept, in milliseconds; `None`, the default, is for ever.
+    /// Only the first call counts.
     pub fn keep_for(&self, retention_ms: Option<u64>) {
         let _ = self.0.retention_ms.set(retention_ms);
     }
 
-    /// Coordinators that are here forget groups that were kept long enough. `now_ms` is a wall clock that can be believed.
+    /// Tells this node's coordinators to remove groups past their retention. `now_ms` must be a trustworthy wall-clock time.
     pub fn forget_idle(&self, now_ms: u64) {
         if let Some(retention_ms) = self.0.retention_ms.get().copied().flatten() {
             let before_ms = now_ms.saturating_sub(retention_ms);
@@ -164,7 +164,7 @@ impl Groups {
         replica_handle
     }
 
-    /// Its replica is closed.
+    /// Forgets a coordinator whose replica is closed.
     pub(crate) fn remove(&self, group: GroupId) {
         self.0.coordinators.rcu(|coordinators| {
             let mut coordinators = BTreeMap::clone(coordinators);
@@ -173,7 +173,7 @@ impl Groups {
         });
     }
 
-    /// Where a group lives: its Raft group, and the node that leads it now, as far as this one knows.
+    /// Returns a group's coordinator: the Raft group, and its current leader as far as this node knows.
     pub fn coordinator_of(&self, group: &GroupName) -> (GroupId, Option<NodeId>) {
         let coordinator = GroupId(1 + machine::coordinator_of(group, self.0.around.coordinators()));
         (coordinator, self.0.around.leaders().of(coordinator).and_then(|leader| leader.node))
@@ -227,7 +227,7 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Leave(leave, slot)).await
     }
 
-    /// Fixes where partitions start that have no committed offset; gives where they do.
+    /// Sets the start offsets of partitions that have no committed offset, and returns the offsets in effect.
     pub async fn start(&self, start: api::Start) -> Result<api::Started, Refused> {
         let group = start.group.clone();
         self.ask(&group, Duration::ZERO, |slot| Request::Start(start, slot)).await
@@ -239,7 +239,7 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Commit(commit, slot)).await
     }
 
-    /// All there is to know of a group; not stale.
+    /// Describes a group in full; the answer is never stale.
     pub async fn describe(&self, describe: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
         let group = describe.group;
         self.ask(&group.clone(), Duration::ZERO, |slot| Request::Describe(group, slot)).await
@@ -251,7 +251,7 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Reset(reset, slot)).await
     }
 
-    /// Takes back offsets of a group without members.
+    /// Deletes committed offsets of a group without members.
     pub async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
         let group = delete.group.clone();
         self.ask(&group, Duration::ZERO, |slot| Request::DeleteOffsets(delete, slot)).await
@@ -269,13 +269,13 @@ impl Groups {
         self.ask(&group, wait, |slot| Request::Classic(classic::Request::Join(join, slot))).await
     }
 
-    /// It asks for its assignment; answered when the leader has shared out.
+    /// Gets a Kafka member's assignment; answered once the group's leader has assigned the partitions.
     pub async fn sync_classic(&self, sync: classic::Sync) -> Result<Result<classic::Synced, classic::Wrong>, Refused> {
         let group = sync.who.group.clone();
         self.ask(&group, SYNC_WAIT_MAX, |slot| Request::Classic(classic::Request::Sync(sync, slot))).await
     }
 
-    /// It is alive.
+    /// Handles a Kafka member's heartbeat.
     pub async fn heartbeat_classic(&self, who: classic::Who) -> Result<Result<(), classic::Wrong>, Refused> {
         let group = who.group.clone();
         self.ask(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Heartbeat(who, slot))).await
@@ -301,7 +301,7 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Commit(who, offsets, slot))).await
     }
 
-    /// All that a group has committed; nothing for one that is not there. Not stale.
+    /// Returns all committed offsets of a group, none if it does not exist. The answer is never stale.
     pub async fn committed(&self, group: GroupName) -> Result<Vec<CommittedOffset>, Refused> {
         let of = group.clone();
         self.ask(&of, Duration::ZERO, |slot| Request::Classic(classic::Request::Offsets(group, slot))).await
@@ -325,7 +325,7 @@ impl Groups {
         answers.into_iter().filter_map(|answer| answer.ok()?.0.ok()).flatten().collect()
     }
 
-    /// What the groups have committed whose coordinator this node is now, as far as it knows.
+    /// Returns the committed offsets of the groups that this node coordinates, as far as it knows them.
     pub async fn positions(&self) -> Vec<Committed> {
         let coordinators = self.0.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {
@@ -354,7 +354,7 @@ impl Groups {
     }
 }
 
-/// The groups of a coordinator, if this node is it.
+/// Lists a coordinator's groups if this node leads it.
 async fn list_of(address: ActorAddress<Request>) -> Option<Vec<api::GroupSummary>> {
     let (slot, answer) = ReplySlot::<Answered<Vec<api::GroupSummary>>>::channel();
     address.send(Request::List(Answer(slot)));

@@ -1,4 +1,4 @@
-//! What a coordinator of groups does that no client sees: whom it told what, who said what, what was committed.
+//! Trace events for coordinator activity that no client sees: assignments sent, members' reports, commits.
 
 use super::{
     actor::CoordinatorLogic,
@@ -14,20 +14,20 @@ use std::fmt::Write as _;
 
 pub(super) use highwater_raft::observe::reached;
 
-/// Which node was this coordinator's last, as far as its replica knows.
+/// The node that last led this coordinator, as far as its replica knows.
 #[derive(Default)]
 pub(super) struct LastCoordinator(Option<NodeId>);
 
 impl LastCoordinator {
-    /// Whether this node is the coordinator from now on and another one was. A node that leads again was it all the time, and one that
-    /// has just started does not know.
+    /// Whether leadership has just moved here from another node. False if this node is re-elected, or has just started and knows no
+    /// earlier leader.
     pub(super) fn moves_here(&mut self, status: &Status) -> bool {
         let Some(leader) = status.leader else { return false };
         self.0.replace(leader).is_some_and(|last| last != leader) && status.leading
     }
 }
 
-/// A member was told what to consume.
+/// Traces an assignment sent to a member.
 #[inline]
 pub(super) fn told(group: &GroupName, member: &MemberId, answer: &api::HeartbeatAnswer) {
     if is_on() {
@@ -39,7 +39,7 @@ pub(super) fn told(group: &GroupName, member: &MemberId, answer: &api::Heartbeat
     }
 }
 
-/// A member said what it consumes.
+/// Traces a member's report of the partitions it consumes.
 #[inline]
 pub(super) fn said(beat: &api::Heartbeat) {
     if is_on() {
@@ -50,7 +50,7 @@ pub(super) fn said(beat: &api::Heartbeat) {
     }
 }
 
-/// An entry was applied: commits, resets, members that are none any more.
+/// Traces the commits, resets and removed members of an applied entry.
 #[inline]
 pub(super) fn applied(machine: &CoordinatorMachine, entry: &Entry<'_, CoordinatorLogic>) {
     if is_on() {

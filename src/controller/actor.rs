@@ -16,7 +16,7 @@ use highwater_raft::machine::Command as Raw;
 use std::{collections::VecDeque, sync::Arc};
 use tokio::time::Instant;
 
-/// Topic ids that are remembered as over: as many as may come together while a lost request is still on its way.
+/// Limit on remembered ids of deleted or refused topics: as many as can accumulate while a delayed request is in flight.
 const OVER_MAX: usize = 1024;
 
 /// Messages to the controller's replica on this node.
@@ -30,8 +30,8 @@ pub(super) type Slot = ReplySlot<Result<Executed, ExecuteError>>;
 
 pub(super) struct ControllerLogic {
     shared: Arc<Shared>,
-    /// Ids of deleted topics and of refused creations. A client that hears nothing asks another node too: what the first one does
-    /// later must not create a topic that was deleted meanwhile, or whose creation was answered with a refusal.
+    /// Ids of deleted topics and of refused creations. A client that gets no answer retries at another node; its delayed first
+    /// request must not create a topic that was deleted meanwhile, or whose creation was refused.
     over: VecDeque<TopicId>,
 }
 
@@ -40,14 +40,14 @@ impl ControllerLogic {
         Self { shared, over: VecDeque::new() }
     }
 
-    /// Why a creation that comes late is not done.
+    /// Returns the refusal for a delayed creation of a topic that was already deleted or refused.
     fn came_late(&self, machine: &ControllerMachine, command: &Raw) -> Option<Refusal> {
         let CreateTopic { name, .. } = creation(command).filter(|creation| self.over.contains(&creation.id))?;
         let exists = machine.metadata().topics.contains_key(&name);
         Some(if exists { Refusal::TopicExists { name } } else { Refusal::TopicDeleted { name } })
     }
 
-    /// A deletion counts from when it is proposed: a creation may come right behind it.
+    /// Records a deletion as soon as it is proposed, because a creation may follow right behind it.
     fn note_deletion(&mut self, machine: &ControllerMachine, command: &Raw) {
         if let Some(Ok(Command::DeleteTopic(DeleteTopic { name, id }))) = Command::decode(command) {
             let id = id.or_else(|| machine.metadata().topics.get(&name).map(|topic| topic.id));
@@ -61,7 +61,7 @@ impl ControllerLogic {
     }
 }
 
-/// The command, if it creates a topic.
+/// Decodes the command if it creates a topic.
 fn creation(command: &Raw) -> Option<CreateTopic> {
     match Command::decode(command)? {
         Ok(Command::CreateTopic(creation)) => Some(creation),

@@ -1,4 +1,4 @@
-//! What the controller answers, here and from another node.
+//! Results of controller commands, whether executed locally or forwarded to another node.
 
 use super::machine::{Refusal, Reply};
 use crate::{
@@ -37,24 +37,24 @@ pub enum Answer {
         /// Copies of each.
         replication_factor: u32,
     },
-    /// The topic is as asked.
+    /// The topic was altered as requested.
     #[serde(rename = "a")]
     TopicAltered,
     /// The topic is gone.
     #[serde(rename = "d")]
     TopicDeleted {
-        /// Which it was.
+        /// The deleted topic's id.
         id: TopicId,
     },
-    /// Noted, or known before.
+    /// The report was recorded, or was already known.
     #[serde(rename = "n")]
     Noted,
     /// Producer ids: `first .. first + count`.
     #[serde(rename = "p")]
     ProducerBlock {
-        /// The first one.
+        /// The first id of the block.
         first: ProducerId,
-        /// How many.
+        /// The number of ids.
         count: u64,
     },
 }
@@ -79,15 +79,15 @@ impl Answer {
 /// An answer, and the version of metadata in which it is true.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Executed {
-    /// What became of it.
+    /// The command's outcome.
     #[serde(rename = "a")]
     pub answer: Answer,
-    /// Snapshots of this version and later ones have it.
+    /// The metadata version from which snapshots reflect the command.
     #[serde(rename = "v", default)]
     pub version: u64,
 }
 
-/// Why a command has no answer.
+/// Failure to execute a controller command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ExecuteError {
     /// The controller refuses it.
@@ -98,10 +98,10 @@ pub enum ExecuteError {
     #[error("this node does not lead the controller group")]
     #[serde(rename = "l")]
     NotLeader {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Too few of its replicas answer.
+    /// Too few replicas of the controller group respond.
     #[error("no quorum of the controller group answers")]
     #[serde(rename = "q")]
     NoQuorum,
@@ -118,7 +118,7 @@ impl Lost for Result<Executed, ExecuteError> {
 }
 
 impl ExecuteError {
-    /// As the native protocol says it.
+    /// Converts the error to a refusal of the native protocol.
     pub fn refused(&self) -> Refused {
         match self {
             Self::Refused(refused) => refused.clone(),

@@ -22,9 +22,9 @@ use tokio::sync::{Mutex, watch};
 /// The Raft group of the controller.
 pub const GROUP: GroupId = GroupId(limits::CONTROLLER_GROUP);
 
-/// Between tries to find the leader.
+/// Pause between attempts to find the leader.
 const RETRY: Duration = Duration::from_millis(50);
-/// One request to the leader takes no longer; then it is looked for again.
+/// Timeout of one request to the leader, after which the leader is looked up again.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
 /// A node's view of the controller. Clones share; may be used from any thread.
@@ -77,33 +77,33 @@ impl Controller {
         self.0.node
     }
 
-    /// What this node has applied. Never waits.
+    /// Returns the metadata that this node has applied. Never waits.
     pub fn metadata(&self) -> Arc<Metadata> {
         self.0.metadata.load_full()
     }
 
-    /// The version of [`Controller::metadata`].
+    /// Subscribes to the version of [`Controller::metadata`].
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.version.subscribe()
     }
 
-    /// Who leads which group.
+    /// Returns the known leader of each Raft group.
     pub fn leaders(&self) -> &Leaders {
         &self.0.leaders
     }
 
-    /// Which replicas are not well.
+    /// Returns the replica health that nodes have reported.
     pub fn replica_health(&self) -> &ReplicaHealth {
         &self.0.replica_health
     }
 
-    /// Who leads a partition, with its epoch, as far as this node knows.
+    /// Returns a partition's leader and its epoch, as far as this node knows.
     pub fn leader_of(&self, partition: TopicPartition) -> Option<(NodeId, u64)> {
         let Leader { node, epoch } = self.0.leaders.of(self.metadata().group_of(partition)?)?;
         node.map(|node| (node, epoch))
     }
 
-    /// Who leads the controller group, as far as this node knows.
+    /// Returns the controller group's leader, as far as this node knows.
     pub fn leader(&self) -> Option<NodeId> {
         self.0.leaders.of(GROUP)?.node
     }
@@ -137,7 +137,7 @@ impl Controller {
         }
     }
 
-    /// Runs a command if this node leads: what other nodes ask for.
+    /// Runs a command if this node leads; also serves commands that other nodes forward.
     pub async fn execute_here(&self, command: Raw, deadline: Duration) -> Result<Executed, ExecuteError> {
         let (slot, answer) = ReplySlot::channel();
         self.0.address.send(Request::Execute(command, slot));
@@ -153,7 +153,7 @@ impl Controller {
         decode(&bytes).unwrap_or(Err(ExecuteError::TimedOut))
     }
 
-    /// Serves [`Service::Execute`]. Nodes speak for themselves alone.
+    /// Serves [`Service::Execute`]. A node may register, or take producer ids, only in its own name.
     pub async fn serve(&self, from: NodeId, mut request: Bytes) -> Bytes {
         let speaks_for = |kind| match Command::decode(&Raw { kind, body: request.slice(1..) })?.ok()? {
             Command::RegisterNode(register) => Some(register.node),
@@ -175,7 +175,7 @@ impl Controller {
         rmp_serde::to_vec_named(&result).expect("plain values in memory always encode").into()
     }
 
-    /// A producer id that was never given out.
+    /// Allocates a producer id that was never given out before.
     pub async fn take_producer(&self, deadline: Duration) -> Result<ProducerId, ExecuteError> {
         // Held over the request: whoever comes meanwhile wants an id of the same block.
         let mut block =
@@ -211,7 +211,7 @@ impl Controller {
     }
 }
 
-/// Whether there are such ids: another node says so.
+/// Checks that a block of producer ids, which may come from another node, is a valid range.
 fn is_block(first: ProducerId, count: u64) -> bool {
     first.0 >= 0 && count > 0 && first.0.checked_add_unsigned(count).is_some()
 }

@@ -1,4 +1,4 @@
-//! Where replicas go, and who should lead: pure functions of what nodes carry.
+//! Placement of replicas and preferred leaders: pure functions of the nodes' loads.
 
 use super::machine::{Metadata, ReplicaState};
 use crate::types::NodeId;
@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// What a node carries.
+/// A node's load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// Groups that it is preferred to lead.
@@ -41,8 +41,8 @@ pub fn place(nodes: &BTreeMap<NodeId, Load>, count: u32, replication_factor: u32
     Some(placed.collect())
 }
 
-/// The leader is chosen first, from all nodes: else a node that is never among those with the fewest replicas would
-/// never lead.
+/// Chooses the nodes for one group. The leader is chosen first, from all nodes: otherwise a node that is never among those with
+/// the fewest replicas would never lead.
 fn choose(nodes: &BTreeMap<NodeId, Load>, copies: usize) -> Vec<NodeId> {
     let leader =
         nodes.iter().min_by_key(|(id, load)| (load.avoid, load.leaders, load.replicas, **id)).map(|(id, _)| *id);
@@ -51,7 +51,7 @@ fn choose(nodes: &BTreeMap<NodeId, Load>, copies: usize) -> Vec<NodeId> {
     leader.into_iter().chain(others.into_iter().map(|(id, _)| *id)).take(copies).collect()
 }
 
-/// What each registered node carries, by the placement of all groups but the controller's.
+/// Computes each registered node's load from the placement of all groups but the controller's.
 pub fn loads(metadata: &Metadata, avoid: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Load> {
     let empty = |node: &NodeId| Load { avoid: avoid.contains(node), ..Load::default() };
     let mut loads: BTreeMap<_, _> = metadata.nodes.keys().map(|node| (*node, empty(node))).collect();
@@ -69,16 +69,16 @@ pub fn loads(metadata: &Metadata, avoid: &BTreeSet<NodeId>) -> BTreeMap<NodeId, 
 /// A leadership that should go to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaderMove {
-    /// Of which group.
+    /// The Raft group.
     pub group: GroupId,
-    /// Who leads.
+    /// The current leader.
     pub from: NodeId,
-    /// Who should.
+    /// The preferred leader.
     pub to: NodeId,
 }
 
-/// Leaderships to move coordinator: to preferred nodes that are alive and vote, at most `moves_max`, first those of the nodes
-/// that lead the most. Placement spreads preferred leaders evenly, so this does too.
+/// Plans at most `moves_max` leadership transfers to preferred nodes that are alive and vote, starting with the nodes that lead
+/// the most groups. Placement spreads preferred leaders evenly, so this does too.
 pub fn leader_moves(
     metadata: &Metadata,
     leaders: &BTreeMap<GroupId, NodeId>,

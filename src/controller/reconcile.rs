@@ -1,4 +1,4 @@
-//! What a node is to do so that it hosts what the metadata says: a pure comparison.
+//! Reconciliation of a node's replicas with the metadata: a pure comparison that yields steps.
 //!
 //! A snapshot may be older than one that this node has acted on before it restarted: the caller compares only snapshots
 //! that are at least as new, else a group with data would look deleted. Of the controller's own replica the snapshot may be
@@ -9,38 +9,38 @@ use crate::types::NodeId;
 use highwater_raft::{GroupId, ReplicaId};
 use std::collections::BTreeMap;
 
-/// One step. Removals come first, so that another replica of the same group can be made.
+/// A reconciliation step. Removals come first, so that another replica of the same group can be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Close it and drop its data.
+    /// Close the replica and delete its data.
     Remove {
-        /// Which group.
+        /// The Raft group.
         group: GroupId,
     },
-    /// Open it, or make it when the directory has none.
+    /// Open the replica, or create it if the directory has none.
     Host {
-        /// Which group.
+        /// The Raft group.
         group: GroupId,
-        /// As which replica.
+        /// The replica's id.
         replica: ReplicaId,
-        /// What it is for.
+        /// The group's purpose.
         purpose: Purpose,
-        /// Of a replica that founded the group.
+        /// The initial membership, if the replica is a founder of the group.
         initial: Option<InitialMembership>,
     },
 }
 
-/// The first membership of a group. All its voters write it, the same one, before they open: whoever is gone before it did
-/// anything is missed by nobody but a minority.
+/// The first membership of a group. All its voters write the same one before they open, so the group can start even if a
+/// minority is gone before doing anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMembership {
-    /// Who votes.
+    /// The voters and their nodes.
     pub voters: BTreeMap<ReplicaId, NodeId>,
-    /// Whether this one tries to lead at once.
+    /// Whether this replica tries to lead at once.
     pub is_first: bool,
 }
 
-/// What leads from `hosted` to what `metadata` says of `node`.
+/// Returns the steps from `hosted` to the replicas that `metadata` assigns to `node`.
 pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, ReplicaId>) -> Vec<Step> {
     let wanted: BTreeMap<GroupId, (&Placement, ReplicaId, ReplicaState)> = metadata
         .hosted_by(node)
@@ -63,7 +63,7 @@ pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, Replic
     removals.chain(additions).collect()
 }
 
-/// The first founder that is there, in the order of the placement, is to lead.
+/// Returns a founder's initial membership. The first founder in placement order that still votes is to lead.
 fn initial(placement: &Placement, replica: ReplicaId) -> Option<InitialMembership> {
     let may = |r: &&Replica| r.state == ReplicaState::Voter && placement.founders.contains_key(&r.id);
     let turn = placement.replicas.iter().filter(may).position(|r| r.id == replica)?;

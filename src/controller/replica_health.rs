@@ -1,6 +1,6 @@
-//! What other nodes and this one say of replicas that are not well, beside the metadata, which knows the lost ones; which nodes
-//! are about to end, which have no free space left, how many replicas each has memory for, which release each is of, and where
-//! Kafka's clients reach it.
+//! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also report
+//! whether they are shutting down or out of disk space, how many replicas they have memory for, their feature level, and their
+//! addresses for Kafka clients.
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;
@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// What is wrong with a replica that keeps its place.
+/// A fault of a replica that is still in the placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ReplicaTrouble {
@@ -22,13 +22,13 @@ pub enum ReplicaTrouble {
 }
 
 impl ReplicaTrouble {
-    /// The ailment of this number.
+    /// Decodes a fault from its number.
     pub fn from_u8(n: u8) -> Option<Self> {
         [Self::Failed, Self::Mending, Self::Damaged].into_iter().find(|one| *one as u8 == n)
     }
 }
 
-/// By node. A hint for operators; nothing rests on it. Clones share.
+/// The latest reports, by node. Replica faults are only a hint for operators. Clones share state.
 #[derive(Clone, Default)]
 pub struct ReplicaHealth(Arc<Mutex<Said>>);
 
@@ -48,24 +48,24 @@ impl ReplicaHealth {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a node says of all of its replicas; whether that is news.
+    /// Records a node's report on all of its replicas. Returns whether it changed.
     pub fn note(&self, node: NodeId, said: BTreeMap<GroupId, ReplicaTrouble>) -> bool {
         let all = &mut self.said().replicas;
         let before = if said.is_empty() { all.remove(&node) } else { all.insert(node, said.clone()) };
         before.unwrap_or_default() != said
     }
 
-    /// What a node said.
+    /// Returns the replica faults that a node reported.
     pub fn of(&self, node: NodeId) -> BTreeMap<GroupId, ReplicaTrouble> {
         self.said().replicas.get(&node).cloned().unwrap_or_default()
     }
 
-    /// All that is known.
+    /// Returns the reported replica faults of all nodes.
     pub fn all(&self) -> BTreeMap<NodeId, BTreeMap<GroupId, ReplicaTrouble>> {
         self.said().replicas.clone()
     }
 
-    /// A node says how many replicas it has memory for; 0 when it does not say.
+    /// Records how many replicas a node has memory for; 0 means unknown.
     pub fn note_room(&self, node: NodeId, replicas: u32) {
         self.said().room.insert(node, replicas);
     }
@@ -75,22 +75,22 @@ impl ReplicaHealth {
         self.said().room.get(&node).copied().filter(|room| *room > 0)
     }
 
-    /// A node says what its release knows: its [`limits::FEATURE_LEVEL`](crate::limits::FEATURE_LEVEL).
+    /// Records a node's [`limits::FEATURE_LEVEL`](crate::limits::FEATURE_LEVEL).
     pub fn note_level(&self, node: NodeId, level: u32) {
         self.said().levels.insert(node, level);
     }
 
-    /// What a node's release knows; 0 also when it has said nothing yet.
+    /// Returns a node's feature level; 0 if it has not reported yet.
     pub fn level_of(&self, node: NodeId) -> u32 {
         self.said().levels.get(&node).copied().unwrap_or(0)
     }
 
-    /// A node says where Kafka's clients reach it: by each of its listeners for them, in the order of its config.
+    /// Records a node's addresses for Kafka clients: one per listener, in the order of its config.
     pub fn note_kafka(&self, node: NodeId, addresses: Vec<String>) {
         self.said().kafka.insert(node, addresses);
     }
 
-    /// Where Kafka's clients reach a node.
+    /// Returns a node's addresses for Kafka clients.
     pub fn kafka_of(&self, node: NodeId) -> Vec<String> {
         self.said().kafka.get(&node).cloned().unwrap_or_default()
     }
@@ -105,18 +105,18 @@ impl ReplicaHealth {
         self.said().racks.get(&node).cloned().flatten()
     }
 
-    /// A node says whether it is about to end.
+    /// Records whether a node is shutting down.
     pub fn note_ending(&self, node: NodeId, ending: bool) {
         let all = &mut self.said().ending;
         let _ = if ending { all.insert(node) } else { all.remove(&node) };
     }
 
-    /// Whether a node is about to end.
+    /// Whether a node is shutting down.
     pub fn is_ending(&self, node: NodeId) -> bool {
         self.said().ending.contains(&node)
     }
 
-    /// A node says whether it refuses records because it has too little free space.
+    /// Records whether a node refuses records for lack of free space.
     pub fn note_full(&self, node: NodeId, full: bool) {
         let all = &mut self.said().full;
         let _ = if full { all.insert(node) } else { all.remove(&node) };

@@ -1,4 +1,4 @@
-//! Consumed records to an actor.
+//! Delivery of consumed records to an actor.
 
 use crate::client::{
     Consumer, Delivery, Failure, WorkError, Worker,
@@ -13,7 +13,7 @@ impl Message for Delivery {
     type Result = ();
 }
 
-/// A record of a work queue, for an actor: an error of its handler gives the record again, or to the dead letters.
+/// A work queue's record, sent to an actor. If the handler fails, the record is redelivered or dead-lettered.
 #[derive(Clone, Debug)]
 pub struct Work(pub Delivery);
 

@@ -96,7 +96,7 @@ impl LocalCluster {
         &self.nodes
     }
 
-    /// The CA that clients of other programs believe.
+    /// Returns the path of the CA certificate for clients in other programs to trust.
     pub fn ca(&self) -> PathBuf {
         self.folder.join("certs/ca.pem")
     }
@@ -138,7 +138,7 @@ impl std::fmt::Debug for LocalCluster {
     }
 }
 
-/// What the folder has, with paths of where it is now; else new ones.
+/// Loads the folder's configs, with paths updated to its current location, or creates new ones.
 fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
     let file = |id: u16| folder.join(format!("node-{id}.toml"));
     let mut configs = Vec::new();
@@ -170,7 +170,7 @@ fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
     Ok(configs)
 }
 
-/// The whole text or nothing.
+/// Writes a file atomically.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     if std::fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(());

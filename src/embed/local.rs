@@ -20,12 +20,12 @@ pub struct LocalDialer {
 }
 
 impl LocalDialer {
-    /// Knows no node yet.
+    /// Creates a dialer without nodes.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Knows this node. The node lives on while the dialer does.
+    /// Adds a node, which stays alive as long as the dialer does.
     pub fn node(self, node: &Node) -> Self {
         let here = node.clone();
         self.reached_by(node.id(), move || here.local())

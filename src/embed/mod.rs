@@ -1,4 +1,4 @@
-//! What a program that embeds nodes gets beside them: clients without a port, and actors of its own on both ends.
+//! Support for programs that embed nodes: clients without a port, and actors for publishing and consuming.
 //!
 //! - [`LocalCluster`] is a cluster in this process, its certificates and ports included.
 //! - [`Client::in_process`](crate::client::Client::in_process) speaks to nodes of this process over channels, with the same types as over the network.
@@ -6,9 +6,9 @@
 //!   takes [`Delivery`](crate::client::Delivery) messages, and asks for more when it has handled them. [`work_for`] does the same with
 //!   records of a work queue, of which a handler says whether they are done.
 //!
-//! A node that fails leaves its host alive, and **only who awaits [`Node::run`](crate::node::Node::run) hears of it**: keep that
-//! beside the program's own work for as long as the node is needed, from its start on. Also a node that never gets to serve ends
-//! there, while `serving` alone would wait for ever:
+//! A node that fails leaves its host alive, and **the failure shows only in [`Node::run`](crate::node::Node::run)**: await it
+//! beside the program's own work from the node's start, for as long as it is needed. It also resolves for a node that never
+//! gets to serve, while `serving` alone would wait for ever:
 //!
 //! ```no_run
 //! # async fn example(node: highwater::node::Node) -> Result<(), Box<dyn std::error::Error>> {

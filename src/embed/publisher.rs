@@ -21,10 +21,10 @@ impl Message for Publish {
 /// Why a record is not published.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
-    /// More waits for room in the producer's buffer than the actor may hold: a mailbox holds nobody back.
+    /// Too many bytes already wait for the producer's buffer; a mailbox gives no back-pressure.
     #[error("{bytes_max} bytes wait for the producer already")]
     Full {
-        /// What may wait.
+        /// The limit on waiting bytes.
         bytes_max: usize,
     },
     /// The producer did not take it.
@@ -85,8 +85,8 @@ impl Publisher {
     }
 }
 
-/// The producer makes senders wait when its buffer is full; an actor must not wait, so this task does. Records to a topic that is
-/// looked for wait by themselves: there may be no such topic.
+/// Feeds the producer, waiting for room in its buffer on behalf of the actor, which must not wait. Records whose topic is being
+/// looked up wait separately, since it may not exist.
 async fn feed(producer: Producer, mut queue: mpsc::UnboundedReceiver<Waiting>) {
     let mut searches = FuturesUnordered::new();
     let mut sought = BTreeMap::<TopicName, Vec<Waiting>>::new();

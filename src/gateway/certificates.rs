@@ -1,4 +1,4 @@
-//! What listeners show and believe: given as texts, or in files that are read again when they change.
+//! The certificates that listeners present and trust: given as texts, or in files that are reloaded when they change.
 //!
 //! **Invariants**
 //! - A new certificate is used from the next handshake on; connections that are there go on.
@@ -16,11 +16,11 @@ use crate::{
 use rustls::ServerConfig;
 use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
-/// From one look at the files to the next.
+/// The interval between checks of the files.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// So long before a certificate ends it is warned of.
+/// The time before a certificate's expiry at which warnings begin.
 const WARN_BEFORE_S: u64 = 30 * DAY_S;
-/// From one warning to the next.
+/// The interval between warnings.
 const WARN_AGAIN: Duration = Duration::from_secs(DAY_S);
 const DAY_S: u64 = 24 * 3_600;
 
@@ -33,7 +33,7 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// In the files that the config names, unless they are `given`.
+    /// Uses the files that the config names, unless the certificates are `given`.
     pub fn new(config: &config::Config, given: Option<Pem>) -> Self {
         Self { cluster: config.cluster.name.clone(), files: config.tls.clone(), given }
     }
@@ -46,7 +46,7 @@ impl Certificates {
         }
     }
 
-    /// How a listener answers, which lets in everybody unless it asks for certificates.
+    /// Builds a listener's TLS config, which admits everybody unless the listener requires client certificates.
     pub(super) fn answer(&self, identity: &Identity, listener: &Listener) -> Result<ServerConfig, TlsError> {
         let clients = listener.client_certificates.then(|| self.clients(listener)).transpose()?;
         tls::listener_config(identity, clients.as_ref())
@@ -62,7 +62,7 @@ impl Certificates {
         Ok(Clients { cluster: self.cluster.clone(), roots, revoked, unnamed: listener.client_ca.is_some() })
     }
 
-    /// The files that a listener's answer is made of.
+    /// Returns the files that a listener's TLS config is built from.
     fn files(&self, listener: &Listener) -> Vec<PathBuf> {
         let own = [&self.files.certificate, &self.files.key].into_iter().filter(|_| self.given.is_none());
         let of_clients = [Some(&self.files.ca), self.files.revoked.as_ref(), listener.client_ca.as_ref()];
@@ -71,7 +71,7 @@ impl Certificates {
     }
 }
 
-/// What is in the files; one that cannot be read is empty. Not read on this thread: a folder of a network may stand still.
+/// Reads the files, on another thread because a network folder may stall. An unreadable file counts as empty.
 async fn read(files: Vec<PathBuf>) -> Vec<Vec<u8>> {
     let mut read = Vec::new();
     for file in files {
@@ -81,7 +81,7 @@ async fn read(files: Vec<PathBuf>) -> Vec<Vec<u8>> {
 }
 
 impl Gateway {
-    /// Why handshakes fail: the node's certificate has ended.
+    /// Returns an explanation for failing handshakes if the node's certificate has expired.
     pub fn certificate_over(&self) -> Option<String> {
         let ends_s = self.0.certificate_ends_s.load(Ordering::Relaxed);
         (ends_s > 0 && ends_s <= self.now_s()).then(|| {
@@ -94,7 +94,7 @@ impl Gateway {
         self.0.env.now_ms() / 1_000
     }
 
-    /// Notes when the certificate ends that is used from now on.
+    /// Records the expiry of the certificate now in use.
     pub(super) fn note_end(&self, listener: &Listener, identity: &Identity) {
         let ends_s = identity.ends_s().unwrap_or(0);
         self.0.certificate_ends_s.store(ends_s, Ordering::Relaxed);
@@ -146,7 +146,7 @@ impl Gateway {
         }
     }
 
-    /// Whether there was something to warn of.
+    /// Logs a warning if the certificate expires soon or has expired. Returns whether it did.
     pub(super) fn warn_of_end(&self) -> bool {
         let ends_s = self.0.certificate_ends_s.load(Ordering::Relaxed);
         let left = ends_s.saturating_sub(self.now_s());

@@ -1,4 +1,4 @@
-//! Who is connected, and who gets in when many are.
+//! Accounting of client connections, and their admission under load.
 //!
 //! **Invariants**
 //! - A connection counts from its first packet: a rush of handshakes is bounded like connections that are served.
@@ -20,7 +20,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// From one line of the log about refusals to the next.
+/// The minimum interval between log lines about refusals.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 /// Letters of a client's name that are kept.
 const NAME_CHARS_MAX: usize = 100;
@@ -35,7 +35,7 @@ struct Shared {
     table: Mutex<Table>,
 }
 
-/// An address, and the name that the client gives itself: one that leaks connections is told from others behind its address.
+/// A client's address and self-given name, which tell a program that leaks connections from others at the same address.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Program {
     /// Absent for clients in this process.
@@ -67,7 +67,7 @@ impl Table {
     }
 }
 
-/// A connection's place; free again when dropped.
+/// A connection's slot under the limit; freed on drop.
 pub(super) struct Seat {
     clients: Clients,
     program: Program,
@@ -83,12 +83,12 @@ impl Clients {
         self.table().connections
     }
 
-    /// So many that addresses are to be validated, and shares are kept to.
+    /// Whether half of the connections are taken, from which point addresses are validated and shares enforced.
     pub(super) fn are_many(&self) -> bool {
         self.count() >= self.0.max / 2
     }
 
-    /// A place for a connection from here, `None` for one of this process; an error when there is none.
+    /// Reserves a slot for a connection from `ip` (`None` for this process); fails if none is free.
     pub(super) fn admit(&self, ip: Option<IpAddr>) -> Result<Seat, &'static str> {
         let kept = if ip.is_none_or(|ip| ip.to_canonical().is_loopback()) {
             0
@@ -139,7 +139,7 @@ impl Clients {
 }
 
 impl Seat {
-    /// The client has said its name: refused when its program has more than its share.
+    /// Records the client's name, and refuses the connection if that program exceeds its share.
     pub(super) fn name(&mut self, client: &str) -> Result<(), Refused> {
         let shared = &self.clients.0;
         let program = Program { ip: self.program.ip, client: client.chars().take(NAME_CHARS_MAX).collect() };

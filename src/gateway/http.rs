@@ -1,5 +1,5 @@
-//! HTTP for monitors. What is not in this table is 404, and nothing else comes to it: these listeners are open to whoever
-//! reaches them, also in configs that were written before.
+//! HTTP endpoints for monitoring. Any path not in this table is 404, and none may be added: existing configs leave these
+//! listeners open to anybody who can reach them.
 //!
 //! | path | answer |
 //! |---|---|
@@ -26,7 +26,7 @@ use axum::{
 use std::{net::SocketAddr, sync::Arc};
 use tokio::net::TcpListener;
 
-/// What the pages show; asked anew for each request.
+/// The source of the pages' content; queried for each request.
 pub trait Health: Send + Sync + 'static {
     /// Whether the process can go on; the error says why not.
     fn live(&self) -> Result<(), String>;

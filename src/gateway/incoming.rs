@@ -1,4 +1,4 @@
-//! Connections of an HTTP listener: few, and none that only waits.
+//! Connections of an HTTP listener, limited in number and in idle time.
 //!
 //! **Invariant:** however many connections monitors leave open, [`limits::HTTP_CONNECTIONS_MAX`] files are open for them at
 //! most, and whoever comes next is answered: the oldest connection makes room.
@@ -19,9 +19,9 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 
-/// From a connection's beginning, or a request's first byte, to the request's end.
+/// The timeout for a whole request, from the connection's start or the request's first byte.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
-/// From an answer to the next request: longer than monitors usually wait from one look to the next.
+/// The idle timeout between requests: longer than usual scrape intervals.
 const IDLE_MAX: Duration = Duration::from_secs(75);
 
 /// Accepts connections for axum.
@@ -79,7 +79,7 @@ impl<S> Timed<S> {
         self.until.as_mut().reset(until);
     }
 
-    /// Whether the client is to be let go.
+    /// Resolves when the connection has timed out or must make room.
     fn poll_over(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         if let Some(closed) = &mut self.closed
             && let Poll::Ready(close) = Pin::new(closed).poll(context)

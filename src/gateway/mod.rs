@@ -1,4 +1,4 @@
-//! The edge: ways in, and what all of them share.
+//! The listeners by which clients connect, and their shared state.
 //!
 //! ```text
 //!  native (QUIC) ─┐                      ┌─ Broker    produce, offsets; metadata, groups, administration
@@ -10,7 +10,7 @@
 //! **Invariants**
 //! - Answers of a link leave in the order of its requests; deliveries that were made before an answer leave before it.
 //! - A request's bytes are admitted to a pool before they are kept, and held to its answer.
-//! - Bytes that make no sense get words, a refusal or a closed connection; they never end the node.
+//! - Malformed input gets an explanation, a refusal or a closed connection; it never ends the node.
 //! - A client that does not read what it asked for is cut off: it cannot hold the pools for ever.
 //!
 //! Not here: rules about offsets and groups.
@@ -44,13 +44,13 @@ use std::{
     },
 };
 
-/// Why a listener is not there.
+/// The failure to open a listener.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListenError {
     /// It would let in anybody.
     #[error(transparent)]
     Admission(#[from] AdmissionError),
-    /// Its certificate or key does not do.
+    /// Its certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// It cannot ask for certificates.
@@ -58,15 +58,15 @@ pub enum ListenError {
         "an http listener has no TLS and cannot ask for client_certificates: {bind} would be open to all who reach it"
     )]
     NoCertificates {
-        /// Which address.
+        /// The listener's address.
         bind: SocketAddr,
     },
     /// The address cannot be listened on.
     #[error("cannot listen on {bind}: {why}")]
     Bind {
-        /// Which address.
+        /// The listener's address.
         bind: SocketAddr,
-        /// The system's words.
+        /// The operating system's error message.
         why: String,
     },
 }
@@ -95,7 +95,7 @@ impl Advice for ListenError {
     }
 }
 
-/// What all ways in share. Clones share.
+/// State shared by all listeners. Clones share.
 #[derive(Clone)]
 pub struct Gateway(Arc<Shared>);
 
@@ -106,7 +106,7 @@ struct Shared {
     pools: Pools,
     broker: Broker,
     clients: Clients,
-    /// By the wall clock; 0 while there is no certificate.
+    /// The certificate's expiry in seconds of the wall clock; 0 while there is none.
     certificate_ends_s: AtomicU64,
     next: AtomicU64,
 }
@@ -124,7 +124,7 @@ impl Gateway {
         self.0.clients.count()
     }
 
-    /// The bytes in flight.
+    /// Returns the pools that bound the bytes in flight.
     pub fn pools(&self) -> &Pools {
         &self.0.pools
     }

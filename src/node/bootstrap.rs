@@ -1,4 +1,4 @@
-//! How a cluster comes to be, and how a node finds it again.
+//! Cluster bootstrap: founding a cluster, and finding it again after a restart.
 //!
 //! ```text
 //!  controller replica in the directory ─▶ open it
@@ -32,12 +32,12 @@ use std::{
 };
 
 const FOUNDING: &str = "founding";
-/// Noted by whoever has joined, founders too.
+/// The key of the note that every node, founders included, stores once it has joined.
 const CLUSTER: &str = "cluster";
 const ASK: Duration = Duration::from_millis(500);
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// Who made the cluster; durable at each founder, with no founders at nodes that came later.
+/// The cluster's id and founders. Stored by each founder; nodes that joined later store it without founders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Founding {
     #[serde(rename = "c")]
@@ -57,12 +57,12 @@ pub(crate) struct Seeding {
     pub(crate) cluster: Option<Founding>,
 }
 
-/// What this node answers other seeds, and what it does to find its cluster.
+/// Cluster discovery: answers other seeds, and finds or founds this node's cluster.
 #[derive(Clone)]
 pub(super) struct Seeds {
     node: NodeId,
     cluster: config::Cluster,
-    /// Of what must be the same on all nodes.
+    /// A digest of the config sections that must match on all nodes.
     digest: u64,
     directory: Directory,
     peer_client: Arc<dyn PeerClient>,
@@ -100,7 +100,7 @@ impl Seeds {
         ReplicaId(self.node.0.into())
     }
 
-    /// What this node founded, until it has joined it.
+    /// Returns the founding record if this node is a founder and has not joined yet.
     pub(super) fn founding(&self) -> Option<Founding> {
         let founds = |known: &Founding| known.founders.get(&self.node) == Some(&self.directory.id());
         self.known().filter(|known| !self.has_joined() && founds(known))
@@ -159,7 +159,7 @@ impl Seeds {
         }
     }
 
-    /// Another replica of the controller group in the place of a damaged one.
+    /// Obtains a new replica id in the controller group to replace a damaged replica.
     pub(super) async fn replace(
         &self,
         damaged: Option<ReplicaId>,

@@ -1,4 +1,4 @@
-//! Builds a node: what is not given is the real thing.
+//! The node builder. Parts that are not supplied default to the real implementation.
 
 use super::{
     Failure, Inner, Node, NodeError, bootstrap::Seeds, burials, lag, no_network::Solo, renewal,
@@ -41,7 +41,7 @@ const _: () = assert!(
     "what config and certificates take, peers take"
 );
 
-/// What a node is made of.
+/// A builder for a node.
 #[must_use]
 pub struct Builder {
     config: Config,
@@ -81,21 +81,21 @@ impl Builder {
         self
     }
 
-    /// Another disk than the config's directory.
+    /// Uses `disk` instead of the config's data directory.
     #[doc(hidden)]
     pub fn disk(mut self, disk: Arc<dyn Disk>) -> Self {
         self.disk = Some(disk);
         self
     }
 
-    /// Another network to its peers than QUIC.
+    /// Uses `network` instead of QUIC to reach peers.
     #[doc(hidden)]
     pub fn network(mut self, network: Arc<dyn Network>) -> Self {
         self.network = Some(network);
         self
     }
 
-    /// What clients are told to dial, for clients that dial by something else than the first native listener.
+    /// Sets the address advertised to clients, instead of the first native listener's.
     pub fn native_address(mut self, address: impl Into<String>) -> Self {
         self.native_address = Some(address.into());
         self
@@ -107,7 +107,7 @@ impl Builder {
         self
     }
 
-    /// This life's id, for a network that was told it before. Default: random.
+    /// Sets the boot id, for a network that was already given it. Default: random.
     #[doc(hidden)]
     pub fn boot(mut self, boot: BootId) -> Self {
         self.boot = Some(boot);
@@ -325,7 +325,7 @@ fn timing(config: &Config) -> Timing {
     }
 }
 
-/// As texts, or in the files that the config names: those are read when they are needed.
+/// The node's certificates: PEM texts, or the files that the config names, which are read when needed.
 #[derive(Clone)]
 struct Certificates {
     config: crate::config::Tls,
@@ -426,7 +426,7 @@ async fn open_listeners(
     Ok(opened)
 }
 
-/// What other nodes and clients are told.
+/// Returns the addresses advertised to other nodes and clients.
 fn addresses(config: &Config, listeners: &[SocketAddr], native: Option<String>) -> Addresses {
     let (peer, control) = config.advertised_to_peers();
     let of = |kind| {

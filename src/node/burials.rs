@@ -5,8 +5,8 @@
 //! ```
 //! Records of a schedule (`TOPIC.later`) go the same way when they are due.
 //!
-//! The n-th record of a cursor that died always has the same sequence. Whoever leads next begins where the log says, and what was
-//! appended before is known there. Until a record is appended it stays where it is, and its queue says why.
+//! A cursor's n-th dead record always has the same sequence. The next leader resumes where the log says, and the target
+//! recognises earlier appends as duplicates. Until a record is appended it stays where it is, and its queue reports why.
 
 use super::replicas::ReplicaManager;
 use crate::{
@@ -40,19 +40,19 @@ use std::{
 
 /// How often led partitions are looked at while there are queues.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The same without queues.
+/// The scan interval while there are no queues.
 const LOOK_SELDOM: Duration = Duration::from_secs(5);
-/// Before something that did not work is tried again.
+/// The pause before a failed copy is retried.
 const PAUSE: Duration = Duration::from_millis(500);
-/// One append, and one command of the controller.
+/// The timeout of one append or controller command.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Records of a schedule that are given up at a time: the others wait where they cost nothing.
+/// Limit on scheduled records released at a time; the others wait in the log at no cost.
 const RELEASED_MAX: usize = 1_000;
 /// Bytes of a schedule that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// A record that cannot be copied now, and why.
+/// The reason why a record cannot be copied now.
 type Stuck = String;
 
 #[derive(Clone)]
@@ -63,7 +63,7 @@ struct Undertaker {
     env: Env,
 }
 
-/// For as long as the node lives.
+/// Copies dead and due records of the partitions led here, for as long as the node lives.
 pub(super) async fn run(
     manager: ReplicaManager,
     controller: Controller,
@@ -122,7 +122,7 @@ pub(super) async fn run(
 /// The records of a schedule that wait in one partition, by their time.
 #[derive(Default)]
 struct Agenda {
-    /// Of the leader that made it: another one may have released some since.
+    /// The leader epoch in which this was built; another leader may have released records since.
     epoch: u64,
     seen: u64,
     due: BTreeSet<(u64, u64)>,
@@ -138,7 +138,7 @@ impl Agenda {
         self.due.first().map_or(u64::MAX, |(at, _)| *at)
     }
 
-    /// Gives up what is due: so it goes the way of dead records, exactly once, to the topic that it is for.
+    /// Rejects the records that are due, so that the dead-letter path copies them to their topic exactly once.
     async fn release(&mut self, handle: &Handle, queue: u64, env: &Env) {
         let epoch = handle.marks().epoch;
         if self.epoch != epoch {
@@ -184,14 +184,14 @@ impl Agenda {
     }
 }
 
-/// When a record is to come; one that does not say it, or not in numbers, at once.
+/// Returns a record's due time; 0 (at once) if its header is missing or not a number.
 fn time_of(record: &Record) -> u64 {
     let said = record.headers.iter().rfind(|header| header.name == SCHEDULE_HEADER);
     said.and_then(|said| str::from_utf8(said.value.as_deref()?).ok()?.parse().ok()).unwrap_or(0)
 }
 
 impl Undertaker {
-    /// Until none is left, or another replica leads.
+    /// Copies dead records until none is left or another replica leads.
     async fn bury_all(&self, handle: &Handle) {
         loop {
             let burying = match handle.next_dying().await {
@@ -212,7 +212,7 @@ impl Undertaker {
         }
     }
 
-    /// One record; or what has to be there first.
+    /// Copies one record, or first sets up the topic or producer that it needs.
     async fn bury(&self, handle: &Handle, burying: &Burying) -> Result<(), Result<Stuck, Unavailable>> {
         let Burying { queue, dying, burial } = burying;
         let metadata = self.controller.metadata();
@@ -259,7 +259,7 @@ impl Undertaker {
         }
     }
 
-    /// Another producer begins with this record.
+    /// Starts a new dead-letter producer at this record.
     async fn begin(
         &self,
         handle: &Handle,
@@ -312,7 +312,7 @@ impl Undertaker {
     }
 }
 
-/// The queue of a dead-letter topic that says what of it is left.
+/// The setting for the queue that tracks which records of a dead-letter topic remain.
 const DLQ_SETTING: &str = "queue.dlq";
 
 /// Answer to [`Service::Append`].
@@ -356,7 +356,7 @@ async fn append_here(partitions: &Partitions, to: TopicPartition, batch: Batch) 
     }
 }
 
-/// The record, with what happened to it in headers where it is a dead one: `about` says where it came from, and who gave it up.
+/// Builds the batch that copies a record. A dead one gets its history in headers; `about` is its source topic and group.
 async fn letter(
     handle: &Handle,
     about: Option<(&TopicName, &GroupName)>,
@@ -425,7 +425,7 @@ async fn letter(
     build(&record, Compression::Zstd, producer).ok_or_else(|| "its headers are too large to be copied".into())
 }
 
-/// Names of headers that say what happened to a dead record begin so.
+/// The prefix of the headers that describe a dead record's history.
 const PREFIX: &str = "dead-letter-";
 
 fn build(record: &Record, compression: Compression, producer: Option<Producer>) -> Option<Batch> {

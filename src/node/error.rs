@@ -31,31 +31,31 @@ pub enum NodeError {
     /// An address cannot be listened on.
     #[error("{what}: {why}")]
     Listen {
-        /// Which listener.
+        /// The listener.
         what: String,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
-    /// What must be the same on all nodes differs at another one.
+    /// Config sections that must match on all nodes differ at another node.
     #[error("node {node} has another {sections} than this node")]
     OtherConfig {
-        /// Which node.
+        /// The node's id.
         node: NodeId,
-        /// Which sections of the config.
+        /// The sections that differ.
         sections: &'static str,
     },
     /// The directory belongs to another cluster.
     #[error("the data directory belongs to cluster {stored:016x}, the seeds to cluster {found:016x}")]
     OtherCluster {
-        /// What the directory says.
+        /// The cluster id in the data directory.
         stored: u64,
-        /// What the seeds say.
+        /// The cluster id that the seeds report.
         found: u64,
     },
     /// The cluster does not take this node.
     #[error("the cluster refuses this node: {why}")]
     Refused {
-        /// Its words.
+        /// The cluster's reason.
         why: String,
     },
     /// Threads or tasks cannot be started, or ended by themselves.

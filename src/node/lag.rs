@@ -20,12 +20,12 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// From one look to the next: ages are as exact as that.
+/// The sampling interval, which is also the precision of ages.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// Looks that are remembered of a partition: the older, the further apart.
+/// Limit on samples kept per partition; older ones are thinned out.
 const LOOKS_MAX: usize = 120;
 
-/// The high watermarks of a partition at earlier looks, the oldest first.
+/// Samples of a partition's high watermark, oldest first.
 #[derive(Default)]
 struct Course(VecDeque<(Instant, u64)>);
 
@@ -41,7 +41,7 @@ impl Course {
         }
     }
 
-    /// How long the record at `offset` is there at most; since the first look when it is older.
+    /// Returns an upper bound on the age of the record at `offset`, or the first sample's age if the record is older.
     fn age(&self, now: Instant, offset: u64) -> Duration {
         let before = self.0.iter().rev().find(|(_, high_watermark)| *high_watermark <= offset).or(self.0.front());
         before.map_or(Duration::ZERO, |(at, _)| now.saturating_duration_since(*at))

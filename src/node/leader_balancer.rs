@@ -1,4 +1,4 @@
-//! Where leaders are: spread over the nodes while all is well, and handed over before a node ends.
+//! Leader balancing: spreads leaders over the nodes while all is well, and hands them over before a node shuts down.
 
 use super::replicas::{Hosted, ReplicaManager};
 use crate::{

@@ -1,4 +1,4 @@
-//! Members of groups, by the leaders: as the metadata says, with replacements swapped in.
+//! Raft membership: each leader makes its group's members match the metadata, and swaps replacements in.
 
 use super::{
     leader_balancer,
@@ -25,7 +25,7 @@ use std::{
 };
 
 const EVERY: Duration = Duration::from_millis(500);
-/// Leaderships go home when the same lives of the same nodes have been there for so long.
+/// The time for which no node must have come, gone or restarted before leaders move back to their preferred nodes.
 const SETTLED: Duration = Duration::from_secs(5);
 const EXECUTE: Duration = Duration::from_secs(5);
 /// A learner this close to the leader's last entry has caught up: the rest fits into one append.
@@ -40,8 +40,8 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
     );
 }
 
-/// Tells leaders whether they hear a majority of their voters. One that does not leads in name only, and another one may be
-/// elected in its place: who reads there is to look for that one.
+/// Tells leaders whether they hear a majority of their voters. A leader that does not may have been replaced, so its readers
+/// must look for the new one.
 async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
     if sabotage::on(Bug::CutLeaderKept) {
         return;
@@ -114,9 +114,9 @@ async fn lead(manager: &ReplicaManager, controller: &Controller, peer_client: Ar
     }
 }
 
-/// Tells leaders of partitions that are damaged on a majority whether one answers nevertheless. A leader without one stays
-/// what it is, as nobody is elected in its place, and its clients would wait for it. Asking takes as long as a quorum may be
-/// silent: other groups are attended to meanwhile.
+/// Tells leaders of partitions that are damaged on a majority whether a quorum still answers. Without one the leader stays, as no
+/// other can be elected, and its clients would wait for it. The check can last a whole quorum timeout, so other groups are
+/// handled concurrently.
 async fn watch_offline(manager: &ReplicaManager, controller: &Controller) {
     let mut asked = BTreeSet::new();
     loop {

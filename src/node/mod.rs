@@ -64,7 +64,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// How long replicas and log may take to close: what has failed may never do. Longer than disks hang that come back.
+/// The timeout for closing replicas and log, which may never finish after a failure. Longer than a temporary disk stall.
 const CLOSE_MAX: Duration = Duration::from_secs(60);
 
 /// A running node. Clones share; it runs until [`Node::shutdown`], a failure, or the last clone is dropped.
@@ -87,7 +87,7 @@ struct Inner {
     facts: Arc<NodeHealth>,
     listeners: Vec<SocketAddr>,
     failure: Failure,
-    /// Held by who closes it. Whoever gets it after that one was dropped goes on with what is left.
+    /// Held while the node closes. If that future is dropped, the next holder finishes the remaining steps.
     closing: tokio::sync::Mutex<()>,
 }
 
@@ -196,7 +196,7 @@ impl Node {
         &self.0.partitions
     }
 
-    /// What it counts, as its page `/metrics` shows it.
+    /// Returns the node's metrics, as its page `/metrics` shows them.
     pub fn metrics(&self) -> String {
         self.0.facts.metrics()
     }
@@ -251,7 +251,7 @@ impl Node {
         fallen.map(|fallen| self.0.manager.has_failed(fallen)).is_some()
     }
 
-    /// Each step may be done twice. The first who hears of the end is told of a failure, the others are not.
+    /// Closes the node; each step is idempotent. Only the first caller to see the end gets the failure.
     async fn close(&self) -> Result<(), NodeError> {
         let inner = &self.0;
         let _closing = inner.closing.lock().await;

@@ -11,12 +11,12 @@ use crate::{
 };
 use std::time::Duration;
 
-/// Changes within this time are told at once. A replica also says that it leads a moment after others know it.
+/// The window in which changes are batched. It also covers a replica reporting its leadership just after others know of it.
 const GATHER: Duration = Duration::from_millis(10);
-/// All is told again after this time: what came to nothing is healed.
+/// The interval at which everything is sent again, to make up for failed proposals.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// For as long as the node lives.
+/// Sends leaders their topics' queues, for as long as the node lives.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
     let (mut metadata, mut leaders) = (controller.changed(), controller.leaders().changed());
     loop {

@@ -2,10 +2,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
-/// From one look at the files to the next.
+/// The interval between checks of the files.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Calls `take` whenever the files hold something else than what is used. Its error is said, and what was used before stays.
+/// Calls `take` whenever the files have changed. If it fails, the error is logged and the old certificates stay in use.
 pub(super) async fn run(files: Vec<PathBuf>, take: impl Fn() -> Result<(), String>) {
     let mut used = read(&files).await;
     let mut last = used.clone();
@@ -27,7 +27,7 @@ pub(super) async fn run(files: Vec<PathBuf>, take: impl Fn() -> Result<(), Strin
     }
 }
 
-/// What is in them; one that cannot be read is empty. Not read on this thread: a folder of a network may stand still.
+/// Reads the files, on another thread because a network folder may stall. An unreadable file counts as empty.
 async fn read(files: &[PathBuf]) -> Vec<Vec<u8>> {
     let mut read = Vec::new();
     for file in files {

@@ -3,7 +3,7 @@
 //! **Invariant:** a snapshot older than one that this node has acted on is not acted on: the newest version that was is
 //! durable before its first step. (After a restart the snapshot is at first as old as the last checkpoint.) Nor is one that
 //! knows this node by another directory: the replicas that it names were made in that one, and are lost.
-//! **Invariant:** the controller's own replica is made by who removed its predecessor, and opened whatever the snapshot says.
+//! **Invariant:** the task that removes the controller's replica also creates its successor, which is opened whatever the snapshot says.
 
 use super::{error::NodeError, restart_backoff::Restarts};
 use crate::{
@@ -39,7 +39,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 const SEEN: &str = "metadata-seen";
 const EXECUTE: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_millis(500);
-/// The metadata and what is here are compared so often though nothing is known to have changed.
+/// The interval at which replicas are compared with the metadata even without a known change.
 const LOOK_ANYWAY: Duration = Duration::from_secs(60);
 /// Replicas that are opened or made side by side: what each writes shares its flushes with the others.
 const OPENED_AT_ONCE: usize = 32;
@@ -63,7 +63,7 @@ pub(super) struct FailedReplica {
     pub(super) why: String,
 }
 
-/// All of them, and what it takes to start one. Clones share.
+/// The manager that opens, closes and replaces this node's replicas. Clones share.
 #[derive(Clone)]
 pub(super) struct ReplicaManager(Arc<Shared>);
 
@@ -77,13 +77,13 @@ struct Shared {
     partitions: Partitions,
     around: PartitionContext,
     hosted: Mutex<BTreeMap<GroupId, Hosted>>,
-    /// Replicas that are being opened, and what fell before it was hosted. Locked before `hosted`.
+    /// Replicas being opened, each with any failure reported meanwhile. Locked before `hosted`.
     opening: Mutex<BTreeMap<GroupId, Option<FailedReplica>>>,
     failures: mpsc::UnboundedSender<FailedReplica>,
     restarts: Mutex<Restarts>,
-    /// There is something to open that no change of the metadata tells of.
+    /// Signals that a replica needs opening although the metadata has not changed.
     again: Notify,
-    /// Held by who makes replicas or removes them: what is on disk stays as it was compared.
+    /// Held while replicas are created or removed, so that the disk cannot change between comparing and acting.
     changing: tokio::sync::Mutex<()>,
 }
 
@@ -94,7 +94,7 @@ impl Shared {
 }
 
 impl ReplicaManager {
-    /// Nothing is hosted yet. Failures of single replicas come out of the receiver: at most one per replica.
+    /// Creates a manager without replicas. The receiver yields failures of single replicas, at most one per replica.
     pub(super) fn new(
         (env, arbiters): (Env, Arbiters),
         (host, directory): (Host, Directory),
@@ -122,7 +122,7 @@ impl ReplicaManager {
         (Self(Arc::new(shared)), failed)
     }
 
-    /// What is known of the other nodes: a changed life is another one, also when nobody missed the former.
+    /// Returns the liveness of the other nodes. A restart shows as a changed value even if no outage was noticed.
     pub(super) fn lives(&self) -> BTreeMap<NodeId, Life> {
         let lives = self.0.host.liveness().borrow().clone();
         lives.into_iter().map(|(node, life)| (node.into(), life)).collect()
@@ -138,7 +138,7 @@ impl ReplicaManager {
         &self.0.groups
     }
 
-    /// What runs here now.
+    /// Returns the replicas that are running here.
     pub(super) fn all(&self) -> BTreeMap<GroupId, Hosted> {
         self.0.hosted.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -161,7 +161,7 @@ impl ReplicaManager {
         self.restarts().damaged.keys().copied().collect()
     }
 
-    /// The logs of what runs here, and of what waits for a segment.
+    /// Returns the logs of running replicas and of those waiting for a segment's repair.
     pub(super) fn logs(&self) -> BTreeMap<GroupId, log::Group> {
         let waiting = self.restarts().waiting.clone();
         let closed = waiting.into_iter().filter_map(|group| Some((group, self.0.directory.group(group)?)));
@@ -174,7 +174,7 @@ impl ReplicaManager {
         self.restarts().waiting.contains(&group)
     }
 
-    /// A log that was waited for is whole again, or given up.
+    /// Retries opening replicas after a log was repaired or given up.
     pub(super) fn try_again(&self) {
         self.0.again.notify_one();
     }
@@ -183,7 +183,7 @@ impl ReplicaManager {
         self.0.directory.group(group).is_some_and(|log| !log.damaged().is_empty())
     }
 
-    /// Tells of each change of what is known of the other nodes.
+    /// Subscribes to the liveness of the other nodes.
     pub(super) fn liveness(&self) -> watch::Receiver<BTreeMap<highwater_raft::NodeId, Life>> {
         self.0.host.liveness()
     }
@@ -303,7 +303,7 @@ impl ReplicaManager {
         self.0.again.notify_one();
     }
 
-    /// The controller's replica is opened again whatever the metadata say: they come from it.
+    /// Reopens the controller's replica regardless of the metadata, which comes from it.
     async fn reopen_controller(&self) -> Result<(), NodeError> {
         let group = controller::GROUP;
         let stays_out = self.failed().contains(&group) || self.waits(group) && self.lacks_segments(group);
@@ -321,14 +321,14 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// A replica cannot be opened: tried again and again without a pause it would keep the node from all else.
+    /// Starts the back-off of a replica that failed to open; retrying without a pause would starve the node's other work.
     fn fell_open(&self, group: GroupId, error: NodeError) -> NodeError {
         let pause = self.restarts().fell(group, clock::now());
         tracing::error!(group = group.0, %error, ?pause, "a replica does not open: it is tried again after a pause");
         error
     }
 
-    /// Another replica takes the place of an older one that is here, whose data go.
+    /// Replaces an older local replica with replica `by`, deleting the old data.
     pub(super) async fn replace(&self, group: GroupId, by: ReplicaId, purpose: Purpose) -> Result<Group, NodeError> {
         let _one = self.0.changing.lock().await;
         if let Some(hosted) = self.all().remove(&group).filter(|hosted| hosted.replica >= by) {

@@ -1,4 +1,4 @@
-//! Replicas of this node that are not well: why, and when each is opened again. It is told the time.
+//! Restart back-off for this node's failed replicas: the cause of each failure, and when to reopen. Time is passed in.
 //!
 //! | what | what follows |
 //! |---|---|
@@ -6,8 +6,8 @@
 //! | its data are damaged | another replica takes its place |
 //! | it needs a segment that is damaged | it waits, closed, for a peer's |
 //!
-//! **Invariant:** what a replica served before it failed is kept: opened again in the same boot, it serves nothing before it
-//! is there again.
+//! **Invariant:** a failed replica's served marks are kept: reopened in the same boot, it serves nothing until it reaches
+//! them again.
 
 use crate::partition::{Handle, Marks};
 use highwater_raft::{GroupId, ReplicaId};
@@ -17,40 +17,40 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A replica that ran for so long has not failed before.
+/// The running time after which a replica's earlier failures are forgotten.
 const STEADY: Duration = Duration::from_secs(600);
-/// What fails again at once stays out for so long: what made it fail is in its log, most likely.
+/// The first pause for a replica that fails again soon, most likely because of something in its log.
 const PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Restarts {
     falls: BTreeMap<GroupId, Fall>,
     served: BTreeMap<GroupId, Served>,
-    /// Their data are damaged: why.
+    /// Replicas with damaged data, each with the reason.
     pub(super) damaged: BTreeMap<GroupId, (ReplicaId, String)>,
-    /// They need a segment that is damaged, and are opened when a peer's is in its place.
+    /// Replicas that need a damaged segment, and are opened once a peer's copy replaces it.
     pub(super) waiting: BTreeSet<GroupId>,
-    /// They are being closed: until then they do not open.
+    /// Replicas being closed, which cannot be opened until that is done.
     pub(super) closing: BTreeSet<GroupId>,
 }
 
-/// How often one failed in a row, and when it was or is opened again.
+/// A replica's count of consecutive failures, and its reopening time.
 struct Fall {
     times: u32,
     back: Instant,
 }
 
-/// What a replica served in this boot.
+/// The marks that a replica served in this boot.
 struct Served {
     replica: ReplicaId,
-    /// Up to the failure before the last one.
+    /// The marks served up to the failure before the last one.
     marks: Option<Marks>,
-    /// The one that failed last: until it is closed it may serve more.
+    /// The handle of the instance that failed last, which may serve more until it is closed.
     last: Option<Handle>,
 }
 
 impl Restarts {
-    /// A replica failed; for how long it stays out.
+    /// Records a replica's failure and returns the pause before it is reopened.
     pub(super) fn fell(&mut self, group: GroupId, now: Instant) -> Duration {
         let fall = self.falls.entry(group).or_insert(Fall { times: 0, back: now });
         if now.saturating_duration_since(fall.back) > STEADY {
@@ -64,13 +64,13 @@ impl Restarts {
         pause
     }
 
-    /// Another replica takes its place.
+    /// Records a replica as damaged and due for replacement.
     pub(super) fn lost(&mut self, group: GroupId, replica: ReplicaId, why: String) {
         self.falls.remove(&group);
         self.damaged.insert(group, (replica, why));
     }
 
-    /// Its replica is removed: what was said of it concerns no other.
+    /// Forgets a removed replica, so that its failures do not affect a successor.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.falls.remove(&group);
         self.served.remove(&group);
@@ -78,23 +78,23 @@ impl Restarts {
         self.waiting.remove(&group);
     }
 
-    /// Which ones stay out.
+    /// Returns the groups whose replica is still in its back-off.
     pub(super) fn out(&self, now: Instant) -> BTreeSet<GroupId> {
         self.falls.iter().filter(|(_, fall)| fall.back > now).map(|(group, _)| *group).collect()
     }
 
-    /// When the next one of those comes back that stayed out at `then`.
+    /// Returns the earliest end of a back-off after `then`.
     pub(super) fn next(&self, then: Instant) -> Option<Instant> {
         self.falls.values().map(|fall| fall.back).filter(|back| *back > then).min()
     }
 
-    /// A replica failed that served something.
+    /// Keeps a failed replica's handle, to remember the marks it served.
     pub(super) fn keep(&mut self, group: GroupId, replica: ReplicaId, handle: Handle) {
         let marks = self.served(group, replica);
         self.served.insert(group, Served { replica, marks, last: Some(handle) });
     }
 
-    /// What a replica served before it failed in this boot. Ask when it is closed.
+    /// Returns the marks that a replica served before it failed in this boot. Call once it is closed.
     pub(super) fn served(&mut self, group: GroupId, replica: ReplicaId) -> Option<Marks> {
         let served = self.served.get_mut(&group).filter(|served| served.replica == replica)?;
         if let Some(last) = served.last.take().map(|handle| handle.marks()) {

@@ -1,9 +1,9 @@
 //! Retention and expiry: leaders propose, every replica removes the files behind what was trimmed.
 //!
-//! - By time: records that came longer ago than the topic's `retention.ms` are out of the log at the next look, entry by entry. What
-//!   counts is when they came, by the stamp that the leader gave their entry; what producers write as a timestamp does not.
+//! - By time: entries older than the topic's `retention.ms` leave the log at the next check. Their age comes from the
+//! stamp that the leader gave the entry, not from the timestamps that producers write.
 //! - By bytes: the oldest segments go, as long as those behind them hold `retention.bytes`.
-//! - What a queue of the topic has not settled stays, up to `retention.hold.bytes`, unless `retention.hold` is `none`.
+//! - Records that a queue of the topic has not settled stay, up to `retention.hold.bytes`, unless `retention.hold` is `none`.
 //! - Files go whole, on each replica by itself: a segment goes when all of it lies below the log start.
 //! - The logs of the controller and of group coordinators keep nothing below their newest checkpoint at a segment's boundary.
 //!
@@ -52,7 +52,7 @@ pub(super) async fn run(
     }
 }
 
-/// Without a time nothing goes by time.
+/// Applies retention to one replica. Without `now_ms` nothing expires by time.
 async fn look(
     hosted: &Hosted,
     metadata: &Metadata,
@@ -76,7 +76,7 @@ async fn look(
     if marks.log_start > 0 { hosted.raft.compact(marks.log_start).await } else { Ok(()) }
 }
 
-/// Records that were in a queue for longer than it wants them leave it.
+/// Expires records that have exceeded their queue's time to live.
 async fn expire(hosted: &Hosted, handle: &Handle, metadata: &Metadata, now_ms: Option<u64>) -> io::Result<()> {
     let (Some(topic), Some(now_ms)) = (metadata.topic(handle.partition().topic), now_ms) else { return Ok(()) };
     for (_, queue) in topic.settings.queues() {

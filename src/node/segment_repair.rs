@@ -26,9 +26,9 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 const EVERY: Duration = Duration::from_millis(500);
-/// One page of entries from a peer.
+/// The timeout for fetching one page of entries from a peer.
 const ASK: Duration = Duration::from_secs(5);
-/// Payload bytes of a page, but for a larger entry.
+/// Limit on a page's payload bytes, unless a single entry is larger.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Asks for entries `from..to` of a group.
@@ -42,7 +42,7 @@ pub(crate) struct Wanted {
     pub(crate) to: u64,
 }
 
-/// The first of them; none when this node does not have them.
+/// A prefix of the requested entries; empty if this node does not have them.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Page {
     #[serde(rename = "e", default)]
@@ -189,7 +189,7 @@ fn say(manager: &ReplicaManager, controller: &Controller, mending: impl Iterator
     }
 }
 
-/// What came of asking for a segment.
+/// The outcome of an attempt to repair a segment.
 enum Outcome {
     Mended,
     /// Some node has not answered, or cannot read it either.
@@ -232,7 +232,7 @@ async fn mend(
     if gone == others.len() { Outcome::Gone } else { Outcome::NotYet }
 }
 
-/// What a peer has of a range.
+/// The result of fetching a range of entries from a peer.
 enum Fetched {
     All(Vec<Applied>),
     None,

@@ -1,4 +1,4 @@
-//! What a node does by itself: finds its cluster, registers, follows the metadata, watches over itself.
+//! A node's start-up and background tasks: finding its cluster, registering, following the metadata, and watching for failures.
 
 use super::{
     Failure, NodeError,
@@ -30,7 +30,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// One try of a command at start; it is repeated until it works.
+/// The timeout of one attempt at a start-up command, which is retried until it succeeds.
 const EXECUTE: Duration = Duration::from_secs(5);
 const MEASURE: Duration = Duration::from_secs(1);
 
@@ -52,7 +52,7 @@ pub(super) struct Startup {
 }
 
 impl Startup {
-    /// Starts all of it on the current arbiter.
+    /// Starts the node's background tasks on the current arbiter.
     pub(super) fn begin(self, mut failures: mpsc::UnboundedReceiver<FailedReplica>) {
         self.set_peers(&Metadata::default());
         let (directory, failure) = (self.directory.clone(), self.failure.clone());
@@ -94,7 +94,7 @@ impl Startup {
         });
     }
 
-    /// Runs a task of the node until it closes. A panic in it ends the node: what it was told is told once.
+    /// Runs a task until the node closes. A panic in it ends the node, because the events it received are not repeated.
     fn until_closed(&self, what: &'static str, task: impl Future<Output = ()> + 'static) {
         let (phases, failure) = (self.phases.clone(), self.failure.clone());
         self.env.spawn_local(async move {
@@ -108,7 +108,7 @@ impl Startup {
         });
     }
 
-    /// Runs a task that looks at what there is, again and again: after a panic it begins anew.
+    /// Runs a task that periodically inspects current state, restarting it after a panic.
     pub(super) fn keep<F: Future<Output = ()> + 'static>(
         &self,
         what: &'static str,
@@ -207,8 +207,8 @@ impl Startup {
         std::future::pending().await
     }
 
-    /// This node's replica of the controller group is damaged: another one takes its place. Without one the node would
-    /// never hear of that, so it asks for its id.
+    /// Replaces this node's damaged replica of the controller group. Without that replica the node gets no metadata, so it asks
+    /// the cluster for the new id.
     async fn replace_controller(&self, why: &str) -> Result<Group, NodeError> {
         let damaged = self.directory.group(controller::GROUP).map(|log| log.replica());
         self.manager.close(controller::GROUP).await;
@@ -257,7 +257,7 @@ impl Startup {
         Ok(())
     }
 
-    /// Gives the replica of the controller group that this node is to have.
+    /// Registers this node and returns the id of its replica of the controller group.
     async fn register(&self, register: RegisterNode) -> Result<ReplicaId, NodeError> {
         loop {
             match self.controller.execute(Command::RegisterNode(register.clone()), EXECUTE).await {
@@ -273,7 +273,7 @@ impl Startup {
         }
     }
 
-    /// Seeds from the config, everybody else from the metadata.
+    /// Sets the peers' addresses: seeds from the config, all others from the metadata.
     fn set_peers(&self, metadata: &Metadata) {
         let me = self.config.node.id;
         let mut peers: BTreeMap<_, _> = self

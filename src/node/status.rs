@@ -1,4 +1,4 @@
-//! What the HTTP pages of a node say.
+//! The content of a node's health and metrics pages.
 
 use super::{NodeError, replicas::ReplicaManager};
 use crate::{
@@ -27,7 +27,7 @@ pub(super) struct NodeHealth {
     pub(super) host: Host,
     pub(super) manager: ReplicaManager,
     pub(super) quic: Option<Arc<QuicNetwork>>,
-    /// Since when each arbiter has not turned, and how long it may.
+    /// The time since each arbiter last ran; `arbiter_age_max` is the limit.
     pub(super) ages: group::Arbiters,
     pub(super) arbiter_age_max: Duration,
     pub(super) gateway: Gateway,
@@ -38,7 +38,7 @@ pub(super) struct NodeHealth {
 }
 
 impl NodeHealth {
-    /// Reads what is not counted where it happens.
+    /// Samples the gauges that are not updated as events happen.
     fn measure(&self) {
         let metrics = &self.metrics;
         let metadata = self.controller.metadata();

@@ -26,14 +26,14 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Who waits for a command or a barrier of this partition.
+/// A request waiting for a command or a barrier of this partition.
 pub(super) enum Slot {
     /// One batch of a request.
     Batch(Rc<Waiting>),
     Barrier(ReplySlot<Result<(), Unavailable>>),
-    /// About records of a queue.
+    /// A command about records of a work queue.
     Queue(Pending),
-    /// The node's own, whose effect is seen in the marks or in the machine.
+    /// A command of the node itself, whose effect shows in the marks or in the machine.
     Own,
 }
 
@@ -41,7 +41,7 @@ pub(super) enum Slot {
 pub(super) struct Waiting {
     ack: AckLevel,
     batches: usize,
-    /// Where a planted bug says that the first batch goes.
+    /// The first batch's offset as predicted by a planted bug.
     guessed: Option<u64>,
     state: RefCell<State>,
 }
@@ -50,13 +50,13 @@ struct State {
     open: usize,
     flushed: usize,
     first: Option<Result<Produced, ProduceError>>,
-    /// Gone once answered; the permit goes with it when all batches are decided.
+    /// The reply slot, taken when answered. The permit is held until all batches are decided.
     slot: Option<ReplySlot<Result<Produced, ProduceError>>>,
     _permit: crate::runtime::BytePermit,
 }
 
 impl Waiting {
-    /// One batch is decided: the answer is the first refusal, else where the first batch went.
+    /// Records one batch's result. The answer is the first refusal, or else the first batch's position.
     fn decided(&self, result: Result<Produced, ProduceError>) {
         let mut state = self.state.borrow_mut();
         state.open -= 1;
@@ -75,7 +75,7 @@ impl Waiting {
         }
     }
 
-    /// One batch is on this replica's disk.
+    /// Records that one batch is on this replica's disk.
     fn flushed(&self, status: &Status) {
         let mut state = self.state.borrow_mut();
         state.flushed += 1;
@@ -97,20 +97,20 @@ fn produced(base_offset: Option<u64>, epoch: u64, level: AckLevel, status: &Stat
     Produced { base_offset, leader_epoch: epoch, level, quorum, voters: status.voters(), duplicate }
 }
 
-/// What one partition adds to its machine.
+/// The partition's replica logic: its state outside the replicated machine.
 pub(super) struct PartitionLogic {
     shared: Arc<Shared>,
     directory: Directory,
     metrics: Metrics,
     parked: Waiters,
     bytes_at_hw: u64,
-    /// What this replica served before it failed in this boot: it serves nothing again before it is there.
+    /// The marks that this replica served before it failed in this boot; it serves nothing until it reaches them again.
     served: Option<Marks>,
-    /// It leads, most replicas are damaged, and no majority answers: it keeps the role, as nobody else can have it.
+    /// Whether it leads while most replicas are damaged and no majority answers. It keeps the role, as no other replica can take it.
     stranded: bool,
     guesses: Guesses,
     env: Env,
-    /// Entries about queues that came to nothing.
+    /// Failed proposals about queues, still to be rolled back.
     undone: Vec<Undone>,
 }
 

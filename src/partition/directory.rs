@@ -5,7 +5,7 @@ use crate::types::TopicPartition;
 use arc_swap::ArcSwap;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Looked up by every request, without a lock; one writer (the node's reconciler). Clones share.
+/// The map of hosted partitions. Every request reads it without a lock; only the node's reconciler writes. Clones share.
 #[derive(Clone, Default)]
 pub struct Partitions {
     hosted: Arc<ArcSwap<BTreeMap<TopicPartition, Handle>>>,
@@ -18,7 +18,7 @@ impl Partitions {
         self.hosted.load().get(&partition).cloned()
     }
 
-    /// All of them, in order.
+    /// Returns all hosted partitions, in order.
     pub fn all(&self) -> Arc<BTreeMap<TopicPartition, Handle>> {
         self.hosted.load_full()
     }

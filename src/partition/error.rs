@@ -1,4 +1,4 @@
-//! What can go wrong, per operation, and how the native protocol says it.
+//! Errors of partition operations, and their refusals in the native protocol.
 
 use super::machine::Refusal;
 use crate::{
@@ -18,18 +18,18 @@ pub enum ProduceError {
     /// Another replica leads.
     #[error("this node does not lead the partition (leader: {})", or_unknown(leader))]
     NotLeader {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
-        /// In which epoch.
+        /// The leader's epoch.
         epoch: u64,
     },
-    /// Leads, but is not sure of its log yet.
+    /// This replica leads, but is not yet sure of its log.
     #[error("the leader of epoch {epoch} is not ready yet")]
     NotReady {
         /// Its epoch.
         epoch: u64,
     },
-    /// The machine does not take a batch.
+    /// The state machine refused a batch.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// No quorum answers; surely not appended.
@@ -41,9 +41,9 @@ pub enum ProduceError {
     /// The leader lost its role with the batches on their way: they may appear or not.
     #[error("leadership moved while the batches were on their way (leader now: {})", or_unknown(leader))]
     Unknown {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
-        /// In which epoch.
+        /// The leader's epoch.
         epoch: u64,
     },
     /// The replica has failed, was removed, or the node shuts down.
@@ -58,7 +58,7 @@ impl Lost for Result<super::Produced, ProduceError> {
 }
 
 impl ProduceError {
-    /// What it is for a request of which an earlier batch is in the log: nobody may take it for one that left nothing.
+    /// Adjusts the error for a request whose earlier batch is in the log, so that it does not claim that nothing was appended.
     pub(super) fn behind_an_appended_one(self) -> Self {
         match self {
             Self::NotLeader { leader, epoch } => Self::Unknown { leader, epoch },
@@ -67,7 +67,7 @@ impl ProduceError {
         }
     }
 
-    /// As the native protocol says it.
+    /// Converts the error to a refusal of the native protocol.
     pub fn refused(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
@@ -122,21 +122,21 @@ impl Advice for ProduceError {
     }
 }
 
-/// Why a read gives nothing.
+/// The reason why a read failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
-    /// Trimmed.
+    /// The offset is below the log start.
     #[error("offset {offset} is below the log start {log_start}")]
     OutOfRange {
-        /// What was asked.
+        /// The requested offset.
         offset: u64,
-        /// First offset there.
+        /// The first available offset.
         log_start: u64,
     },
     /// Not known here yet: a later leader or a lagging replica will know it.
     #[error("offset {offset} is above the high watermark {high_watermark} of this replica")]
     NotYet {
-        /// What was asked.
+        /// The requested offset.
         offset: u64,
         /// The next offset here.
         high_watermark: u64,
@@ -144,12 +144,12 @@ pub enum FetchError {
     /// This replica does not serve readers now.
     #[error("this node cannot serve the partition now (leader: {})", or_unknown(leader))]
     NotLeader {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
-        /// In which epoch.
+        /// The leader's epoch.
         epoch: u64,
     },
-    /// Leads, but is not sure of its log yet.
+    /// This replica leads, but is not yet sure of its log.
     #[error("the leader of epoch {epoch} is not ready yet")]
     NotReady {
         /// Its epoch.
@@ -158,21 +158,21 @@ pub enum FetchError {
     /// The bytes on disk do not check out.
     #[error("the log is damaged at offset {offset}: {why}")]
     Damaged {
-        /// Where.
+        /// The offset that could not be read.
         offset: u64,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
     /// The disk failed.
     #[error("reading the log failed: {why}")]
     Io {
-        /// The system's words.
+        /// The operating system's error message.
         why: String,
     },
 }
 
 impl FetchError {
-    /// As the native protocol says it.
+    /// Converts the error to a refusal of the native protocol.
     pub fn refused(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::OutOfRange { .. } => (Code::OffsetOutOfRange, None, 0),
@@ -207,15 +207,15 @@ impl Advice for FetchError {
     }
 }
 
-/// Why the leader could not show that it leads.
+/// The reason why a replica could not confirm its leadership.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     /// Another replica leads.
     #[error("this node does not lead (leader: {})", or_unknown(leader))]
     NotLeader {
-        /// Who leads, if known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
-        /// In which epoch.
+        /// The leader's epoch.
         epoch: u64,
     },
     /// No quorum answered in time.
@@ -226,7 +226,7 @@ pub enum Unavailable {
     Gone,
 }
 
-/// A leader that is gone answers nobody.
+/// A request dropped by a departed leader is answered with `NotLeader`.
 impl<T> Lost for Result<T, Unavailable> {
     fn lost() -> Self {
         Err(Unavailable::NotLeader { leader: None, epoch: 0 })
@@ -234,7 +234,7 @@ impl<T> Lost for Result<T, Unavailable> {
 }
 
 impl Unavailable {
-    /// As the native protocol says it.
+    /// Converts the error to a refusal of the native protocol.
     pub fn refused(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),

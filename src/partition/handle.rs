@@ -1,4 +1,4 @@
-//! What sessions see of a partition: marks and the tail without a message, everything else by one.
+//! The sessions' handle to a partition: marks and the tail cache are read directly, everything else is a message to its actor.
 
 use super::{
     actor::PartitionLogic,
@@ -36,20 +36,20 @@ use std::{
 #[derive(Clone)]
 pub struct Handle(Arc<Shared>);
 
-/// What a node gives to each of its replicas. Clones share.
+/// The resources that a node gives to each of its partition replicas. Clones share.
 #[derive(Clone)]
 pub struct PartitionContext {
     /// Time, tasks, randomness.
     pub env: Env,
-    /// Where the logs are.
+    /// The data directory that holds the logs.
     pub directory: Directory,
-    /// What the node counts.
+    /// The node's metrics.
     pub metrics: Metrics,
     /// Memory for the newest batches.
     pub tails: TailBudget,
 }
 
-/// What handle and actor share.
+/// State shared by the handle and the actor.
 pub(super) struct Shared {
     pub(super) partition: TopicPartition,
     pub(super) group: GroupId,
@@ -72,7 +72,7 @@ pub(super) const NO_QUEUE: u64 = u64::MAX;
 pub struct Produce {
     /// When to answer.
     pub ack: AckLevel,
-    /// What to append, in order: they go into one entry.
+    /// The batches to append, in order: they go into one entry.
     pub batches: Vec<Batch>,
     /// Their bytes in the produce pool; held to the answer.
     pub permit: BytePermit,
@@ -80,31 +80,31 @@ pub struct Produce {
     pub slot: ReplySlot<Result<Produced, ProduceError>>,
 }
 
-/// Batches are in the log as the level says.
+/// The acknowledgement of a produce: the batches are as durable as `level` says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Produced {
     /// Offset of the first record; absent below level `quorum`.
     pub base_offset: Option<u64>,
     /// The leader's epoch.
     pub leader_epoch: u64,
-    /// What is promised.
+    /// The acknowledgement level reached.
     pub level: AckLevel,
-    /// On the disks of so many …
+    /// The number of replicas guaranteed to have the batches on disk.
     pub quorum: u32,
-    /// … of so many voters.
+    /// The number of voters in the group.
     pub voters: u32,
     /// All batches were there already.
     pub duplicate: bool,
 }
 
-/// A wish to be woken.
+/// A request to be woken when a mark is reached.
 #[derive(Debug)]
 pub struct Park {
-    /// At which mark.
+    /// The mark to wait for.
     pub wake_at: WakeAt,
-    /// The epoch that the session saw in the marks: with another one waiting makes no sense.
+    /// The epoch that the session saw in the marks. If it has changed, the waiter is woken at once.
     pub epoch: u64,
-    /// Whom to wake.
+    /// The waiter to wake.
     pub waiter: Waiter,
 }
 
@@ -119,7 +119,7 @@ pub struct Served {
     pub max_timestamp: i64,
     /// Base offset, length and leader epoch.
     pub prefix: Bytes,
-    /// Everything behind them, shared with the log.
+    /// The rest of the batch, shared with the log.
     pub rest: Bytes,
 }
 
@@ -135,7 +135,7 @@ impl Served {
     }
 }
 
-/// What a read gives.
+/// The result of a read.
 pub enum Read {
     /// From memory. Never empty.
     Hot(Vec<Served>),
@@ -147,7 +147,7 @@ pub enum Read {
     Refused(FetchError),
 }
 
-/// An offset found by meaning.
+/// The offset that a position resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
     /// The offset; the high watermark when no record is that late.
@@ -169,7 +169,7 @@ pub(super) enum Request {
     Strand(bool),
     /// See `queue/`.
     Queue(queue::Request),
-    /// Up to where an epoch wrote.
+    /// Asks for the offset at which an epoch ended.
     EndOfEpoch(u64, ReplySlot<Result<Option<(u64, u64)>, Unavailable>>),
     /// Producers that are remembered.
     Producers(ReplySlot<Result<Vec<(Producer, u64)>, Unavailable>>),
@@ -177,7 +177,7 @@ pub(super) enum Request {
     Propose(Command),
     /// Forget producers that were silent for long, if there are any.
     Tidy(machine::ExpireProducers),
-    /// For tests of what follows.
+    /// Makes the turn panic, for tests of failure handling.
     #[cfg(any(test, feature = "testing"))]
     Panic,
 }
@@ -207,7 +207,7 @@ impl Handle {
         self.0.dying.load(Relaxed) > 0
     }
 
-    /// Which partition.
+    /// Returns the topic and partition.
     pub fn partition(&self) -> TopicPartition {
         self.0.partition
     }
@@ -277,8 +277,8 @@ impl Handle {
         self.ask(Request::Barrier).await
     }
 
-    /// The newest epoch at or below `epoch` that wrote, and the offset at which it ended; `None` while nothing is there. Only a leader
-    /// says so.
+    /// Returns the newest epoch at or below `epoch` that wrote records, and the offset at which it ended; `None` while the log is
+    /// empty. Only a leader answers.
     pub async fn end_of_epoch(&self, epoch: u64) -> Result<Option<(u64, u64)>, Unavailable> {
         self.ask(|slot| Request::EndOfEpoch(epoch, slot)).await
     }
@@ -297,7 +297,7 @@ impl Handle {
         }
     }
 
-    /// Finds an offset by meaning. Ask [`Handle::barrier`] first where it must not be stale.
+    /// Resolves a position to an offset. Call [`Handle::barrier`] first if the result must not be stale.
     pub async fn offset_at(&self, position: Position) -> Result<Found, FetchError> {
         let marks = self.marks();
         let offset = match position {
@@ -384,17 +384,17 @@ impl Handle {
         (Self(shared), replica_handle)
     }
 
-    /// Its log is open: cold reads may begin.
+    /// Records that the log is open, which allows reads from disk.
     pub(crate) fn opened(&self, raft: highwater_raft::group::Group) {
         assert!(self.0.raft.set(raft).is_ok(), "a replica is opened once");
     }
 
-    /// Has silent producers forgotten, if there are any and this replica leads.
+    /// Expires idle producers, if there are any and this replica leads.
     pub(crate) fn tidy(&self, expire: machine::ExpireProducers) {
         self.0.address.send(Request::Tidy(expire));
     }
 
-    /// Makes the replica's next turn panic: only for tests of what follows.
+    /// Makes the replica's next turn panic; only for tests of failure handling.
     #[cfg(any(test, feature = "testing"))]
     pub fn panic(&self) {
         self.0.address.send(Request::Panic);

@@ -3,7 +3,7 @@
 use crate::{limits, types::NodeId};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-/// What a replica is.
+/// A replica's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// It leads the epoch of the marks.
@@ -25,16 +25,16 @@ pub struct Marks {
     pub bytes_at_hw: u64,
     /// The leader's epoch: Raft's term.
     pub epoch: u64,
-    /// What this replica is.
+    /// This replica's role.
     pub role: Role,
-    /// Leader: the first entry of its epoch is applied. Follower: it is open, and where it was before it
-    /// failed in this boot. Else nothing is served.
+    /// Whether the replica serves: a leader once the first entry of its epoch is applied; a follower once it is open and has
+    /// regained its position from before any failure in this boot.
     pub ready: bool,
-    /// Who leads, if known.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
 }
 
-/// The atomics.
+/// The marks, stored as atomics.
 ///
 /// Rising marks are stored from the highest to the lowest and read from the lowest to the highest, so that a reader
 /// never sees them out of order. Epoch and role are one word: a session that saw the new epoch with the old role would park
@@ -44,13 +44,13 @@ pub(super) struct MarkCells {
     log_start: AtomicU64,
     high_watermark: AtomicU64,
     bytes_at_hw: AtomicU64,
-    /// 0 is nobody.
+    /// The leader's node id; 0 for none.
     leader: AtomicU32,
     /// Bit 0 ready, bits 1–2 role, 0 while never written; the epoch above them.
     standing: AtomicU64,
 }
 
-/// Below the epoch in the word that it shares with role and readiness.
+/// The number of low bits in `standing` that hold role and readiness, below the epoch.
 const STANDING_BITS: u32 = 3;
 
 const _: () = assert!(limits::TERM_MAX < u64::MAX >> STANDING_BITS);

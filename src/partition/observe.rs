@@ -1,4 +1,4 @@
-//! What a partition's replica does that no client sees: marks as they are published, waiters and their wake-ups.
+//! Trace events for partition activity that no client sees: published marks, waiters and their wake-ups.
 
 use super::{
     handle::Shared,
@@ -9,7 +9,7 @@ use highwater_raft::observe::TARGET;
 
 pub(super) use highwater_raft::observe::reached;
 
-/// Marks were published.
+/// Traces published marks.
 #[inline]
 pub(super) fn marks(shared: &Shared, marks: &Marks) {
     let (group, partition, replica) = (shared.group.0, shared.partition.partition, shared.replica.0);
@@ -24,7 +24,7 @@ pub(super) fn marks(shared: &Shared, marks: &Marks) {
     );
 }
 
-/// A waiter came.
+/// Traces the parking of a waiter.
 #[inline]
 pub(super) fn parked(shared: &Shared, wake_at: WakeAt, token: u64) {
     let (group, partition) = (shared.group.0, shared.partition.partition);
@@ -35,13 +35,13 @@ pub(super) fn parked(shared: &Shared, wake_at: WakeAt, token: u64) {
     tracing::trace!(target: TARGET, fact = "parked", group, partition, token, by_bytes, mark);
 }
 
-/// A waiter went by itself.
+/// Traces the cancellation of a waiter.
 #[inline]
 pub(super) fn unparked(shared: &Shared, token: u64) {
     tracing::trace!(target: TARGET, fact = "unparked", group = shared.group.0, token);
 }
 
-/// A waiter was woken.
+/// Traces a wake-up.
 #[inline]
 pub(super) fn woken(shared: &Shared, woken: &Wakeup) {
     let ready = woken.why == Why::Ready;

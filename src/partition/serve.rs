@@ -1,4 +1,4 @@
-//! Batches between the log and readers: where they lie in an entry, and how they are given their place.
+//! Serving batches from the log: locating them in an entry, and stamping them with offset and epoch.
 //!
 //! The note that apply leaves beside an entry, one item per batch that is served:
 //! ```text
@@ -35,7 +35,7 @@ pub(super) fn note(offset: u64, items: &[Item]) -> Bytes {
     out.freeze()
 }
 
-/// The batch of an item.
+/// Prepares an item's batch for serving, with its base offset and leader epoch.
 pub(super) fn place(item: Item, batch: &Bytes, epoch: u64) -> Served {
     let epoch = u32::try_from(epoch).expect("terms above 2^31 are refused");
     let (prefix, rest) = batch::place(batch, item.base_offset, epoch);
@@ -81,7 +81,7 @@ pub(super) fn batches(entries: &[Applied], offset: u64, end: u64, bytes_max: usi
     Ok(out)
 }
 
-/// The fuzz target of notes. Promises of entries whose place and terms are sound: what is served lies in its entry, and reading ends.
+/// Fuzzes notes. For entries with valid offsets and terms, checks that served batches lie within their entry and that reading ends.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn fuzz(entries: &[Applied]) {
     let place = |applied: &Applied| applied.stamp.offset.max(applied.stamp.offset_end);

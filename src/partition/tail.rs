@@ -24,9 +24,9 @@ use std::{
 };
 
 const SLOTS: usize = 256;
-/// A chunk takes no more batches then: what goes at once is small, also where batches are large.
+/// The size at which a chunk is full, which keeps each eviction small even with large batches.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// What an empty chunk takes.
+/// The memory used by an empty chunk.
 const CHUNK_BYTES_MIN: u64 = (SLOTS * size_of::<OnceLock<Served>>()) as u64;
 
 /// Bytes that all tails of a node share. Clones share.
@@ -41,7 +41,7 @@ struct Budget {
 }
 
 impl TailBudget {
-    /// For tails of `limit` bytes together.
+    /// Creates a budget of `limit` bytes for all tails together.
     pub fn new(limit: u64) -> Self {
         Self(Arc::new(Budget { limit, used: AtomicU64::new(0), order: Mutex::default() }))
     }
@@ -150,7 +150,7 @@ impl Tail {
         Some(chunk)
     }
 
-    /// Gives the budget back what these held.
+    /// Returns the bytes of these chunks to the budget.
     fn gone<'a>(&self, chunks: &'a [Arc<Chunk>]) -> &'a [Arc<Chunk>] {
         let bytes = chunks.iter().map(|chunk| chunk.bytes.load(Ordering::Relaxed)).sum();
         self.budget.0.used.fetch_sub(bytes, Ordering::Relaxed);
@@ -180,7 +180,7 @@ impl TailLog {
         Self(Arc::new(Tail { chunks: ArcSwap::default(), writing: Mutex::new(()), budget }))
     }
 
-    /// Appends a batch. What does not follow the last one starts the tail anew.
+    /// Appends a batch. If it does not follow the last one, the tail starts anew.
     pub(super) fn push(&self, served: Served) {
         let budget = &self.0.budget;
         if let Some(chunk) = self.0.append(served) {

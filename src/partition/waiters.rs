@@ -1,10 +1,10 @@
-//! Who waits for which mark. **The wake-up rule:**
+//! The table of fetches waiting for a partition's watermark. **The wake-up rule:**
 //!
 //! 1. One actor is the only writer of a partition's marks *and* of this table; both change in the same turn.
 //! 2. Advance: store the marks, answer acks, then take out every waiter whose mark is reached and fire it.
 //! 3. Park: **compare first, insert second.** A session that read an old mark is woken in the same turn.
 //! 4. A wake-up is one-shot, idempotent and carries the waiter's token; it is a hint: the session decides from the marks.
-//! 5. Whatever makes waiting pointless wakes everybody: role, term, log start, deletion, shutdown.
+//! 5. Any change that makes waiting pointless wakes all waiters: role, term, log start, deletion, shutdown.
 //! 6. A dropped [`Waiter`] wakes from its `Drop`: a `Park` lost in a mailbox is heard of.
 //!
 //! **Invariant:** at the end of a turn no parked waiter is satisfied by the marks.
@@ -19,7 +19,7 @@ use std::{
     sync::Arc,
 };
 
-/// Which mark a waiter waits for.
+/// The mark that a waiter waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WakeAt {
     /// `bytes_at_hw` has reached this.
@@ -46,21 +46,21 @@ pub enum Why {
 pub struct Wakeup {
     /// The waiter's token.
     pub token: u64,
-    /// Why.
+    /// The reason for the wake-up.
     pub why: Why,
 }
 
 /// Takes wake-ups for a session. Called in a partition's turn: must only hand over.
 pub trait WakeTarget: Send + Sync + 'static {
-    /// At most [`limits::FIRES_PER_MESSAGE_MAX`] at a time.
+    /// Delivers wake-ups, at most [`limits::FIRES_PER_MESSAGE_MAX`] per call.
     fn wake(&self, wakeups: Vec<Wakeup>);
 }
 
-/// Whom to wake. The token is unique on the node, chosen by the session.
+/// A wake target with a token, which the session chooses and which is unique on the node.
 pub struct Waiter(Option<(Arc<dyn WakeTarget>, u64)>);
 
 impl Waiter {
-    /// A waiter behind `target`.
+    /// Creates a waiter that wakes `target`.
     pub fn new(target: Arc<dyn WakeTarget>, token: u64) -> Self {
         Self(Some((target, token)))
     }
@@ -70,7 +70,7 @@ impl Waiter {
         self.0.as_ref().map_or(0, |(_, token)| *token)
     }
 
-    /// Forgets it: its session asked for that.
+    /// Drops the waiter without waking it, at its session's request.
     pub fn forget(mut self) {
         self.0 = None;
     }
@@ -100,7 +100,7 @@ pub struct Waiters {
 }
 
 impl Waiters {
-    /// Compares, then inserts. `epoch_differs`: what the session assumed is over.
+    /// Parks a waiter, or wakes it if its mark is already reached or the session's epoch is out of date (`epoch_differs`).
     pub fn park(&mut self, wake_at: WakeAt, waiter: Waiter, bytes: u64, offset: u64, epoch_differs: bool) {
         let token = waiter.token();
         self.unpark(token);
@@ -133,7 +133,7 @@ impl Waiters {
         }
     }
 
-    /// The marks have risen to these: takes out all that are satisfied.
+    /// Queues wake-ups for all waiters that the new marks satisfy.
     pub fn advance(&mut self, bytes: u64, offset: u64) {
         for (map, mark) in [(&mut self.by_bytes, bytes), (&mut self.by_offset, offset)] {
             while let Some(first) = map.first_entry()
@@ -146,7 +146,7 @@ impl Waiters {
         }
     }
 
-    /// Waiting is pointless for all.
+    /// Queues wake-ups for all waiters, whatever their marks.
     pub fn fire_all(&mut self, why: Why) {
         self.places.clear();
         for map in [&mut self.by_bytes, &mut self.by_offset] {
@@ -163,7 +163,7 @@ impl Waiters {
         wakeups.wake();
     }
 
-    /// How many wait.
+    /// Returns the number of parked waiters.
     pub fn len(&self) -> usize {
         self.places.len()
     }
@@ -184,7 +184,7 @@ impl Waiters {
 #[derive(Default)]
 struct Wakeups {
     all: Vec<(Arc<dyn WakeTarget>, Vec<Wakeup>)>,
-    /// The place of each target, by its address: there is one per connection.
+    /// Each target's index in `all`, by its address; there is one target per connection.
     places: HashMap<usize, usize>,
 }
 

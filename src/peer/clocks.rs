@@ -1,4 +1,4 @@
-//! What time other nodes have: nobody knows by itself whether its own clock is right.
+//! Clock comparison with other nodes, since no node can tell alone whether its clock is right.
 
 use crate::{
     clock,
@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// An answer that takes longer says little of the time.
+/// The request's timeout; a slower answer says little about the time.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +25,7 @@ pub fn tell(now_ms: u64) -> Bytes {
     rmp_serde::to_vec_named(&Told { now_ms }).expect("plain values in memory always encode").into()
 }
 
-/// What the others said.
+/// The other nodes' clock readings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Others {
     /// By how many milliseconds the clock of each is ahead of this node's.

@@ -1,4 +1,4 @@
-//! Who leads what, which replicas are not well, and who is about to end: each node tells all others when its part changes, and asks them the same.
+//! Gossip of leaderships, replica health and shutdowns. When its own state changes, a node sends it to all others and gets theirs.
 
 use crate::{
     controller::{Controller, ReplicaTrouble},
@@ -11,11 +11,11 @@ use highwater_raft::GroupId;
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
 
-/// Changes within this time are told at once.
+/// The window in which changes are batched.
 const GATHER: Duration = Duration::from_millis(10);
-/// All is told again after this time: what was lost on the way is healed.
+/// The interval at which everything is sent again, to make up for lost messages.
 const AGAIN: Duration = Duration::from_secs(5);
-/// An answer that takes longer is not waited for.
+/// The timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ pub(crate) struct Led {
     /// Groups whose replica at the sender is not well, and how.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) replica_health: Vec<(u64, u8)>,
-    /// The sender is about to end: nobody hands it a lead.
+    /// Whether the sender is shutting down, and must not be handed leaderships.
     #[serde(rename = "e", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) ending: bool,
     /// The sender takes no records: it has too little free space.
@@ -35,7 +35,7 @@ pub(crate) struct Led {
     /// Replicas that the sender has memory for; 0 when it does not say.
     #[serde(rename = "m", default, skip_serializing_if = "is_zero")]
     pub(crate) room: u32,
-    /// What the sender's release knows.
+    /// The feature level of the sender's release.
     #[serde(rename = "l", default, skip_serializing_if = "is_zero")]
     pub(crate) level: u32,
     /// Where Kafka's clients reach the sender.
@@ -97,7 +97,7 @@ pub fn exchange(controller: &Controller, from: NodeId, told: &Bytes) -> Bytes {
     led(controller)
 }
 
-/// Tells all others, for as long as the node lives.
+/// Gossips with all other nodes, for as long as this one lives.
 pub async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, env: Env) {
     let mut changed = controller.leaders().changed();
     let mut told = Bytes::new();

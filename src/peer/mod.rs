@@ -25,12 +25,12 @@ use highwater_raft::{
 };
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
-/// Asks other nodes. Clones share.
+/// The client side of broker-to-broker requests. Clones share.
 #[derive(Clone)]
 pub struct Peers(Host);
 
 impl Peers {
-    /// Over this host.
+    /// Creates a client that sends through `host`.
     pub fn new(host: Host) -> Self {
         Self(host)
     }
@@ -64,10 +64,10 @@ impl PeerClient for Peers {
     }
 }
 
-/// What a service is answered with that stands above this layer.
+/// The handler of a service that is implemented in a higher layer.
 pub type Answer = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
-/// Answers other nodes.
+/// The server side of broker-to-broker requests.
 pub struct PeerServer {
     controller: Controller,
     partitions: Partitions,

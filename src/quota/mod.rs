@@ -1,11 +1,11 @@
-//! Who may use how much. Now: three pools of bytes that a request is admitted to before its bytes are kept.
+//! Memory quotas: three pools of bytes, to which a request is admitted before its bytes are kept.
 //!
 //! **Invariants**
 //! - Overload of produce or of answers never blocks control requests: they have a pool of their own.
-//! - A request holds what has come of it, not what it announces: slow lines hold little.
+//! - A request holds only the bytes that have arrived, not all it announces, so slow connections hold little.
 //! - Once half of a pool is taken no connection has more than its share of it ([`Pools::of_connection`]).
 //!
-//! Comes later: rates per principal and per topic, throttle times in answers.
+//! Not supported: rates per principal and per topic, and throttle times for them in answers.
 
 mod memory;
 
@@ -37,7 +37,7 @@ pub struct Pools {
 }
 
 impl Pools {
-    /// As the config says.
+    /// Creates the pools with the configured sizes.
     pub fn new(config: &config::Pools) -> Self {
         Self {
             produce: BytePool::new("produce", config.produce_bytes),
@@ -74,7 +74,7 @@ impl Pools {
     }
 }
 
-/// As a refusal says it.
+/// Converts a full pool to an `Overloaded` refusal.
 pub fn overloaded(full: &PoolFull) -> Refused {
     Refused::new(Code::Overloaded, format!("{full}; {}", full.advice()))
 }

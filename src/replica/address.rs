@@ -1,10 +1,10 @@
-//! Where messages to a replica go: to whichever actor holds it now.
+//! The address of a replica, which follows whichever actor currently holds it.
 
 use actix::{Message, Recipient};
 use arc_swap::ArcSwapOption;
 use std::sync::Arc;
 
-/// A request on its way to a replica's actor. What is in it answers from `Drop` when the actor is gone.
+/// A request on its way to a replica's actor. If the actor is gone, its reply slot answers from `Drop`.
 pub struct Envelope<R>(pub R);
 
 impl<R> Message for Envelope<R> {
@@ -34,7 +34,7 @@ impl<R: Send + 'static> ActorAddress<R> {
         }
     }
 
-    /// Requests go there from now on.
+    /// Directs future requests to `to`.
     pub fn readdress(&self, to: Option<Recipient<Envelope<R>>>) {
         self.0.store(to.map(Arc::new));
     }

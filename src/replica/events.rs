@@ -1,7 +1,7 @@
 //! Events for a replica, from any thread, kept over changes of role.
 //!
-//! **Invariant:** what only opens the proposal queue or answers who waits for a flush makes no turn of its own unless somebody waits
-//! for it: such news is *calm*, and taken by the next turn, whatever that one is for.
+//! **Invariant:** an event that only opens the proposal queue or reports a flush triggers no turn unless something waits for it.
+//! Such *calm* events are handled by the next turn, whatever its cause.
 
 use crate::runtime::Wake;
 use highwater_raft::group::{BarrierError, Event, Owner};
@@ -21,7 +21,7 @@ struct Notes {
     events: VecDeque<Note>,
     /// Last entry on this replica's disk, if no turn has taken it yet.
     flushed: Option<u64>,
-    /// Calm news is waited for.
+    /// Whether calm events trigger a turn.
     eager: bool,
 }
 
@@ -62,7 +62,7 @@ impl EventQueue {
         }
     }
 
-    /// Whether calm news that comes from now on, or came meanwhile, wants a turn.
+    /// Sets whether calm events trigger a turn, including those already queued.
     pub(super) fn be_eager(&self, eager: bool) {
         let missed = match &mut *self.lock() {
             Some(notes) => {
@@ -80,7 +80,7 @@ impl EventQueue {
         self.lock().as_mut()?.events.pop_front()
     }
 
-    /// Up to where entries came to this replica's disk since it was last asked.
+    /// Takes the highest index flushed to this replica's disk since the last call.
     pub(super) fn flushed(&self) -> Option<u64> {
         self.lock().as_mut()?.flushed.take()
     }
@@ -94,7 +94,7 @@ impl EventQueue {
         self.push(Note::Close);
     }
 
-    /// Nothing is taken any more; what was there is dropped.
+    /// Drops the queued events and refuses further ones.
     pub(super) fn end(&self) {
         let rest = self.lock().take();
         drop(rest);

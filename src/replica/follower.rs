@@ -74,7 +74,7 @@ impl<D: ReplicaLogic> Handler<Turn> for FollowerActor<D> {
     }
 }
 
-/// One timer per actor: the next turn that is wanted whatever comes.
+/// Sets the actor's single timer, which triggers a turn at `next` even if no message arrives.
 pub(super) fn set_timer<A>(timer: &mut Option<(Instant, SpawnHandle)>, next: Option<Instant>, context: &mut Context<A>)
 where
     A: Actor<Context = Context<A>> + Handler<Turn>,
@@ -91,7 +91,7 @@ where
     });
 }
 
-/// A panic of a turn, in words.
+/// Formats a turn's panic as a failure message.
 pub(super) fn panicked(panic: &(dyn Any + Send)) -> String {
     format!("its turn panicked: {}", runtime::words(panic))
 }

@@ -76,7 +76,7 @@ impl<D: ReplicaLogic> Handler<Turn> for LeaderActor<D> {
 }
 
 impl<D: ReplicaLogic> Replica<D> {
-    /// To the actor that comes next, or to the end.
+    /// Hands the replica to its next actor, or ends it.
     pub(super) fn go_on(self, then: Then) {
         match then {
             Then::Stay | Then::HandOver if self.status.leading => LeaderActor::start(self),
@@ -86,7 +86,7 @@ impl<D: ReplicaLogic> Replica<D> {
         }
     }
 
-    /// Nobody takes requests or events any more; what waits is answered from its `Drop`.
+    /// Stops taking requests and events; those still waiting are answered from their `Drop`.
     pub(super) fn end(mut self, failed: Option<String>) {
         self.ended = true;
         self.let_go();

@@ -1,4 +1,4 @@
-//! Who leads which group, as far as this node knows: from its own replicas, and from what other nodes tell.
+//! The leader of each Raft group, as this node knows it from its own replicas and from other nodes' reports.
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;
@@ -11,13 +11,13 @@ use tokio::sync::watch;
 /// A group's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// Which node; `None` while nobody is known to lead `epoch`.
+    /// The leading node; `None` while no leader of `epoch` is known.
     pub node: Option<NodeId>,
     /// Its epoch: Raft's term.
     pub epoch: u64,
 }
 
-/// The table. A hint for clients; nothing rests on it. Clones share.
+/// The table of known leaders. Only a hint for clients; correctness does not depend on it. Clones share.
 #[derive(Clone)]
 pub struct Leaders(Arc<Table>);
 
@@ -29,12 +29,12 @@ struct Table {
 #[derive(Default)]
 struct Known {
     groups: BTreeMap<GroupId, Leader>,
-    /// Led by this node, in epochs in which it hears no majority.
+    /// The groups that this node leads without hearing a majority, with their epochs.
     doubted: BTreeMap<GroupId, u64>,
 }
 
 impl Known {
-    /// As others are told it: a leader that may be none any more is none.
+    /// Iterates over the leaders as reported to others: a doubted leader counts as none.
     fn told(&self) -> impl Iterator<Item = (GroupId, Leader)> {
         self.groups.iter().map(|(group, leader)| (*group, self.doubt(*group, *leader)))
     }
@@ -56,7 +56,7 @@ impl Leaders {
         self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes what was heard; an older epoch, or the same one without a node, changes nothing.
+    /// Records a reported leader; an older epoch, or the same one without a node, changes nothing.
     pub fn note(&self, group: GroupId, node: Option<NodeId>, epoch: u64) {
         let changes = {
             let mut known = self.known();
@@ -84,12 +84,12 @@ impl Leaders {
         self.known().told().filter_map(led).collect()
     }
 
-    /// All that is known.
+    /// Returns the leaders of all known groups.
     pub fn all(&self) -> BTreeMap<GroupId, Leader> {
         self.known().told().collect()
     }
 
-    /// The groups, with epochs, that this node leads without hearing a majority: nobody is sent to it for them.
+    /// Sets the groups, with epochs, that this node leads without hearing a majority. No client is directed here for them.
     pub fn doubt(&self, groups: &BTreeMap<GroupId, u64>) {
         let changes = {
             let mut known = self.known();
@@ -102,12 +102,12 @@ impl Leaders {
         }
     }
 
-    /// What [`Leaders::doubt`] was told last.
+    /// Returns the groups last passed to [`Leaders::doubt`].
     pub fn doubted(&self) -> BTreeMap<GroupId, u64> {
         self.known().doubted.clone()
     }
 
-    /// Something that is told beside this table has changed.
+    /// Notifies subscribers, for a change in data that is reported along with this table.
     pub fn stir(&self) {
         self.0.changed.send_modify(|count| *count += 1);
     }
@@ -117,7 +117,7 @@ impl Leaders {
         self.known().groups.remove(&group);
     }
 
-    /// Counts changes.
+    /// Subscribes to a counter of changes.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.changed.subscribe()
     }

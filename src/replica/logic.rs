@@ -1,4 +1,4 @@
-//! What partition, coordinator and controller add to a replicated machine.
+//! The logic that a partition, a coordinator or the controller adds to a replicated state machine.
 //!
 //! A turn (`turn.rs`) calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` after the last of all.
 //!
@@ -22,24 +22,24 @@ use highwater_raft::{
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// Partition, coordinator, controller. All methods run in the replica's turn and only enqueue, compute and hand over.
+/// The logic of a partition, coordinator or controller. All methods run in the replica's turn and only enqueue, compute and hand over.
 pub trait ReplicaLogic: Sized + Unpin + 'static {
-    /// The replicated rules. An empty one has applied nothing.
+    /// The replicated state machine. Its default has applied nothing.
     type Machine: Machine<Reply: std::fmt::Debug> + Default + Unpin;
     /// Messages to the replica's actor, whatever its role.
     type Request: Send + Unpin + 'static;
-    /// Who waits for a command or a barrier. Dies with the term.
+    /// A request waiting for a command or a barrier. Dropped when the term ends.
     type Slot: Unpin + 'static;
-    /// What else lives for one term as leader only.
+    /// Other leader state that lives for one term only.
     type Term: Unpin + 'static;
 
     /// The next offset: for the log's sparse index.
     fn offset(machine: &Self::Machine) -> u64;
 
-    /// A term as leader begins.
+    /// Starts a term as leader.
     fn promoted(&mut self, machine: &Self::Machine, status: &Status, out: &mut Outbox<Self>) -> Self::Term;
 
-    /// A request while leading. The leader may not be ready: `status` says it.
+    /// Handles a request as leader. The leader may not be ready yet; see `status`.
     fn lead(
         &mut self,
         term: &mut Self::Term,
@@ -49,19 +49,19 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
         out: &mut Outbox<Self>,
     );
 
-    /// A request while not leading.
+    /// Handles a request while not leading.
     fn follow(&mut self, machine: &Self::Machine, status: &Status, request: Self::Request);
 
-    /// An entry was applied, on any replica. What it gives goes beside the entry into the log.
+    /// Handles an applied entry, on any replica. The result is stored beside the entry in the log.
     fn applied(&mut self, machine: &Self::Machine, entry: &Entry<'_, Self>) -> Noted;
 
-    /// The machine was replaced by a checkpoint.
+    /// Reacts to the machine being replaced by a checkpoint.
     fn restored(&mut self, machine: &Self::Machine);
 
     /// Makes visible what this turn changed, before anybody is answered.
     fn publish(&mut self, machine: &Self::Machine, status: &Status);
 
-    /// Says what became of a command or barrier.
+    /// Reports the outcome of a command or barrier to its slot.
     fn answer(&mut self, slot: Self::Slot, outcome: Outcome<Self>, machine: &Self::Machine, status: &Status);
 
     /// Whether the slot is to be told of [`ReplicaLogic::flushed`] at once.
@@ -70,12 +70,12 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
         false
     }
 
-    /// The command of this slot is on this replica's disk, not yet on a quorum's.
+    /// Reports that this slot's command is on this replica's disk, though not yet on a quorum's.
     fn flushed(&mut self, slot: &mut Self::Slot, status: &Status) {
         let _ = (slot, status);
     }
 
-    /// Leader only: what entries of this turn ask for.
+    /// Carries out the side effects of this turn's entries; leader only.
     fn effects(
         &mut self,
         term: &mut Self::Term,
@@ -86,8 +86,8 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
         let _ = (term, machine, effects, out);
     }
 
-    /// After the acks, each turn: wake-ups, timers. `term` is there while leading. Gives the next instant at which a turn
-    /// is wanted whatever comes.
+    /// Handles wake-ups and timers, in each turn after the acks. `term` is present while leading. Returns the time at which
+    /// the next turn is due even if no message arrives.
     fn settle(
         &mut self,
         term: Option<&mut Self::Term>,
@@ -97,22 +97,22 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
         out: &mut Outbox<Self>,
     ) -> Option<Instant>;
 
-    /// The replica ends: says so to whoever reads or waits.
+    /// Tells readers and waiters that the replica is ending.
     fn gone(&mut self);
 }
 
-/// What a replica is.
+/// A replica's role and membership in its Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Status {
-    /// Its log is open, its machine what the log's checkpoint said.
+    /// Whether the log is open and the machine restored from its checkpoint.
     pub open: bool,
     /// Highest term seen.
     pub term: u64,
-    /// Who leads, if known.
+    /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// It is this replica.
+    /// Whether this replica leads.
     pub leading: bool,
-    /// And the first entry of the term is applied, and it hears a majority of the voters.
+    /// Whether it leads, has applied the first entry of its term, and hears a majority of the voters.
     pub ready: bool,
     /// Members: (node, votes), by replica id.
     pub members: BTreeMap<u64, (NodeId, bool)>,
@@ -129,7 +129,7 @@ impl Status {
             role.members.into_iter().map(|(id, member)| (id.0, (member.node.into(), member.voter))).collect();
     }
 
-    /// How many vote.
+    /// Returns the number of voters.
     pub fn voters(&self) -> u32 {
         u32::try_from(self.members.values().filter(|(_, votes)| *votes).count()).expect("a handful")
     }
@@ -142,19 +142,19 @@ impl Status {
 
 /// An applied entry.
 pub struct Entry<'a, D: ReplicaLogic> {
-    /// Where and when.
+    /// The entry's index, term and timestamp.
     pub at: At,
-    /// All of it: bodies of `commands` are slices of it.
+    /// The whole payload; the bodies of `commands` are slices of it.
     pub payload: &'a Payload,
     /// Where in the payload each body begins.
     pub positions: &'a [u32],
-    /// What was asked.
+    /// The entry's commands.
     pub commands: &'a [Command],
-    /// What the machine said, in the same order.
+    /// The machine's replies, in the same order.
     pub replies: &'a [<D::Machine as Machine>::Reply],
 }
 
-/// What apply says about an entry to the log.
+/// Data that apply stores beside an entry in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Noted {
     /// Highest record timestamp, milliseconds since 1970; `None` without records.
@@ -163,7 +163,7 @@ pub struct Noted {
     pub note: Bytes,
 }
 
-/// What became of a command or a barrier.
+/// The outcome of a command or a barrier.
 pub enum Outcome<D: ReplicaLogic> {
     /// Applied, with this reply.
     Applied(At, <D::Machine as Machine>::Reply),
@@ -192,7 +192,7 @@ impl<D: ReplicaLogic> std::fmt::Debug for Outcome<D> {
     }
 }
 
-/// What a logic wants done at the end of a turn.
+/// The proposals and barriers to issue at the end of a turn.
 pub struct Outbox<D: ReplicaLogic> {
     pub(super) commands: Vec<(Command, D::Slot)>,
     pub(super) barriers: Vec<D::Slot>,
@@ -210,7 +210,7 @@ impl<D: ReplicaLogic> Outbox<D> {
         self.commands.push((command, slot));
     }
 
-    /// What was proposed.
+    /// Iterates over the proposed commands.
     #[cfg(test)]
     pub fn commands(&self) -> impl Iterator<Item = &Command> {
         self.commands.iter().map(|(command, _)| command)

@@ -1,12 +1,12 @@
-//! What all replicated actors share: the value [`Replica`] over a machine, the leader and the follower actor that hold
-//! it in turn, the proposal queue in front of Raft, and who waits for which mark.
+//! The common core of all replicated actors: a [`Replica`] around a state machine, the leader and follower actors that hold
+//! it in turn, and the proposal queue in front of Raft.
 //!
 //! ```text
 //!  requests ─▶ mailbox ─────────┐                         ┌─▶ marks ─▶ acks ─▶ wake-ups ─▶ done
 //!  Raft's events ─▶ EventQueue ─┴▶ Turn: apply, decide ───┤
 //!                                                         └─▶ one proposal (term, n), if none waits for the log
 //! ```
-//! A [`ReplicaLogic`] (partition, coordinator, controller) gives the machine and what is its alone.
+//! A [`ReplicaLogic`] (partition, coordinator, controller) supplies the machine and its specific behaviour.
 //!
 //! **Invariants**
 //! - A replica is held by exactly one actor: `LeaderActor` for one term, or the follower. A change of role
@@ -49,7 +49,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// What the proposal queue needs of a Raft group.
+/// The operations of a Raft group that the proposal queue needs.
 pub trait Consensus: Send + Sync + 'static {
     /// See [`Group::propose`].
     fn propose(&self, proposal: u64, term: u64, payload: Payload);
@@ -68,7 +68,7 @@ impl Consensus for Group {
     }
 }
 
-/// Told when a replica has failed: a panic in its turn, or Raft's own failure.
+/// A callback for a replica's failure: a panic in its turn, or a failure of Raft.
 pub type OnFailed = Rc<dyn Fn(String)>;
 
 /// One replica of a group, as the broker sees it.
@@ -77,7 +77,7 @@ pub struct Replica<D: ReplicaLogic> {
     machine: D::Machine,
     sequence: ProposalSequence,
     status: Status,
-    /// By Raft it may lead: the first entry of the term is applied.
+    /// Whether Raft considers it a ready leader: the first entry of the term is applied.
     is_sure: bool,
     /// The term in which it hears no majority of its voters.
     deaf: Option<u64>,
@@ -93,20 +93,20 @@ pub struct Replica<D: ReplicaLogic> {
     identity: Identity,
 }
 
-/// What a replica is told at its start.
+/// The start-up parameters of a replica.
 #[derive(Clone)]
 pub struct Identity {
-    /// Of which group it is.
+    /// Its Raft group.
     pub group: GroupId,
-    /// Which of its replicas.
+    /// Its replica id.
     pub replica: ReplicaId,
-    /// Where it notes who leads.
+    /// The table in which it records the group's leader.
     pub leaders: Leaders,
-    /// Whom it tells when it has failed.
+    /// The callback for its failure.
     pub on_failed: OnFailed,
 }
 
-/// How the node holds a replica.
+/// The node's handle to a replica.
 #[derive(Clone)]
 pub struct ReplicaHandle {
     events: Arc<EventQueue>,
@@ -114,23 +114,23 @@ pub struct ReplicaHandle {
 }
 
 impl ReplicaHandle {
-    /// Whom Raft tells its events: give it to `Host::open`.
+    /// Returns the receiver of Raft's events, to pass to `Host::open`.
     pub fn owner(&self) -> Arc<EventQueue> {
         self.events.clone()
     }
 
-    /// `Host::open` has returned.
+    /// Gives the replica its Raft group, once `Host::open` has returned.
     pub fn opened(&self, consensus: Arc<dyn Consensus>) {
         assert!(self.consensus.set(consensus).is_ok(), "a replica is opened once");
         self.events.push(events::Note::Opened);
     }
 
-    /// The node hears no majority of the voters any more, or does again, while the replica leads `term`.
+    /// Tells the leader of `term` that the node has lost (`deaf`) or regained contact with a majority of the voters.
     pub fn deaf(&self, term: u64, deaf: bool) {
         self.events.push(events::Note::Deaf { term, deaf });
     }
 
-    /// Ends the replica's actor after its current turn; who waits is told.
+    /// Ends the replica's actor after its current turn; waiting requests are answered.
     pub fn close(&self) {
         self.events.close();
     }

@@ -1,11 +1,11 @@
-//! What a replica does that no client sees: entries applied, states at boundaries.
+//! Trace events for replica activity that no client sees: applied entries, and states at segment boundaries.
 
 use super::Identity;
 use highwater_raft::{group::Committed, observe::TARGET};
 
 pub(super) use highwater_raft::observe::reached;
 
-/// An entry was applied.
+/// Traces an applied entry.
 #[inline]
 pub(super) fn applied(identity: &Identity, entry: &Committed) {
     if highwater_raft::observe::is_on() {
@@ -15,7 +15,7 @@ pub(super) fn applied(identity: &Identity, entry: &Committed) {
     }
 }
 
-/// The machine's state at a boundary of segments, which is the same index on every replica.
+/// Traces the machine's state at a segment boundary, which has the same index on every replica.
 #[inline]
 pub(super) fn boundary(identity: &Identity, index: u64, state: &[u8]) {
     if highwater_raft::observe::is_on() {

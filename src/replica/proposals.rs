@@ -92,7 +92,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         !self.waiting.is_empty()
     }
 
-    /// The log has the proposal at `index`.
+    /// Records that the log has the proposal at `index`.
     pub(super) fn handed_over(&mut self, proposal: u64, index: u64) {
         if let Some(flying) = self.flying.iter_mut().find(|flying| flying.proposal == proposal) {
             flying.handed_over = true;
@@ -113,7 +113,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
             .flat_map(|flying| &mut flying.slots)
     }
 
-    /// Entry `n` of this term counted: its slots, in the order of its commands.
+    /// Takes the slots of this term's entry `n`, which apply accepted, in the order of its commands.
     pub(super) fn counted(&mut self, n: u64) -> Vec<D::Slot> {
         if sabotage::on(Bug::Unfenced) {
             let place = self.flying.iter().position(|flying| flying.n == n && !flying.failed);
@@ -124,7 +124,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         first.slots
     }
 
-    /// Entry `n` of this term was applied without counting.
+    /// Records that apply skipped entry `n` of this term.
     pub(super) fn skipped(&mut self, n: u64) {
         if let Some(flying) = self.flying.iter_mut().find(|flying| flying.n == n && !flying.failed) {
             flying.failed = true;
@@ -133,12 +133,12 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// Whether others are on their way beside this proposal.
+    /// Whether other proposals are in flight beside this one.
     pub(super) fn is_amid(&self, proposal: u64) -> bool {
         self.flying.len() > 1 && self.flying.iter().any(|flying| flying.proposal == proposal)
     }
 
-    /// The proposal is surely in no log.
+    /// Records that Raft refused the proposal, which is therefore in no log.
     pub(super) fn refused(&mut self, proposal: u64) {
         if let Some(flying) = self.flying.iter_mut().find(|flying| flying.proposal == proposal) {
             flying.failed = true;
@@ -147,7 +147,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// Nobody here knows the outcome of a proposal: this term proposes no more.
+    /// Stops proposing for this term, because a proposal's outcome is unknown.
     pub(super) fn give_up(&mut self) {
         self.over = true;
     }
@@ -158,7 +158,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.mending && !self.over && self.flying.iter().all(known)
     }
 
-    /// This replica still leads: everything that failed waits again, in front of all that came later.
+    /// Requeues all failed commands ahead of later ones, once leadership is confirmed.
     pub(super) fn mend(&mut self) {
         if !self.wants_barrier() {
             return;
@@ -174,7 +174,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// What surely was not applied (first), and what may have been (second); the proposal queue is empty.
+    /// Empties the queue. Returns the slots of commands that were certainly not applied, and of those that may have been.
     pub(super) fn drain(&mut self) -> (Vec<D::Slot>, Vec<D::Slot>) {
         let (failed, open): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.flying).into_iter().partition(|flying| flying.failed);

@@ -1,4 +1,4 @@
-//! Which entries count: `(term, n)`, decided in apply and checkpointed in front of the machine.
+//! The proposal sequence `(term, n)`, by which apply decides which entries count. It is checkpointed in front of the machine.
 //!
 //! ```text
 //!  proposed in term 7:  1  2  3  4  5      Raft may refuse 3 and take 4 and 5
@@ -42,7 +42,7 @@ impl ProposalSequence {
         if term == self.term { self.n } else { 0 }
     }
 
-    /// Puts itself in front of a machine's checkpoint.
+    /// Prepends the sequence to a machine's checkpoint.
     pub fn wrap(&self, machine: &Bytes) -> Bytes {
         let mut out = BytesMut::with_capacity(LEN + machine.len());
         out.put_u8(VERSION);
@@ -53,7 +53,7 @@ impl ProposalSequence {
         out.freeze()
     }
 
-    /// Takes it apart again.
+    /// Splits a checkpoint into the sequence and the machine's bytes.
     pub fn unwrap(mut bytes: Bytes) -> Result<(Self, Bytes), Damaged> {
         let damaged = |why: String| Damaged { what: "replica checkpoint", why };
         if bytes.len() < LEN {

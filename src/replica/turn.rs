@@ -19,14 +19,14 @@ use highwater_raft::{
 use std::{collections::VecDeque, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// What a leader has for one term.
+/// A leader's state for one term.
 pub(super) struct Leading<D: ReplicaLogic> {
     pub(super) term: u64,
     pub(super) state: D::Term,
     pub(super) proposals: ProposalQueue<D>,
-    /// Somebody asked for an answer as soon as this replica's disk has it; who does goes on to.
+    /// Whether any request wanted its answer at the local flush. Stays set, since more such requests are likely.
     flush_wanted: bool,
-    /// The last entry that came to this replica's disk in this term: what another one flushed may have been cut off since.
+    /// The last index flushed locally in this term; entries flushed in another term may have been truncated since.
     flushed: Option<u64>,
     barriers: Barriers<D>,
 }
@@ -34,9 +34,9 @@ pub(super) struct Leading<D: ReplicaLogic> {
 struct Barriers<D: ReplicaLogic> {
     round: u64,
     running: bool,
-    /// Answered by the round that runs.
+    /// The barriers that the running round will answer.
     asked: Vec<D::Slot>,
-    /// Came after it began.
+    /// The barriers that arrived after the round began.
     waiting: Vec<D::Slot>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct After {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Then {
     Stay,
-    /// The role or the term is another one.
+    /// The role or the term has changed.
     HandOver,
     /// Closed by the node.
     Close,
@@ -60,7 +60,7 @@ pub(super) enum Then {
 type Answers<D> = Vec<(<D as ReplicaLogic>::Slot, Outcome<D>)>;
 type Dones = Vec<(oneshot::Sender<AppliedAnswer>, AppliedAnswer)>;
 
-/// What a turn gathers before it acts.
+/// The work that a turn collects before it acts.
 struct Work<D: ReplicaLogic> {
     answers: Answers<D>,
     effects: Vec<<D::Machine as Machine>::Effect>,
@@ -69,7 +69,7 @@ struct Work<D: ReplicaLogic> {
     then: Then,
 }
 
-/// What apply said of an entry.
+/// The result of applying an entry.
 enum Verdict<D: ReplicaLogic> {
     Blank,
     Skipped { term: u64, n: u64 },
@@ -97,7 +97,7 @@ impl<D: ReplicaLogic> Leading<D> {
         self.barriers.waiting.extend(out.barriers);
     }
 
-    /// Everything that waits for something when the term ends.
+    /// Takes all waiting slots at the end of the term, each with its outcome.
     fn drain(&mut self, not: impl Fn() -> Outcome<D>, maybe: impl Fn() -> Outcome<D>) -> Answers<D> {
         let (surely_not, open) = self.proposals.drain();
         let barriers = self.barriers.asked.drain(..).chain(self.barriers.waiting.drain(..));
@@ -246,7 +246,7 @@ impl<D: ReplicaLogic> Replica<D> {
         }
     }
 
-    /// Who hears no majority may not be the leader any more.
+    /// Whether the leader may serve. If it hears no majority, it may have been replaced.
     fn is_ready(&self) -> bool {
         self.is_sure && self.deaf != Some(self.status.term)
     }

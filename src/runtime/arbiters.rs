@@ -21,7 +21,7 @@ use tokio::{
     time::Instant,
 };
 
-/// The arbiters of one node. Clones share.
+/// The actor threads (arbiters) of one node. Clones share.
 #[derive(Clone)]
 pub struct Arbiters(Arc<Kind>);
 
@@ -30,7 +30,7 @@ enum Kind {
     Own { arbiters: Vec<Arbiter>, beats: Beats, ended: Ended },
 }
 
-/// Who is told when an arbiter ends by itself.
+/// The callback for an arbiter that ends unexpectedly.
 type Ended = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
 
 /// A thread of actors.
@@ -43,7 +43,7 @@ type Begin = Box<dyn FnOnce() + Send>;
 #[derive(Clone)]
 struct Beats(Arc<(Instant, Vec<AtomicU64>)>);
 
-/// From beat to beat of an arbiter.
+/// The interval between an arbiter's heartbeats.
 const BEAT: Duration = Duration::from_millis(250);
 
 impl Beats {
@@ -75,7 +75,7 @@ pub enum ArbitersError {
     /// Its thread has ended.
     #[error("arbiter {arbiter} has stopped")]
     Stopped {
-        /// Which one.
+        /// The arbiter's index.
         arbiter: usize,
     },
 }
@@ -97,12 +97,12 @@ impl Advice for ArbitersError {
 }
 
 impl Arbiters {
-    /// Everything on the current thread, which must be in a `LocalSet`: the simulation, and tests.
+    /// Runs everything on the current thread, which must be in a `LocalSet`; for the simulation and tests.
     pub fn here() -> Self {
         Self(Arc::new(Kind::Here))
     }
 
-    /// `count` threads `name`-0, `name`-1, …
+    /// Starts `count` threads named `name`-0, `name`-1, …
     pub fn own(name: &str, count: usize) -> io::Result<Self> {
         let count = count.max(1);
         let ended = Ended::default();
@@ -123,7 +123,7 @@ impl Arbiters {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of arbiters.
     #[expect(clippy::len_without_is_empty, reason = "there is always one")]
     pub fn len(&self) -> usize {
         match &*self.0 {
@@ -132,8 +132,8 @@ impl Arbiters {
         }
     }
 
-    /// How long ago each arbiter last ran a task, for what vouches for them on another thread. In simulation one thread runs
-    /// everything: nothing to say.
+    /// Returns how long ago each arbiter last ran a task, for a liveness check on another thread. Empty in simulation, where one
+    /// thread runs everything.
     pub fn ages(&self) -> Vec<Duration> {
         match &*self.0 {
             Kind::Here => Vec::new(),
@@ -141,7 +141,7 @@ impl Arbiters {
         }
     }
 
-    /// Which arbiter `key` belongs to, for life.
+    /// Returns the arbiter for `key`; the mapping never changes.
     pub fn of(&self, key: u64) -> usize {
         let len = u64::try_from(self.len()).expect("a count of threads");
         // Fibonacci hashing: neighbouring groups of a topic land on different arbiters whatever their stride.
@@ -173,7 +173,7 @@ impl Arbiters {
         answered.await.map_err(|_| ArbitersError::Stopped { arbiter })
     }
 
-    /// Stops the threads. What still runs on them is dropped.
+    /// Stops the threads, dropping the tasks that still run on them.
     pub fn stop(&self) {
         if let Kind::Own { arbiters, .. } = &*self.0 {
             arbiters.iter().for_each(Arbiter::stop);
@@ -181,7 +181,7 @@ impl Arbiters {
     }
 }
 
-/// Lives on an arbiter's thread, and ends with it.
+/// A guard on an arbiter's thread that reports an unexpected end when dropped.
 struct Living {
     arbiter: usize,
     ended: Ended,
@@ -215,7 +215,7 @@ impl Arbiter {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether it still runs, and will call this.
+    /// Queues a closure for the thread. Returns false if it has stopped.
     fn begin(&self, begin: impl FnOnce() + Send + 'static) -> bool {
         self.queue().as_ref().is_some_and(|queue| queue.send(Box::new(begin)).is_ok())
     }
@@ -225,8 +225,8 @@ impl Arbiter {
     }
 }
 
-/// Starts an actor on the current arbiter, as a task of the node (so that a simulated crash drops it). One that panics is
-/// dropped: what others rely on tells them so from its `Drop`.
+/// Starts an actor on the current arbiter, as a task of the node (so that a simulated crash drops it). An actor that panics is
+/// dropped; its dependants learn of it through `Drop`.
 pub fn start<A: Actor<Context = Context<A>>>(env: &Env, create: impl FnOnce(&mut Context<A>) -> A) -> Addr<A> {
     let mut context = Context::new();
     let actor = create(&mut context);

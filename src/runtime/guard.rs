@@ -1,20 +1,20 @@
-//! What a node cannot do without: it starts again when a panic ends it, or the node ends with the reason. Nothing that
-//! others wait for ends in silence.
+//! Supervision of a node's essential tasks: after a panic the task restarts, or the node stops with the reason. No task that
+//! others wait for ends silently.
 
 use crate::clock;
 use futures_util::FutureExt as _;
 use highwater_raft::env::Env;
 use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
 
-/// From the first end to the next begin; doubled each time.
+/// The pause before the first restart; doubled each time.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Longest pause; what ran for longer has not ended before.
+/// The longest pause. A task that ran for longer than this resets the back-off.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Runs a task to its end. A panic becomes words.
+/// Runs a task to its end, catching a panic.
 ///
 /// # Errors
-/// Those words.
+/// The panic's message.
 pub async fn guard<T>(what: &'static str, task: impl Future<Output = T>) -> Result<T, String> {
     #[cfg(test)]
     let task = testing::mortal(what, task);
@@ -53,14 +53,14 @@ pub async fn keep<F: Future>(what: &'static str, mut begin: impl FnMut() -> F) -
     }
 }
 
-/// What a panic says.
+/// Extracts a panic's message.
 pub fn words(panic: &(dyn Any + Send)) -> String {
     let text =
         panic.downcast_ref::<&str>().map(ToString::to_string).or_else(|| panic.downcast_ref::<String>().cloned());
     text.unwrap_or_else(|| "without words".into())
 }
 
-/// Tests end what is guarded.
+/// Hooks by which tests kill guarded tasks.
 #[cfg(test)]
 pub mod testing {
     use std::{cell::RefCell, collections::BTreeMap};
@@ -71,12 +71,12 @@ pub mod testing {
         static GUARDED: RefCell<BTreeMap<&'static str, (usize, usize)>> = const { RefCell::new(BTreeMap::new()) };
     }
 
-    /// How often each has begun on this thread, and how many of it live.
+    /// Returns, by name, how many tasks have started on this thread and how many still run.
     pub fn guarded() -> BTreeMap<&'static str, (usize, usize)> {
         GUARDED.with_borrow(Clone::clone)
     }
 
-    /// Makes all panic that live and have this name.
+    /// Makes all running tasks of this name panic.
     pub fn kill(what: &'static str) {
         DOOMED.with(|doomed| doomed.send_replace(what));
     }

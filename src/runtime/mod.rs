@@ -1,4 +1,4 @@
-//! What actors need of actix and of the machine they run on: arbiters, turns, byte permits, reply slots, phases of a
+//! Runtime support for actors, on top of actix and the host: arbiters, turns, byte permits, reply slots, phases of a
 //! node's life, and the trait by which effects reach other nodes.
 //!
 //! **Invariants**

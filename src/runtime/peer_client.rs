@@ -1,4 +1,4 @@
-//! How effects reach other nodes: asked of a [`PeerClient`], which `peer/` implements.
+//! The client side of broker-to-broker requests: the [`PeerClient`] trait, which `peer/` implements.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -8,21 +8,21 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use std::time::Duration;
 
-/// What a broker asks another one.
+/// The kind of a broker-to-broker request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Service {
     /// Run a command of the controller.
     Execute = 1,
-    /// Who leads what you lead?
+    /// Gossip about the groups that a node leads.
     Leaders = 2,
-    /// Are you empty, and is your `[cluster]` section mine?
+    /// Ask a seed whether it is empty and has the same `[cluster]` section.
     Seed = 3,
-    /// Give applied entries of a group: a segment of mine is damaged.
+    /// Fetch applied entries of a group, to repair a damaged segment.
     Entries = 4,
-    /// What time is it with you?
+    /// Read the peer's wall clock.
     Clock = 5,
-    /// Append a batch to a partition that you lead.
+    /// Append a batch to a partition that the peer leads.
     Append = 6,
     /// Give log start and high watermark of partitions.
     Marks = 7,
@@ -50,21 +50,21 @@ pub trait PeerClient: Send + Sync + 'static {
     fn others(&self) -> Vec<NodeId>;
 }
 
-/// Why there is no answer.
+/// The failure of a broker-to-broker request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerClientError {
-    /// It was not sent.
+    /// The request was not sent.
     #[error("node {node} cannot be reached")]
     Unreachable {
-        /// Which node.
+        /// The node's id.
         node: NodeId,
     },
-    /// It may have been served.
+    /// No answer came; the request may have been served.
     #[error("node {node} gave no answer: {why}")]
     NoAnswer {
-        /// Which node.
+        /// The node's id.
         node: NodeId,
-        /// What happened.
+        /// The cause.
         why: String,
     },
 }

@@ -21,7 +21,7 @@ pub struct BytePool {
 struct Pool {
     name: &'static str,
     limit: u64,
-    /// In order: what is given back goes to who waits longest, and nobody who came later takes it.
+    /// The free bytes. Fair: returned bytes go to the longest waiter, never to a later arrival.
     free: Semaphore,
     refused: AtomicU64,
 }
@@ -36,7 +36,7 @@ struct Share {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{wanted} bytes wanted of the {pool} pool, {taken} of {limit} are taken")]
 pub struct PoolFull {
-    /// Which pool.
+    /// The pool's name.
     pub pool: &'static str,
     /// Bytes wanted.
     pub wanted: u64,
@@ -107,7 +107,7 @@ impl BytePool {
         BytePermit { pool: Some(self.clone()), bytes }
     }
 
-    /// Bytes taken now: of a share its own.
+    /// Returns the bytes currently taken; for a share, only its own.
     pub fn taken(&self) -> u64 {
         match &self.share {
             Some(share) => share.taken.load(Relaxed),
@@ -133,7 +133,7 @@ pub struct BytePermit {
 }
 
 impl BytePermit {
-    /// For what the broker asks of itself: bounded by its cause.
+    /// Creates an empty permit for the broker's internal requests, which are bounded by their cause.
     pub fn internal() -> Self {
         Self { pool: None, bytes: 0 }
     }

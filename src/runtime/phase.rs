@@ -1,9 +1,9 @@
-//! The phases of a node's life, in order; nobody goes back.
+//! The phases of a node's life, which only ever advance.
 
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What a node does now.
+/// A phase of a node's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// Recovering its log, meeting its peers.
@@ -12,9 +12,9 @@ pub enum Phase {
     Serving,
     /// No new connection; leaderships go to others, and their readers and writers with them; what is in flight is answered.
     Draining,
-    /// Who still waits is told to go elsewhere; sessions close; the log is flushed and sealed.
+    /// Waiting clients are told to go elsewhere; sessions close; the log is flushed and sealed.
     Closing,
-    /// Over.
+    /// Shutdown is complete.
     Stopped,
 }
 

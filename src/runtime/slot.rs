@@ -1,14 +1,14 @@
-//! A place for an answer that cannot be forgotten.
+//! Reply slots, which answer their request even when dropped.
 
 use tokio::sync::oneshot;
 
-/// What an asker is told when its request vanished: in the mailbox of an actor that stopped, or in a panic.
+/// An answer type with a value for a request that was lost: in the mailbox of a stopped actor, or in a panic.
 pub trait Lost {
-    /// That answer.
+    /// Returns the answer to a lost request.
     fn lost() -> Self;
 }
 
-/// Carried by every request; answers once, in `Drop` at the latest.
+/// The reply channel that every request carries. It answers once, in `Drop` at the latest.
 pub struct ReplySlot<T: Lost>(Option<Box<dyn FnOnce(T) + Send>>);
 
 impl<T: Lost> ReplySlot<T> {
@@ -17,12 +17,12 @@ impl<T: Lost> ReplySlot<T> {
         Self(Some(Box::new(deliver)))
     }
 
-    /// For requests that nobody waits for.
+    /// Creates a slot that discards its answer.
     pub fn ignored() -> Self {
         Self(None)
     }
 
-    /// Answers.
+    /// Delivers the answer.
     pub fn answer(mut self, answer: T) {
         if let Some(deliver) = self.0.take() {
             deliver(answer);

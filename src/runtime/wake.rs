@@ -1,4 +1,4 @@
-//! The one `Turn` of an actor.
+//! Scheduling of an actor's turns, with at most one `Turn` pending.
 
 use actix::{Message, Recipient};
 use arc_swap::ArcSwapOption;
@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicU8, Ordering},
 };
 
-/// Do what waits, once, for all that came.
+/// The message that makes an actor process all its pending work in one pass.
 #[derive(Clone, Copy, Debug)]
 pub struct Turn;
 
@@ -49,7 +49,7 @@ impl Aim {
 }
 
 impl Wake {
-    /// Sees to it that a turn comes after now.
+    /// Ensures that a turn starts after this call.
     pub fn arm(&self) {
         let next = |state| match state {
             RESTING => Some(ARMED),
@@ -61,12 +61,12 @@ impl Wake {
         }
     }
 
-    /// First thing in a turn: what comes from now on needs another one.
+    /// Marks the start of a turn: work that arrives from now on needs another.
     pub fn taken(&self) {
         self.0.state.swap(TURNING, Ordering::AcqRel);
     }
 
-    /// Last thing in a turn whose actor stays: the next one, if one is wanted, comes when others of this thread had theirs.
+    /// Marks the end of a turn whose actor stays. The next turn, if wanted, runs after the thread's other tasks.
     pub fn over(&self, env: &Env) {
         let rests = self.0.state.compare_exchange(TURNING, RESTING, Ordering::AcqRel, Ordering::Acquire);
         if rests == Err(AGAIN) {
@@ -76,14 +76,14 @@ impl Wake {
         }
     }
 
-    /// Turns go to this actor from now on, and one is on its way.
+    /// Directs future turns to `target` and sends it one.
     pub fn aim(&self, target: Recipient<Turn>) {
         self.0.target.store(Some(Arc::new(target.clone())));
         self.0.state.store(ARMED, Ordering::Release);
         target.do_send(Turn);
     }
 
-    /// Nobody takes turns any more.
+    /// Stops sending turns.
     pub fn rest(&self) {
         self.0.target.store(None);
     }

@@ -27,13 +27,13 @@ use tokio::{
     time::Instant,
 };
 
-/// Inputs of one turn; then other tasks of the arbiter have theirs.
+/// Limit on inputs per turn, after which the arbiter's other tasks run.
 const INPUTS_PER_TURN: usize = 128;
 
 /// An answer to a fetch: `permit` is held until it has left.
 #[derive(Debug)]
 pub struct Polled {
-    /// What was found.
+    /// The result for each partition.
     pub fetched: api::Fetched,
     /// Its batches.
     pub body: Vec<Bytes>,
@@ -57,7 +57,7 @@ fn ended() -> Refused {
     Refused::new(Code::ShuttingDown, "the session ended before an answer: connect again")
 }
 
-/// A frame that nobody asked for by itself. Bounded by credit; `permit` is held until it has left.
+/// A frame pushed to a subscriber. Bounded by credit; `permit` is held until it is sent.
 #[derive(Debug)]
 pub struct Push {
     /// The delivery.
@@ -68,11 +68,11 @@ pub struct Push {
     pub permit: Option<BytePermit>,
 }
 
-/// Where a connection's waits live. Clones share; may be used from any thread.
+/// A handle to the actor that holds a connection's fetches and subscriptions. Clones share; may be used from any thread.
 #[derive(Clone)]
 pub struct Session {
     actor: Addr<ConsumerSession>,
-    /// Why it ended. Without a sender it did so without a word.
+    /// The reason why the session ended. A dropped sender means that it failed without giving one.
     ended: watch::Receiver<Option<&'static str>>,
 }
 
@@ -84,7 +84,7 @@ impl Session {
         Self { actor: runtime::start(&env, |_| ConsumerSession::new(broker, end)), ended }
     }
 
-    /// Waits for its end, and says why it came. What is asked of it from then on is refused: its connection is of no use.
+    /// Waits until the session ends and returns the reason. All later requests are refused, so the connection is useless.
     pub async fn ended(&self) -> &'static str {
         let mut ended = self.ended.clone();
         let why = ended.wait_for(Option::is_some).await.ok().and_then(|why| *why);
@@ -107,7 +107,7 @@ impl Session {
         self.actor.do_send(Request::Subscribe { link, correlation, subscribe, pushes });
     }
 
-    /// More credit.
+    /// Adds credit to a link's subscription.
     pub fn grant(&self, link: u64, grant: api::Grant) {
         self.actor.do_send(Request::Grant { link, grant });
     }
@@ -117,12 +117,12 @@ impl Session {
         self.actor.do_send(Request::Unsubscribe { link, unsubscribe, slot });
     }
 
-    /// A delivery has left.
+    /// Reports that a delivery was sent.
     pub fn written(&self, link: u64, bytes: u64) {
         self.actor.do_send(Request::Written { link, bytes });
     }
 
-    /// No more requests come on the link: what is parked is answered, its subscription ends.
+    /// Reports that a link takes no more requests: its parked fetches are answered and its subscription ends.
     pub fn link_ended(&self, link: u64) {
         self.actor.do_send(Request::LinkEnded { link });
     }
@@ -132,7 +132,7 @@ impl Session {
         self.actor.do_send(Request::Drain);
     }
 
-    /// The connection is gone.
+    /// Ends the session because its connection is gone.
     pub fn close(&self) {
         self.actor.do_send(Request::Close);
     }
@@ -153,7 +153,7 @@ impl Message for Request {
     type Result = ();
 }
 
-/// A read came to its end.
+/// The result of a finished read.
 enum Came {
     Filled { id: FetchId, found: Result<Found, Refused> },
     Pulled { subscription: SubscriptionId, place: usize, pulled: Pulled, delivery: Option<Delivery> },
@@ -195,9 +195,9 @@ struct Listener {
     pushes: mpsc::UnboundedSender<Push>,
 }
 
-/// The actor.
+/// The actor that serves a connection's fetches and subscriptions.
 pub(super) struct ConsumerSession {
-    /// Tells it from others of the node.
+    /// The session's number, unique on the node.
     number: u64,
     end: watch::Sender<Option<&'static str>>,
     broker: Broker,
@@ -213,7 +213,7 @@ pub(super) struct ConsumerSession {
     waits: Waits,
 }
 
-/// This session's part of the node's gauges; gone with it.
+/// This session's share of the node's gauges; subtracted on drop.
 struct Waits {
     metrics: Metrics,
     parked: i64,

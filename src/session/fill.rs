@@ -16,8 +16,8 @@ use crate::{
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
 
-/// How long an answer waits for bytes of the response pool before it is refused. Below what clients give an answer beyond the
-/// wait that they ask for: else they ask again, and what is read for the first request goes nowhere.
+/// The longest an answer waits for the response pool before it is refused. Shorter than the grace that clients add to their
+/// requested wait; otherwise they would retry, and the first request's read would be wasted.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Time after which an answer that has records leaves without further reads. Many cold partitions, read one after the other, may take
 /// longer than a client waits, which would then ask for the same again.
@@ -39,7 +39,7 @@ struct Room {
 }
 
 impl Room {
-    /// Takes more. Only who holds nothing waits: two that wait for each other would wait for ever.
+    /// Takes more bytes. Waits only if it holds none yet, since two holders waiting for each other would deadlock.
     async fn take(&mut self, bytes: u64) -> Result<bool, Refused> {
         let more = match (self.pool.take(bytes), &self.held) {
             (Ok(more), _) => more,
@@ -146,7 +146,7 @@ pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -
     Ok(found)
 }
 
-/// One partition's turn: gives the bytes that it added.
+/// Reads from one partition and returns the number of bytes added.
 async fn read_some(
     broker: &Broker,
     cursor: &mut Cursor,
@@ -255,7 +255,7 @@ pub(super) struct Delivery {
     pub(super) permit: Option<BytePermit>,
 }
 
-/// The delivery that tells of a partition's leaving.
+/// Builds the delivery that tells the client that a partition left its subscription.
 pub(super) fn dismissal(broker: &Broker, want: &FetchPartition, refused: Refused) -> api::Delivery {
     api::Delivery { partition: entry(want, broker.see(want).ok(), Some(refused), 0), records: 0 }
 }

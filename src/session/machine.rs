@@ -1,8 +1,8 @@
-//! What waits on one connection, and for what: a local machine without clock, actors or data.
+//! The waiting fetches and subscriptions of one connection: a local state machine without clock, actors or data.
 //!
 //! **Invariants**
-//! - A parked fetch that could be answered does not exist at the end of a step: it was counted up to marks that it then
-//!   parks behind, and a fire makes it count again.
+//! - At the end of a step no parked fetch could be answered: it parks beyond the marks that it counted up to, and counts
+//! again at each wake-up.
 //! - A token has one owner while it is parked, and none after it was woken or taken back: late wakeups are ignored.
 //! - One heap of deadlines; a fetch is in it from its arrival to its answer.
 //! - A subscription's outstanding and reserved credit never exceed what was granted (asserted at each change).
@@ -32,12 +32,12 @@ use tokio::time::Instant;
 pub(super) type FetchId = u64;
 /// A subscription of this session; never used again, unlike its link.
 pub(super) type SubscriptionId = u64;
-/// Names a wait at a partition.
+/// The id of a waiter parked at a partition.
 pub(super) type Token = u64;
 /// A link of this connection.
 pub(super) type LinkId = u64;
 
-/// What came.
+/// An input to the session's state machine.
 #[derive(Debug)]
 pub(super) enum Input {
     Fetch {
@@ -45,7 +45,7 @@ pub(super) enum Input {
         id: FetchId,
         fetch: api::Fetch,
     },
-    /// What [`Effect::Fill`] found.
+    /// The result of [`Effect::Fill`].
     Filled {
         id: FetchId,
         filled: Filled,
@@ -66,18 +66,18 @@ pub(super) enum Input {
         records: u32,
         bytes: u32,
     },
-    /// All partitions when empty.
+    /// Removes partitions from a subscription; all of them if the list is empty.
     Unsubscribe {
         link: LinkId,
         partitions: Vec<TopicPartition>,
     },
-    /// What [`Effect::Pull`] found.
+    /// The result of [`Effect::Pull`].
     Pulled {
         subscription: SubscriptionId,
         place: usize,
         pulled: Pulled,
     },
-    /// A delivery has left.
+    /// A delivery was sent.
     Written {
         link: LinkId,
         bytes: u64,
@@ -86,15 +86,15 @@ pub(super) enum Input {
     LinkEnded {
         link: LinkId,
     },
-    /// The node closes: nobody waits here any more.
+    /// The node is closing: no request may wait any more.
     Drain,
 }
 
-/// What a fetch found.
+/// A summary of the data read for a fetch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Filled {
     pub(super) bytes: u64,
-    /// From the offsets asked on.
+    /// The number of records from the requested offsets on.
     pub(super) records: u64,
     /// A partition was refused: the asker must know at once.
     pub(super) refused: bool,
@@ -104,20 +104,20 @@ pub(super) struct Filled {
     pub(super) seen: Vec<Seen>,
 }
 
-/// What a subscription's read found.
+/// The result of a read for a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Pulled {
     /// Whole batches; the last one may be taken in part.
     Batches { records: u64, bytes: u64 },
     /// The first batch needs more credit in bytes.
     TooLarge { bytes: u64 },
-    /// It is not there any more, or not yet.
+    /// No records are available at the offset.
     Nothing,
     /// The partition cannot be read here.
     Refused(Refused),
 }
 
-/// What is to be done.
+/// An action for the session's actor to carry out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     Park {
@@ -173,14 +173,14 @@ pub(super) enum Owner {
     Subscription(SubscriptionId, usize),
 }
 
-/// All that waits on one connection.
+/// The state of all fetches and subscriptions of one connection.
 pub(super) struct Machine {
     pub(super) fetches: BTreeMap<FetchId, Polling>,
     pub(super) subscriptions: BTreeMap<SubscriptionId, Subscription>,
     pub(super) by_link: BTreeMap<LinkId, SubscriptionId>,
     tokens: BTreeMap<Token, (Owner, TopicPartition)>,
     deadlines: BTreeSet<(Instant, FetchId)>,
-    /// Shared by all sessions of the node: partitions know waiters by token alone.
+    /// The token counter, shared by all sessions of the node because partitions know waiters by token alone.
     token_last: Arc<AtomicU64>,
     /// Partitions of all fetches and subscriptions.
     pub(super) partitions: usize,
@@ -188,7 +188,7 @@ pub(super) struct Machine {
     pub(super) parked: usize,
     /// Per link: which partition its next fetch begins with.
     pub(super) turns: BTreeMap<LinkId, usize>,
-    /// Nobody waits here any more.
+    /// Whether the node is closing, so that no request may wait.
     pub(super) draining: bool,
 }
 
@@ -242,7 +242,7 @@ impl Machine {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// Waits at partitions now.
+    /// Returns the tokens currently parked, with their partitions.
     pub(super) fn tokens(&self) -> Vec<(Token, TopicPartition)> {
         self.tokens.iter().map(|(token, (_, partition))| (*token, *partition)).collect()
     }
@@ -316,7 +316,7 @@ fn shutting_down() -> Refused {
     Refused::new(Code::ShuttingDown, "this node is shutting down: ask for metadata at another one")
 }
 
-/// Where a reader stands in a partition.
+/// A reader's position relative to a partition's watermark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Refused(Refused),
@@ -328,8 +328,8 @@ pub(super) enum Standing {
     Ahead(Seen),
 }
 
-/// Judges a reader's offset by the partition's marks. Out of range is said only below the log start: what a leader does
-/// not know (yet) is for the client to ask again.
+/// Compares a reader's offset with the partition's marks. Only an offset below the log start is out of range; for one beyond
+/// the leader's watermark the client is told to retry.
 pub(super) fn standing(want: &FetchPartition, seen: Result<Seen, Refused>) -> Standing {
     let seen = match seen {
         Ok(seen) => seen,

@@ -1,15 +1,15 @@
-//! Consumer sessions: one per connection. What is parked for whom, push within credit, and the reading itself.
+//! Consumer sessions, one per connection: parked fetches, push within credit, and the reading itself.
 //!
 //! Entry points: [`Broker`](crate::broker::Broker), what all sessions of a node share: produce, offsets and requests about the cluster go through
 //! it; [`Session`], the address of a connection's actor: fetches and subscriptions. The rules are in `machine` (with `polling` for long
 //! polls and `subscription` for push); the actor only translates, and reads what the machine says.
 //!
 //! **Invariants**
-//! - Nothing here polls: a session does something when a request, a fire, a deadline or a finished read comes.
+//! - Nothing here polls: a session acts on a request, a wake-up, a deadline or a finished read.
 //! - Bytes of answers are taken from the response pool before they are kept, when a fetch wakes and not while it waits.
 //! - Records are read for a subscription only within credit that was reserved first.
 //!
-//! Not here: who may connect (`auth`), links and frames (`gateway`), which records a group's member reads (`group`).
+//! Not here: admission (`auth`), links and frames (`gateway`), assignments of group members (`consumer_group`).
 
 mod actor;
 mod fill;

@@ -1,8 +1,8 @@
 //! One long poll: counting, parking by the wake-up rule, answering.
 //!
-//! With `missing` bytes over n partitions each is parked `max(1, missing / 2n)` behind the marks that were counted. A
-//! partition that rings is counted and parked again at the same distance; when half of what was missing has come, a new
-//! round begins with a shorter one. What the partitions together hold back is always below half of what is missing, so
+//! With `missing` bytes over n partitions, each is parked `max(1, missing / 2n)` beyond the marks that were counted. A
+//! partition that wakes is counted and parked again at the same distance; when half of the missing bytes have come, a new
+//! round begins with a shorter one. The uncounted bytes of all partitions stay below half of those missing, so
 //! the last byte is never slept through, and a wait costs about 2n·log₂(missing / n) messages.
 
 use super::{
@@ -22,7 +22,7 @@ pub(super) struct Polling {
     pub(super) link: LinkId,
     pub(super) fetch: Arc<api::Fetch>,
     deadline: Instant,
-    /// It is answered with what is there.
+    /// Whether to answer with the available data without waiting.
     hurry: bool,
     state: State,
 }
@@ -35,7 +35,7 @@ enum State {
 /// A wait, in bytes or in records.
 struct Waiters {
     unit: Unit,
-    /// What is still missing, as far as counted.
+    /// The amount still missing, as far as counted.
     missing: u64,
     /// A new round begins when no more than this is missing.
     round_until: u64,

@@ -1,11 +1,11 @@
-//! One push subscription: credit, places, and whose turn it is.
+//! A push subscription: its credit, its partitions, and the order in which they are read.
 //!
 //! ```text
 //!   granted ───────────────────────────────────────────────►
 //!   ├─ delivered (outstanding at the client) ─┼─ reserved ─┼─ free
 //! ```
-//! Records are read only for credit that was reserved first. Partitions only wake; one is read at a time, in turn. What
-//! was handed to the link and has not left is bounded too, so that a client that grants much and reads nothing holds
+//! Records are read only for credit that was reserved first. Partitions only send wake-ups; they are read one at a time, in turn.
+//! Unsent bytes on the link are bounded too, so that a client that grants much and reads nothing holds
 //! little of the broker's memory.
 
 use super::{
@@ -28,17 +28,17 @@ const UNWRITTEN_BYTES_MAX: u64 = 2 * limits::FETCH_PARTITION_BYTES_MAX as u64;
 pub(super) struct Subscription {
     link: LinkId,
     credit: Credit,
-    /// By number; an empty place has left.
+    /// The subscribed partitions; `None` for one that was removed.
     places: Vec<Option<Place>>,
-    /// Places with something to read, as far as known; the first is next.
+    /// Indexes of the partitions believed to have data; the first is read next.
     waiting: VecDeque<usize>,
-    /// The place that is read for now.
+    /// The index of the partition being read.
     pulling: Option<usize>,
     unwritten: u64,
 }
 
 struct Place {
-    /// With the next offset wanted.
+    /// The partition, with the next offset wanted.
     want: FetchPartition,
     token: Option<Token>,
     /// Credit in bytes that its first batch needs, once known.
@@ -57,7 +57,7 @@ struct Credit {
     granted: Amount,
     delivered: Amount,
     reserved: Amount,
-    /// Most bytes that were free at once: a batch above that may never come into its own.
+    /// The most byte credit that was ever free at once; a larger batch may never get enough.
     bytes_free_max: u64,
 }
 
@@ -181,7 +181,7 @@ impl Machine {
         }
     }
 
-    /// Takes a place out of its subscription. Where it waits it is passed over when its turn comes.
+    /// Removes a partition from its subscription. Its entry in `waiting` is skipped later.
     fn leave(&mut self, id: SubscriptionId, place: usize, effects: &mut Vec<Effect>) -> Option<FetchPartition> {
         let subscription = self.subscriptions.get_mut(&id)?;
         let left = subscription.places[place].take()?;
@@ -252,7 +252,7 @@ impl Machine {
         self.advance(id, view, effects);
     }
 
-    /// Reads for the next place that has something, if credit is there; parks those that have nothing.
+    /// Reads the next partition that has data, if credit allows; parks those that have none.
     fn advance(&mut self, id: SubscriptionId, view: &impl View, effects: &mut Vec<Effect>) {
         let Some(subscription) = self.subscriptions.get(&id) else { return };
         // Credit comes in parts, each enough for small batches: who waits for more than is free keeps it from those behind.

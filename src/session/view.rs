@@ -1,4 +1,4 @@
-//! What a session sees of partitions.
+//! A session's view of partitions.
 
 use crate::{
     api::{FetchPartition, Refused},
@@ -21,7 +21,7 @@ pub(super) struct Seen {
     pub(super) leader: Option<NodeId>,
 }
 
-/// Where the marks are read.
+/// A source of partitions' marks.
 pub(super) trait View {
     /// The partition's marks, or why it cannot be read here at all.
     fn see(&self, want: &FetchPartition) -> Result<Seen, Refused>;

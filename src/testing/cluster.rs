@@ -1,4 +1,4 @@
-//! The cluster of a test: places with disks that outlive the lives in them, a network, and clients that stand outside.
+//! The simulated cluster of a test: nodes whose disks survive restarts, a network, and external clients.
 
 use super::{Outage, Server, link::SimDialer};
 use crate::{
@@ -27,13 +27,13 @@ use tokio::{sync::oneshot, time::Instant};
 
 /// Wall-clock time at which clusters begin: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
-/// What should become true does so within this, or the test is told what is missing.
+/// Deadline for awaited conditions; after it the test panics and names the condition.
 const BOUND: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// Between a client and its nodes, each way.
+/// Latency between a client and the nodes, each way.
 const CLIENT_DELAY: Duration = Duration::from_micros(200);
 
-/// How a cluster is made.
+/// A builder of a simulated cluster.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Builder {
@@ -44,32 +44,32 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// So many nodes, 1 to 7; an even number survives no more failures than one node less. Default: 3.
+    /// Sets the number of nodes, 1 to 7; an even number survives no more failures than one node less. Default: 3.
     pub fn nodes(mut self, nodes: u16) -> Self {
         self.nodes = nodes;
         self
     }
 
-    /// Everything random comes from it. Default: 1.
+    /// Sets the seed of all randomness. Default: 1.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
     }
 
-    /// Small files: write-ahead log files of so many bytes are recycled, and segments sealed, within a short test.
+    /// Sets the size of write-ahead log files. With small ones, files are recycled and segments sealed within a short test.
     pub fn log_file_bytes(mut self, bytes: u64) -> Self {
         self.log_file_bytes = Some(bytes);
         self
     }
 
-    /// So many coordinators of consumer groups.
+    /// Sets the number of consumer group coordinators.
     #[cfg(test)]
     pub(crate) fn home_groups(mut self, home_groups: u64) -> Self {
         self.home_groups = home_groups;
         self
     }
 
-    /// Runs a test with a cluster that is ready, in virtual time, and gives what it gave.
+    /// Runs a test against a ready cluster, in virtual time, and returns the test's result.
     ///
     /// # Panics
     /// When the test does, when the cluster does not come up, and within a runtime: call it from a plain `#[test]`.
@@ -88,7 +88,7 @@ impl Builder {
     }
 }
 
-/// What a test shows when it fails.
+/// The description of the cluster that a failed test shows.
 impl fmt::Display for Builder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.says(super::REPLAYS))
@@ -96,7 +96,7 @@ impl fmt::Display for Builder {
 }
 
 impl Builder {
-    /// Which cluster it is, and what a build lacks that does not replay it.
+    /// Describes the cluster and, if this build cannot replay it, how to enable that.
     pub(super) fn says(&self, replays: bool) -> String {
         let cluster = format!("a simulated cluster of {} nodes from seed {}", self.nodes, self.seed);
         match replays {
@@ -117,7 +117,7 @@ impl Drop for End {
     }
 }
 
-/// See the [module](super). Clones are the same cluster.
+/// A simulated cluster; see the [module](super). Clones are the same cluster.
 #[derive(Clone)]
 pub struct TestCluster(Rc<Inner>);
 
@@ -133,7 +133,7 @@ struct Inner {
     begun: Instant,
     config: Builder,
     places: RefCell<BTreeMap<NodeId, Place>>,
-    /// Of living clients; what is cut is cut for all of them.
+    /// Dialers of the live clients; a cut applies to all of them.
     dialers: RefCell<Vec<sync::Weak<SimDialer>>>,
 }
 
@@ -141,12 +141,12 @@ struct Place {
     server: Server,
     /// A start goes on for as long as this is there.
     starting: Option<oneshot::Sender<()>>,
-    /// Why the last life ended by itself.
+    /// The reason, if the node last stopped by itself.
     stopped: Option<String>,
 }
 
 impl TestCluster {
-    /// Three nodes, seed 1.
+    /// Returns a builder with three nodes and seed 1.
     pub fn builder() -> Builder {
         Builder { nodes: 3, seed: 1, log_file_bytes: None, home_groups: 2 }
     }
@@ -156,7 +156,7 @@ impl TestCluster {
         self.0.nodes()
     }
 
-    /// A client of its own, outside of the nodes. It finds whichever of them live.
+    /// Connects a new client, which runs outside the nodes and finds those that are up.
     ///
     /// # Panics
     /// When no node welcomes it within 60 virtual s.
@@ -171,15 +171,15 @@ impl TestCluster {
         .await
     }
 
-    /// The node, if it lives.
+    /// Returns the node, if it is up.
     pub fn node(&self, node: NodeId) -> Option<Rc<Node>> {
         self.0.places.borrow().get(&node)?.server.node.clone()
     }
 
-    /// Who leads a partition, and lives.
+    /// Waits until a partition has a live leader, and returns it.
     ///
     /// # Panics
-    /// When nobody does for 60 virtual s.
+    /// When there is none for 60 virtual s.
     pub async fn leader(&self, topic: &TopicName, partition: u32) -> NodeId {
         let client = self.client().await;
         let leader = within("a partition to have a leader", async || {
@@ -202,7 +202,7 @@ impl TestCluster {
         self.0.end(node, Outage::PowerLost);
     }
 
-    /// Starts a node that is down, with what its disk kept. One that is ended meanwhile stays down.
+    /// Starts a node that is down, with what its disk kept. If it is killed or loses power meanwhile, it stays down.
     ///
     /// # Panics
     /// When it does not start.
@@ -302,7 +302,7 @@ impl Inner {
         Ok(())
     }
 
-    /// A life ended by itself, unless it was ended meanwhile: then another one may have begun.
+    /// Records that a node stopped by itself. Ignored if that boot was already ended, since another may have begun.
     fn gave_up(&self, id: NodeId, life: &Weak<Node>, why: String) {
         let is_it = |known: &Rc<Node>| std::ptr::eq(Rc::as_ptr(known), life.as_ptr());
         if !self.places.borrow()[&id].server.node.as_ref().is_some_and(is_it) {
@@ -324,7 +324,7 @@ impl Inner {
         }
     }
 
-    /// A new client's way to the nodes; those of clients that are gone are forgotten.
+    /// Creates a dialer for a new client, and forgets those of dropped clients.
     fn dialer(&self) -> Arc<SimDialer> {
         let dialer = Arc::new(SimDialer::new(CLIENT_DELAY));
         let mut dialers = self.dialers.borrow_mut();
@@ -353,7 +353,7 @@ impl Builder {
     }
 }
 
-/// Looks again until there is something.
+/// Polls `look` until it returns a value; panics after `BOUND`.
 async fn within<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let looking = async {
         loop {
@@ -367,7 +367,7 @@ async fn within<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     found.unwrap_or_else(|_| panic!("waited {} virtual s for {what}", BOUND.as_secs()))
 }
 
-/// Clients live outside of the nodes: an outage does not touch them.
+/// The host of a client. It is outside the nodes, so an outage does not affect it.
 struct Outside {
     env: Env,
 }

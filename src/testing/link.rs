@@ -19,7 +19,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Frames of one link that are on their way to a client at most; what comes behind them waits at the node.
+/// Maximum frames in flight to a client per link; further ones wait at the node.
 const UNDER_WAY_MAX: usize = 1_024;
 
 /// Makes a connection to a node that lives, or says why not.
@@ -30,7 +30,7 @@ thread_local! {
     static DOORS: RefCell<BTreeMap<u32, Door>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Opens or shuts the way into a node.
+/// Registers or removes the function that connects to a node.
 pub fn set_door(node: u32, door: Option<Door>) {
     DOORS.with_borrow_mut(|doors| match door {
         Some(door) => drop(doors.insert(node, door)),
@@ -38,14 +38,14 @@ pub fn set_door(node: u32, door: Option<Door>) {
     });
 }
 
-/// What lies between a client and the nodes.
+/// Latency and bandwidth between a client and the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Line {
-    /// Each frame takes so long, each way, and so does a dial.
+    /// Latency of each frame, each way, and of a dial.
     pub delay: Duration,
-    /// How much longer it takes to and from single nodes.
+    /// Extra latency to and from individual nodes.
     pub farther: BTreeMap<u32, Duration>,
-    /// Bytes that pass each way in a second, of all connections together; absent: any number.
+    /// Bytes per second each way, shared by all connections; unlimited if absent.
     pub rate: Option<NonZeroU64>,
 }
 
@@ -63,7 +63,7 @@ struct Direction {
 }
 
 impl Direction {
-    /// When frames that are sent now are through.
+    /// Reserves bandwidth for frames sent now, and returns when they are transmitted.
     fn pass(&self, frames: &[Frame]) -> Instant {
         let now = Instant::now();
         let Some(rate) = self.rate else { return now };
@@ -77,21 +77,21 @@ impl Direction {
     }
 }
 
-/// Bytes that are through before a line's share of them shows.
+/// Size up to which a send does not queue behind others on the line.
 const SMALL: usize = 4 << 10;
 
-/// What a frame takes on a line beside its body.
+/// Bytes of overhead per frame, besides its body.
 const HEAD: usize = 64;
 
-/// To which node, and the connection.
+/// A node's id and the connection to it.
 type Dialled = (u32, Arc<SimConnection>);
 
-/// One client's way to the nodes.
+/// A simulated client's dialer.
 #[derive(Clone, Default)]
 pub struct SimDialer {
     open: Arc<Mutex<Vec<Dialled>>>,
     line: Arc<Line>,
-    /// To the nodes, and from them.
+    /// The line's two directions: to the nodes, and from them.
     directions: [Direction; 2],
     /// Nodes that are not reached until they are [joined](Self::join).
     parted: Arc<Mutex<BTreeSet<u32>>>,
@@ -100,12 +100,12 @@ pub struct SimDialer {
 }
 
 impl SimDialer {
-    /// Each frame takes `delay`, each way, and so does a dial.
+    /// Creates a dialer on which each frame, each way, and each dial takes `delay`.
     pub fn new(delay: Duration) -> Self {
         Self::over(Line { delay, ..Line::default() })
     }
 
-    /// Over a line of its own.
+    /// Creates a dialer with its own line.
     pub fn over(line: Line) -> Self {
         let direction = || Direction { rate: line.rate, ..Direction::default() };
         Self { directions: [direction(), direction()], line: line.into(), ..Self::default() }
@@ -117,12 +117,12 @@ impl SimDialer {
         self.cut(node);
     }
 
-    /// The node is reached again.
+    /// Makes the node reachable again.
     pub fn join(&self, node: u32) {
         self.parted.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
     }
 
-    /// Cuts the client off from all nodes for a while. What is on its way to it is lost.
+    /// Cuts the client off from all nodes for a while. Frames in flight to it are lost.
     pub fn deafen(&self, time: Duration) {
         *self.deaf_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + time);
         let open = std::mem::take(&mut *self.open.lock().unwrap_or_else(PoisonError::into_inner));
@@ -137,7 +137,7 @@ impl SimDialer {
         }
     }
 
-    /// Breaks all connections to a node. What is on its way from there is lost.
+    /// Breaks all connections to a node. Frames in flight from it are lost.
     pub fn cut(&self, node: u32) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|(to, connection)| {
@@ -183,7 +183,7 @@ impl Dialer for SimDialer {
     }
 }
 
-/// After how long a dial that nobody answers fails.
+/// Timeout of an unanswered dial.
 const SILENCE: Duration = Duration::from_secs(10);
 
 struct SimConnection {
@@ -195,7 +195,7 @@ struct SimConnection {
 }
 
 impl SimConnection {
-    /// Ends it, and with it what is on its way to the client.
+    /// Closes the connection and drops the frames in flight to the client.
     fn cut(&self, why: &str) {
         self.cut.store(true, Relaxed);
         self.inner.close(why);
@@ -247,7 +247,7 @@ impl LinkSender for LateSender {
     }
 }
 
-/// A frame arrives `delay` after it was taken from the node's end: if the client waits for one, that is when it was sent.
+/// A receiver that delivers a frame `delay` after taking it from the node's end, which for a waiting client is when it was sent.
 /// Frames that are sent together arrive together.
 struct LateReceiver {
     inner: Box<dyn LinkReceiver>,
@@ -255,9 +255,9 @@ struct LateReceiver {
     direction: Direction,
     cut: Arc<AtomicBool>,
     lags_until: Arc<Mutex<Option<Instant>>>,
-    /// In their order, with the instants at which their first bytes arrive, and all of them.
+    /// Frames in flight, in order, with the arrival times of their first and last bytes.
     under_way: VecDeque<(Range<Instant>, Frame)>,
-    /// Why nothing comes behind them.
+    /// The reason why the link closed, reported after those frames.
     ended: Option<LinkClosed>,
 }
 
@@ -299,12 +299,12 @@ impl LinkReceiver for LateReceiver {
         Box::pin(self.next())
     }
 
-    /// All that is sent shares the line: the first bytes of a frame do not wait for the last ones of another.
+    /// Whether the next frame has begun to arrive. Frames share the line: its first bytes do not wait for another's last ones.
     fn is_arriving(&self) -> bool {
         self.under_way.front().is_some_and(|(comes, _)| comes.start <= Instant::now())
     }
 
-    /// Not asked about what is under way already.
+    /// Sets the gate on the inner link; it does not apply to frames already in flight.
     fn set_gate(&mut self, gate: Gate) {
         self.inner.set_gate(gate);
     }

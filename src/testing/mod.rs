@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A test is a plain `#[test]`: [`Builder::run`] makes the runtime, starts the nodes, hands in the cluster and stops all
-//! when the future ends. What the future gives, `run` gives.
+//! when the future ends. `run` returns the future's output.
 //!
 //! ```
 //! use highwater::{client::{NewTopic, Record}, testing::TestCluster, types::{Position, TopicName}};
@@ -82,11 +82,11 @@ pub use server::Server;
 /// Whether the same seed gives the same run in this build.
 pub const REPLAYS: bool = cfg!(tokio_unstable);
 
-/// What a build without [`REPLAYS`] lacks, and how to add it.
+/// Instructions for enabling [`REPLAYS`] in a build that lacks it.
 pub const HOW_TO_REPLAY: &str = "tokio has no seeded scheduler without `--cfg tokio_unstable`: put \
     `[build]\nrustflags = [\"--cfg\", \"tokio_unstable\"]` into .cargo/config.toml and unset RUSTFLAGS, which would replace it";
 
-/// A runtime with a paused clock; with [`REPLAYS`] also with an order of its own for each seed.
+/// Builds a runtime with a paused clock and, with [`REPLAYS`], a seeded scheduler.
 ///
 /// # Errors
 /// When the system gives no runtime.

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-/// Simulated wall clocks jump: certificates that expired are another test's business.
+/// Validity of the certificates: long enough that no simulated clock jump expires them.
 const FOR_DAYS: u32 = 100 * 365;
 
 /// The certificates of a simulated cluster.
@@ -25,10 +25,10 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// For nodes at these addresses; the same for the same seed.
+    /// Issues certificates for nodes at these addresses; the same seed gives the same ones.
     ///
     /// # Panics
-    /// When the name is not one of a cluster.
+    /// When `cluster` is not a valid cluster name.
     pub fn new(cluster: &str, seed: u64, nodes: impl IntoIterator<Item = (NodeId, IpAddr)>) -> Self {
         let authority = Authority::seeded(cluster, FOR_DAYS, seed).expect("the name of a cluster");
         let ca = authority.certificate_pem().to_owned();
@@ -41,7 +41,7 @@ impl Certificates {
         Self { roots: authority.roots().expect("its own certificate is readable"), ca, nodes }
     }
 
-    /// What a node shows and believes.
+    /// Returns a node's certificate, key and CA.
     ///
     /// # Panics
     /// When there is none for it.
@@ -55,7 +55,7 @@ impl Certificates {
         &self.ca
     }
 
-    /// How a client at a simulated host dials. Its tasks belong to `env`, its one socket is from `host`.
+    /// Creates a dialer for a client on a simulated host. Its tasks belong to `env`, its one socket is from `host`.
     ///
     /// # Panics
     /// When the host has no such address.

@@ -16,7 +16,7 @@ use highwater_raft::{
 };
 use std::{rc::Rc, sync::Arc};
 
-/// How a node's life ends.
+/// The way in which a node goes down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
     /// The process dies; what it wrote is with the operating system.

@@ -1,4 +1,4 @@
-//! Whom a listener believes among those who show a certificate, and what certificates say.
+//! Verification of client certificates, and reading their names and expiry.
 
 use super::{Identity, Roots, TlsError, provider, read, server_config_with};
 use rustls::{
@@ -13,10 +13,10 @@ use rustls::{
 use std::{path::Path, sync::Arc, time::Duration};
 use webpki::EndEntityCert;
 
-/// What begins the name of everybody in a cluster's certificates.
+/// The URI scheme of node and client names in a cluster's certificates.
 const SCHEME: &str = "highwater://";
 
-/// Certificates that are not believed any more, though their time is not over.
+/// Revocation lists: certificates that are no longer trusted although they have not expired.
 #[derive(Clone, Debug, Default)]
 pub struct Revoked(Vec<CertificateRevocationListDer<'static>>);
 
@@ -33,20 +33,20 @@ impl Revoked {
     }
 }
 
-/// Whom a listener lets in by certificate.
+/// A listener's policy for client certificates.
 #[derive(Clone, Debug)]
 pub struct Clients {
     /// The cluster. Certificates of the same CA that name another one are refused.
     pub cluster: String,
-    /// Who signs them.
+    /// The trusted CAs.
     pub roots: Roots,
-    /// Those that are shut out.
+    /// The revoked certificates.
     pub revoked: Revoked,
-    /// Lets in who is named in no cluster, too: for a CA that signs for these clients alone.
+    /// Whether certificates that name no cluster are admitted too: for a CA that signs for these clients alone.
     pub unnamed: bool,
 }
 
-/// How a listener answers that lets in `clients` only, or everybody.
+/// Builds the TLS config of a listener that admits only `clients`, or everybody if `None`.
 pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result<ServerConfig, TlsError> {
     let verifier = clients.map(|clients| {
         let builder = WebPkiClientVerifier::builder_with_provider(clients.roots.0.clone(), provider())
@@ -68,13 +68,13 @@ pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
 }
 
 impl Identity {
-    /// When the first certificate of the chain ends, in seconds of the wall clock.
+    /// Returns the earliest expiry in the chain, in seconds of the wall clock.
     pub fn ends_s(&self) -> Option<u64> {
         self.chain.iter().filter_map(ends_s).min()
     }
 }
 
-/// At the end of time every certificate has ended, and the check says when.
+/// Returns a certificate's expiry, taken from the error of verifying it at the latest possible time.
 fn ends_s(certificate: &CertificateDer<'_>) -> Option<u64> {
     let at_the_end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let usage = webpki::KeyUsage::client_auth();
@@ -86,7 +86,7 @@ fn ends_s(certificate: &CertificateDer<'_>) -> Option<u64> {
     }
 }
 
-/// Asks for this cluster's name beside what TLS asks.
+/// A verifier that requires this cluster's name in addition to the TLS checks.
 #[derive(Debug)]
 struct Named {
     inner: Arc<dyn ClientCertVerifier>,
@@ -94,7 +94,7 @@ struct Named {
     unnamed: bool,
 }
 
-/// Words for the client: TLS has none for it.
+/// A rejection message for the client, for which TLS has no error of its own.
 #[derive(thiserror::Error)]
 #[error("{0}")]
 struct NotLetIn(String);

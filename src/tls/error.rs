@@ -1,4 +1,4 @@
-//! What can go wrong with certificates and their files.
+//! Errors of certificates and their files.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -15,7 +15,7 @@ pub enum TlsError {
     Read {
         /// Its path.
         file: String,
-        /// What the operating system says.
+        /// The operating system's error message.
         why: String,
     },
     /// A file cannot be written.
@@ -23,7 +23,7 @@ pub enum TlsError {
     Write {
         /// Its path.
         file: String,
-        /// What the operating system says.
+        /// The operating system's error message.
         why: String,
     },
     /// A file does not hold what it should.
@@ -31,15 +31,15 @@ pub enum TlsError {
     Pem {
         /// Its path, or what it is.
         file: String,
-        /// What was looked for.
+        /// The kind of content expected.
         what: &'static str,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
     /// The TLS library refuses certificate or key.
     #[error("certificate or private key is refused: {why}")]
     Refused {
-        /// What it says.
+        /// The library's error message.
         why: String,
     },
     /// There is a CA already.
@@ -59,7 +59,7 @@ pub enum TlsError {
     /// A cluster's or client's name that no certificate can carry.
     #[error("{name:?} cannot be a {what} name in a certificate")]
     Name {
-        /// What is named.
+        /// The kind of name.
         what: &'static str,
         /// The name.
         name: String,

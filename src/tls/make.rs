@@ -17,11 +17,10 @@ use std::{
     time::Duration,
 };
 
-/// How long certificates are good when nobody says otherwise, in days: ten years. A cluster that stops because nobody
-/// remembered is worse than a key that lives long inside one's own network.
+/// Default validity of certificates, in days: ten years. A cluster that stops because nobody renewed them is worse than a
+/// long-lived key inside a private network.
 pub const FOR_DAYS_DEFAULT: u32 = 3_650;
-/// How long a client's certificate is good when nobody says otherwise, in days: programs come and go, and one that is shown no
-/// more is worth nothing after a year.
+/// Default validity of a client's certificate, in days. Programs come and go, and an abandoned certificate expires within a year.
 pub const CLIENT_FOR_DAYS_DEFAULT: u32 = 365;
 const DAY_S: u64 = 24 * 3_600;
 
@@ -47,7 +46,7 @@ impl Issued {
         Ok((certificate, key))
     }
 
-    /// As it is used.
+    /// Parses the certificate and key for use in TLS.
     pub fn identity(&self) -> Result<Identity, TlsError> {
         Identity::from_pem(&self.certificate_pem, &self.key_pem)
     }
@@ -88,7 +87,7 @@ pub struct Authority {
     keys: Keys,
 }
 
-/// Where private keys come from.
+/// The source of private keys.
 enum Keys {
     /// The system's entropy.
     Random,
@@ -178,7 +177,7 @@ impl Authority {
         &self.certificate_pem
     }
 
-    /// The CA as it is believed.
+    /// Returns the CA as a trust root.
     pub fn roots(&self) -> Result<Roots, TlsError> {
         Roots::from_pem(&self.certificate_pem)
     }
@@ -208,7 +207,7 @@ impl Authority {
         self.issue(client, vec![], uri, &[ExtendedKeyUsagePurpose::ClientAuth], for_days)
     }
 
-    /// A list of certificates that are shut out from now on, as PEM. It takes the place of the list before: name all of them.
+    /// Builds a revocation list, as PEM. It replaces the previous list, so pass all revoked certificates.
     pub fn revoke(&self, certificates_pem: &[&str]) -> Result<String, TlsError> {
         let at = |seconds: u64| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
         let revoked = |pem: &&str| {
@@ -300,7 +299,7 @@ impl Authority {
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// Signs a certificate and asks the certificate of the CA about it: false when it has another name or key.
+    /// Checks that the CA's certificate verifies a newly signed one: false if its name or key differs.
     fn signs_what_it_believes(&self) -> Result<bool, TlsError> {
         let issued = self.issue_node(NodeId(1), &[], 1)?;
         let leaf = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes())
@@ -327,7 +326,7 @@ fn params(cluster: &str, now_s: u64, for_days: u32) -> CertificateParams {
     params
 }
 
-/// At most to the end of the year 9999, the last that a certificate can name (RFC 5280, 4.1.2.5).
+/// Sets the validity period, at most to the end of the year 9999, the last that a certificate can name (RFC 5280, 4.1.2.5).
 fn set_validity(params: &mut CertificateParams, now_s: u64, for_days: u32) {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let last = rcgen::date_time_ymd(9999, 12, 31);
@@ -358,7 +357,7 @@ enum Over {
     Refuse,
 }
 
-/// The whole text or nothing: written beside, then renamed (or linked, which never replaces).
+/// Writes a file atomically: to a temporary file, which is then renamed (or linked, which never replaces).
 fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");

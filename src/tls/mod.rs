@@ -1,4 +1,4 @@
-//! Certificates: who a node is, and whom a client believes.
+//! Certificates: the identities of nodes and clients, and the CAs that they trust.
 //!
 //! ```text
 //!  ca.pem, ca.key ── signs ──┬─ node-<id>.pem, .key    URI  highwater://<cluster>/node/<id>
@@ -39,7 +39,7 @@ use rustls::{
 };
 use std::{path::Path, sync::Arc};
 
-/// What the native protocol calls itself in the TLS handshake; the number is its major version.
+/// The native protocol's ALPN id; the number is its major version.
 pub const ALPN_NATIVE: &[u8] = b"highwater/1";
 
 /// Whether a gateway asks its clients for certificates.
@@ -47,11 +47,11 @@ pub const ALPN_NATIVE: &[u8] = b"highwater/1";
 pub enum ClientCertificates {
     /// Does not ask.
     Ignored,
-    /// Refuses who has none of the cluster's CA.
+    /// Refuses clients without a certificate of the cluster's CA.
     Required,
 }
 
-/// What a node shows and believes, as texts instead of files.
+/// A node's CA, certificate and key, as PEM texts instead of files.
 #[derive(Clone)]
 pub struct Pem {
     /// The CA's certificate.
@@ -68,7 +68,7 @@ impl std::fmt::Debug for Pem {
     }
 }
 
-/// A certificate with what leads to its CA, and its private key.
+/// A certificate chain and its private key.
 pub struct Identity {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
@@ -113,7 +113,7 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// The authorities that are believed. Clones share.
+/// The trusted CAs. Clones share.
 #[derive(Clone, Debug)]
 pub struct Roots(Arc<RootCertStore>);
 
@@ -141,7 +141,7 @@ impl Roots {
     }
 }
 
-/// How a gateway of the native protocol answers. `roots` are asked only when certificates are required.
+/// Builds the TLS config of a native gateway. `roots` are used only when client certificates are required.
 pub fn server_config(
     identity: &Identity,
     roots: &Roots,
@@ -177,7 +177,7 @@ fn server_config_with(
     Ok(config)
 }
 
-/// How a client of the native protocol dials; `identity` for gateways that ask for certificates.
+/// Builds the TLS config of a native client; `identity` is for gateways that require certificates.
 pub fn client_config(roots: &Roots, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])

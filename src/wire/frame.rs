@@ -19,9 +19,9 @@ pub const BODY_BYTES_MAX: u32 = limits::FRAME_BODY_BYTES_MAX;
 /// The fixed header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What the head is.
+    /// The kind of message in the head.
     pub kind: Kind,
-    /// Chosen by whoever asks, repeated in the answer.
+    /// The correlation id, chosen by the requester and repeated in the answer.
     pub correlation: u32,
     /// Bytes of the head.
     pub head_len: u32,
@@ -32,27 +32,27 @@ pub struct Header {
 /// A decoded frame: its message and its raw body.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame {
-    /// Chosen by whoever asks, repeated in the answer.
+    /// The correlation id, chosen by the requester and repeated in the answer.
     pub correlation: u32,
-    /// What it says.
+    /// The decoded head.
     pub message: Message,
     /// Record batches, in parts: never copied together on the way out; one part on the way in.
     pub body: Vec<Bytes>,
 }
 
-/// Bytes that are no frame. The connection that sent them is closed with this text.
+/// A malformed frame. The connection that sent it is closed with this text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// Another header version.
     #[error("frame version {found}, this side speaks {VERSION}")]
     Version {
-        /// What was found.
+        /// The version received.
         found: u8,
     },
     /// A kind that this side does not know.
     #[error("unknown frame kind {found}")]
     UnknownKind {
-        /// What was found.
+        /// The kind received.
         found: u8,
     },
     /// Head or body over the limit.
@@ -60,7 +60,7 @@ pub enum FrameError {
     TooLong {
         /// Head or body.
         what: &'static str,
-        /// What the header says.
+        /// The length that the header announces.
         len: u32,
         /// The limit.
         max: u32,
@@ -68,7 +68,7 @@ pub enum FrameError {
     /// Fewer bytes than the header says.
     #[error("frame cut off: {found} of {expected} bytes")]
     CutOff {
-        /// Bytes there.
+        /// Bytes received.
         found: usize,
         /// Bytes expected.
         expected: usize,
@@ -78,7 +78,7 @@ pub enum FrameError {
     Head {
         /// The kind.
         kind: Kind,
-        /// The decoder's words.
+        /// The decoder's error message.
         why: String,
     },
 }
@@ -105,7 +105,7 @@ impl Advice for FrameError {
 }
 
 impl Header {
-    /// Reads a request's header; refuses what no buffer should be made for.
+    /// Reads a request's header, refusing lengths over the limits before any buffer is allocated.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         Self::decode_up_to(HEAD_BYTES_MAX, bytes)
     }
@@ -144,7 +144,7 @@ impl Frame {
         Self { correlation, message: message.into(), body: Vec::new() }
     }
 
-    /// The same with a body.
+    /// Sets the frame's body.
     pub fn with_body(mut self, body: Vec<Bytes>) -> Self {
         self.body = body;
         self

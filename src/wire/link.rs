@@ -40,7 +40,7 @@ pub struct Link {
     pub receiver: Box<dyn LinkReceiver>,
 }
 
-/// Who takes nothing more of what is sent for this long is cut off, however much it took before.
+/// The time after which a peer that reads nothing more is disconnected, however much it read before.
 pub(super) const WRITE_STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Sends frames.
@@ -58,9 +58,9 @@ pub trait LinkReceiver: Send + 'static {
     fn is_arriving(&self) -> bool {
         false
     }
-    /// From now on `gate` is asked about each frame, in order, before its first bytes are kept, and again before more of
-    /// them are. What it refuses is thrown away as it comes, and arrives as [`Done`] without a body: whoever set the gate
-    /// knows which frames those are.
+    /// Installs an admission check, called for each frame in order before its first bytes are kept, and again before more
+    /// are. A refused frame is discarded as it comes in and arrives as [`Done`] without a body; the caller must track
+    /// which frames those are.
     fn set_gate(&mut self, gate: Gate);
 }
 

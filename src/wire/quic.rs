@@ -1,8 +1,8 @@
 //! Links over QUIC: one bidirectional stream each. Client and gateway share this side of the seam.
 //!
 //! Invariants:
-//! - no buffer is larger than twice what has arrived, whatever a header claims, and none is larger than its frame;
-//!   limits and the gate are asked before the first byte is kept;
+//! - no buffer is larger than its frame, or than twice what has arrived, whatever a header claims;
+//! - limits and admission are checked before the first byte is kept;
 //! - `receive` may be dropped at any await: what has arrived stays in the link;
 //! - bytes that are no frame, or half of one and no more, close the connection, and the other side is told which;
 //! - a frame that is given up half-written resets its link, and the others go on;
@@ -34,18 +34,18 @@ use tokio::time::{Instant, timeout, timeout_at};
 pub const IDLE_MAX: Duration = Duration::from_secs(10);
 /// How often a client shows that it lives.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(3);
-/// A frame of which nothing more comes for this long is not finished: what waits for it is given up.
+/// The time after which a partly received frame is abandoned if no more of it arrives.
 pub const FRAME_STALL_MAX: Duration = Duration::from_secs(10);
 /// Links of one connection that may be open at a time.
 pub const LINKS_MAX: u32 = 256;
 
 /// Bytes of one link that may be under way to a reader that does not read.
 const LINK_WINDOW: u32 = 2 << 20;
-/// The same for all links of a connection.
+/// The receive window for all links of a connection together.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Pieces below this are copied together before they are written.
 const PIECE_BYTES_MIN: usize = 16 << 10;
-/// Read at a time.
+/// Bytes read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
 /// First buffer for a frame, bytes; it grows only as bytes arrive.
 const FIRST_BUFFER: usize = 16 << 10;
@@ -54,11 +54,11 @@ const FIRST_BUFFER: usize = 16 << 10;
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// Bytes of a packet on the loopback interface. Segmentation offload loses larger ones: ten must fit one datagram.
 pub const LOOPBACK_MTU: u16 = 6500;
-/// First congestion window there. quinn's default of 12,000 B sends nothing at all with a large MTU.
+/// The initial congestion window on loopback. quinn's default of 12,000 B sends nothing at all with a large MTU.
 const LOOPBACK_WINDOW: u64 = 1 << 20;
 /// Packets that may wait for their acknowledgement: most leave with an answer, and cost no packet of their own.
 const PACKETS_PER_ACK: u32 = 8;
-/// How long they may wait.
+/// The longest delay of an acknowledgement.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// Closed on purpose.
@@ -66,7 +66,7 @@ const CLOSED: VarInt = VarInt::from_u32(0);
 /// Closed because of bytes that are no frame.
 const MALFORMED: VarInt = VarInt::from_u32(1);
 
-/// What lies between the two sides.
+/// The kind of network path between the two sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     /// The same machine: packets of [`LOOPBACK_MTU`].
@@ -76,7 +76,7 @@ pub enum Way {
 }
 
 impl Way {
-    /// To or from this address.
+    /// Returns the kind of path to or from `remote`.
     pub fn to(remote: SocketAddr) -> Self {
         if remote.ip().to_canonical().is_loopback() { Way::Loopback } else { Way::Network }
     }
@@ -126,7 +126,7 @@ pub fn server_config(mut tls: rustls::ServerConfig, way: Way) -> Result<quinn::S
     Ok(config)
 }
 
-/// Takes packets as large as the loopback interface is sent.
+/// Accepts packets as large as those sent over loopback.
 pub fn take_large_packets(config: &mut EndpointConfig) {
     config.max_udp_payload_size(LOOPBACK_MTU).expect("between QUIC's bounds");
 }
@@ -160,12 +160,12 @@ pub async fn connect(
 #[derive(Clone)]
 pub struct QuicConnection {
     connection: quinn::Connection,
-    /// Of a frame from the other side: answers may be longer than requests.
+    /// The longest head accepted from the other side: answers may be longer than requests.
     head_bytes_max: u32,
 }
 
 impl QuicConnection {
-    /// Of a finished handshake, at the side that accepted it.
+    /// Wraps an established connection on the accepting side.
     pub fn new(connection: quinn::Connection) -> Self {
         Self { connection, head_bytes_max: limits::FRAME_HEAD_BYTES_MAX }
     }
@@ -225,7 +225,7 @@ impl Connection for QuicConnection {
     }
 }
 
-/// What is said of a listener with `client_certificates` that was shown none.
+/// The error message when a listener with `client_certificates` was shown none.
 pub const NEEDS_CERTIFICATE: &str = "the node lets in only who shows a certificate of the cluster's CA";
 /// RFC 9001, section 4.8, with the alert `certificate_required` of RFC 8446.
 const CERTIFICATE_REQUIRED: u8 = 116;
@@ -256,7 +256,7 @@ fn closed_by(error: ConnectionError) -> LinkClosed {
 struct QuicSender {
     connection: quinn::Connection,
     stream: quinn::SendStream,
-    /// Frames are written, or were given up in the middle.
+    /// Whether a write is in progress, or was abandoned midway.
     writes: bool,
     /// How long the other side may take nothing.
     stall: Duration,
@@ -333,15 +333,15 @@ struct QuicReceiver {
     head_bytes_max: u32,
     stream: quinn::RecvStream,
     gate: Option<Gate>,
-    /// What was read and not yet taken.
+    /// Bytes read from the stream and not yet consumed.
     chunk: Bytes,
     header: [u8; HEADER_LEN],
     header_len: usize,
-    /// Of the frame that is under way, once it is whole and was admitted or not.
+    /// The current frame's header, once complete, and whether the frame was admitted.
     coming: Option<(Header, bool)>,
-    /// What is kept of its bytes.
+    /// The bytes of the current frame kept so far.
     buffer: Vec<u8>,
-    /// Bytes of it that were thrown away.
+    /// The number of its bytes that were discarded.
     skipped: usize,
     /// When the last bytes came.
     heard: Instant,
@@ -392,8 +392,8 @@ impl QuicReceiver {
         Frame::decode(header, rest).map_err(|e| self.malformed(&e))
     }
 
-    /// Moves `take` bytes into a buffer that grows to the frame's length at most, and never far ahead of what came. False,
-    /// with nothing moved, when the gate admits no larger buffer.
+    /// Moves `take` bytes into a buffer that grows to the frame's length at most, and never far ahead of the bytes received.
+    /// Returns false, with nothing moved, if the admission check refuses a larger buffer.
     fn keep(&mut self, take: usize, header: &Header) -> bool {
         let (len, want) = (self.buffer.len(), header.rest_len());
         let admitted = self.buffer.capacity().max(want.min(FIRST_BUFFER));
@@ -429,7 +429,7 @@ impl QuicReceiver {
         }
     }
 
-    /// Bytes of the frame under way: that have come, and that there are.
+    /// Returns the received and the total bytes of the current frame.
     fn progress(&self) -> (usize, usize) {
         let rest = self.coming.map_or(0, |(header, _)| header.rest_len());
         (self.header_len + self.buffer.len() + self.skipped, HEADER_LEN + rest)
@@ -590,7 +590,7 @@ mod tests {
         assert_eq!(pair.client.closed().await.0, reason);
     }
 
-    /// Whoever reads slowly takes the beginning of a frame along with the one before it.
+    /// A slow reader gets the beginning of a frame along with the one before it.
     #[tokio::test]
     async fn a_frame_stands_still_from_when_it_is_looked_at() {
         let pair = pair().await;

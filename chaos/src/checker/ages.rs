@@ -1,8 +1,8 @@
-//! What stands still though it could go on: ages are judged, not only ends.
+//! Liveness checks: finds operations that stall although they could make progress.
 //!
-//! Whoever could do something is known from [`What::Reach`] and from what nodes say of their replicas. A partition can take records for as
-//! long as one and the same majority of its voters runs and hears each other; a client can go on while it reaches all of those. A wait
-//! counts from when the last of that was so. Where nobody says who votes, all nodes are needed.
+//! Availability is derived from [`What::Reach`] and from the nodes' reports on their replicas. A partition can take records while the same
+//! majority of its voters is up and connected; a client can progress while it reaches all of those. A wait counts from when the last of
+//! these conditions became true. If no voters were reported, all nodes are needed.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, Partition, Value, What};
@@ -10,21 +10,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Longest wait of a reader for something new, once it is acknowledged.
 const READ_US: u64 = 5_000_000;
-/// The same of a group, whose members come and go.
+/// Longest such wait of a consumer group, whose members come and go.
 const GROUP_US: u64 = 30_000_000;
 /// Longest time without an acknowledgement while a producer's records wait for one.
 const WRITE_US: u64 = 10_000_000;
 /// The same while nothing is wrong and the partition acknowledges the records of others.
 const BEHIND_US: u64 = 2_000_000;
-/// So much later than its producer's patience a record may have its outcome.
+/// Slack for a record's outcome beyond its producer's delivery timeout.
 const OUTCOME_US: u64 = 1_000_000;
 /// Failures so close together are those of one batch, whose time counts from its first record.
 const TOGETHER_US: u64 = 10_000;
-/// After a fault whatever is sent may fail for so long …
+/// Time after a fault during which sends may fail.
 const FAULT_US: u64 = 5_000_000;
-/// … and after a change of the leader.
+/// Time after a leader change during which sends may fail.
 const LEADER_US: u64 = 1_500_000;
-/// So many elections of one group within [`RESTLESS_US`] are too many when nothing is wrong.
+/// Number of elections of one group within [`RESTLESS_US`] that is an anomaly when there is no fault.
 const ELECTIONS: usize = 4;
 const RESTLESS_US: u64 = 10_000_000;
 
@@ -39,16 +39,16 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
     ages.judge(events.last().map_or(0, |event| event.at), found);
 }
 
-/// Who runs, who reaches whom, and who waits for what.
+/// State of the liveness check: reachability, voters, and waiting clients.
 #[derive(Default)]
 struct Ages {
     reach: Reach,
     votes: Votes,
-    /// Since when a process could go on in a partition, as long as nothing changes.
+    /// Cache of the time since which a process can progress in a partition; valid until something changes.
     known: BTreeMap<(u32, Partition), Option<u64>>,
-    /// Records may go within the run.
+    /// Whether retention may delete records during the run.
     retention: bool,
-    /// Of producers with their records, and with readers.
+    /// Per process: a producer's delivery timeout, or a reader's allowed extra delay.
     patience: BTreeMap<u32, u64>,
     producers: BTreeMap<(u32, Partition), Producer>,
     readers: BTreeMap<(u32, Partition), Reader>,
@@ -62,20 +62,20 @@ struct Ages {
 struct Producer {
     /// Records without an outcome, and when they were handed over.
     open: BTreeMap<Value, u64>,
-    /// When it was acknowledged something last.
+    /// Time of its last acknowledgement.
     last: u64,
     /// Time of the last failure, and when the oldest record that failed with it was handed over.
     failed: (u64, u64),
 }
 
 struct Reader {
-    /// What it is to be given next, once that is known.
+    /// The next offset that it should receive, once known.
     next: Option<u64>,
-    /// When it was given something last, or began.
+    /// Time of its last delivery, or of its start.
     last: u64,
 }
 
-/// A group's readers in the place of a process.
+/// Returns the pseudo process id that stands for all readers of a group.
 fn of_group(group: u32) -> u32 {
     u32::MAX - group
 }
@@ -155,7 +155,7 @@ impl Ages {
         }
     }
 
-    /// Elections cost everybody a while: they need a reason.
+    /// Records an election, and reports frequent ones that no fault explains.
     fn elected(&mut self, now: u64, group: u64, found: &mut Vec<Anomaly>) {
         let calm = self.reach.calm();
         let led = self.led.entry(group).or_default();
@@ -172,7 +172,7 @@ impl Ages {
         }
     }
 
-    /// A record has its outcome.
+    /// Records the outcome of a send, and reports it if it is late or an unexplained failure.
     fn ended(&mut self, now: u64, whose: (u32, Partition), value: Value, ok: bool, found: &mut Vec<Anomaly>) {
         self.judge_producer(now, whose, found);
         let Some(producer) = self.producers.get_mut(&whose) else { return };
@@ -210,7 +210,7 @@ impl Ages {
             && (0..4).all(|quarter| count(quarter) > count(quarter + 1))
     }
 
-    /// A reader was given what stands up to an offset.
+    /// Records that a reader received records up to offset `last`.
     fn given(&mut self, now: u64, whose: (u32, Partition), last: u64, found: &mut Vec<Anomaly>) {
         self.judge_reader(now, whose, found);
         if let Some(reader) = self.readers.get_mut(&whose) {
@@ -220,7 +220,7 @@ impl Ages {
         }
     }
 
-    /// Tells of all who wait for too long by now.
+    /// Reports all producers and readers that have waited too long by `now`.
     fn judge(&mut self, now: u64, found: &mut Vec<Anomaly>) {
         for whose in self.producers.keys().copied().collect::<Vec<_>>() {
             self.judge_producer(now, whose, found);
@@ -289,7 +289,7 @@ impl Ages {
         }
     }
 
-    /// Since when a process could go on in a partition.
+    /// Returns since when a process has been able to progress in a partition.
     fn since(&mut self, whose: (u32, Partition)) -> Option<u64> {
         if let Some(known) = self.known.get(&whose) {
             return *known;
@@ -308,7 +308,7 @@ impl Ages {
     }
 }
 
-/// A record whose outcome is told too late, or not at all by now.
+/// Returns an anomaly if a record's outcome came too late, or is overdue.
 fn late_outcome(age: u64, patience: u64, process: u32, partition: Partition) -> Option<Anomaly> {
     let is_late = age > patience.saturating_add(OUTCOME_US);
     let text = || format!("process {process}: a record that had {} had no outcome for {}", secs(patience), secs(age));
@@ -319,17 +319,17 @@ fn secs(us: u64) -> String {
     format!("{}.{} s", us / 1_000_000, us / 100_000 % 10)
 }
 
-/// Since when each is as it should be; who is not is absent.
+/// Health and reachability of nodes and clients, with the time since which each has been healthy.
 #[derive(Default)]
 struct Reach {
     begun: Option<u64>,
-    /// Whoever was ever well.
+    /// All nodes that were ever healthy.
     all: BTreeSet<u32>,
     well: BTreeMap<u32, u64>,
     apart: BTreeSet<(u32, u32)>,
     parted: BTreeSet<u32>,
     deaf: BTreeSet<u32>,
-    /// When two nodes heard each other again, clients a node, a client the nodes.
+    /// Times at which connectivity returned: between two nodes, from clients to a node, from a client to the nodes.
     joined: BTreeMap<(u32, u32), u64>,
     unparted: BTreeMap<u32, u64>,
     heard: BTreeMap<u32, u64>,
@@ -352,37 +352,37 @@ impl Reach {
         (self.apart, self.parted, self.deaf) = (apart.clone(), parted.clone(), deaf.clone());
     }
 
-    /// Since when nothing at all is wrong.
+    /// Returns since when no fault has been active.
     fn calm(&self) -> Option<u64> {
         let is_calm = self.apart.is_empty() && self.parted.is_empty() && self.deaf.is_empty();
         (is_calm && self.well.len() == self.all.len()).then_some(self.changed)
     }
 
-    /// Since when a client could reach nodes.
+    /// Returns since when a client has been able to reach nodes.
     fn hears(&self, process: u32) -> Option<u64> {
         let heard = self.heard.get(&process).copied().or(self.begun);
         heard.filter(|_| !self.deaf.contains(&process))
     }
 
-    /// Since when a node runs and clients reach it.
+    /// Returns since when a node has been healthy and reachable by clients.
     fn node(&self, node: u32) -> Option<u64> {
         let well = self.well.get(&node).copied().filter(|_| !self.parted.contains(&node))?;
         Some(well.max(self.unparted.get(&node).copied().unwrap_or(0)))
     }
 
-    /// Since when two nodes hear each other.
+    /// Returns since when two nodes have been connected both ways.
     fn pair(&self, a: u32, b: u32) -> Option<u64> {
         let way = |way| (!self.apart.contains(&way)).then(|| self.joined.get(&way).copied().unwrap_or(0));
         Some(way((a, b))?.max(way((b, a))?))
     }
 
-    /// Where nobody says who votes: all nodes are needed.
+    /// Returns voter sets that require all nodes, for when no voters were reported.
     fn of_all(&self) -> (Vec<BTreeSet<u64>>, Vec<Place>) {
         let place = |node: &u32| Place { replica: u64::from(*node), node: *node, since: 0 };
         (self.all.iter().map(|node| [u64::from(*node)].into()).collect(), self.all.iter().map(place).collect())
     }
 
-    /// Since when the steadiest majority of each of these sets goes on together.
+    /// Returns the earliest time since which a majority of each set has been up and connected.
     fn majority(&self, sets: &[BTreeSet<u64>], places: &[Place]) -> Option<u64> {
         let up = places.iter().filter_map(|place| Some((place, self.node(place.node)?.max(place.since))));
         let up: Vec<_> = up.take(8).collect();
@@ -412,14 +412,14 @@ struct Place {
     since: u64,
 }
 
-/// Who votes in the partitions, and where.
+/// The voters of each partition, and their nodes.
 #[derive(Default)]
 struct Votes {
     groups: Vec<u64>,
-    /// The newest entry that says so.
+    /// Per group, the index and voter sets of the newest membership entry.
     voters: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
     opened: BTreeMap<(u64, u64), (Place, u64)>,
-    /// The newest life of each node.
+    /// The newest boot of each node.
     lives: BTreeMap<u32, u64>,
 }
 

@@ -1,4 +1,4 @@
-//! What groups have committed: it rises, but for resets that somebody asked for; and an acknowledged commit or reset is seen.
+//! Checks of committed offsets: they only rise, except by requested resets, and an acknowledged commit or reset is visible.
 
 use super::{Anomaly, anomaly, groups::number, rising::Rising};
 use crate::history::{Event, Fact, Operation, Partition, What};
@@ -9,7 +9,7 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
     told(events, found);
 }
 
-/// What homes have in their logs.
+/// Checks the commits in the coordinators' logs.
 fn logged(events: &[Event], found: &mut Vec<Anomaly>) {
     // Every replica says each entry: it counts once.
     let mut last: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
@@ -36,7 +36,7 @@ fn logged(events: &[Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// What clients are told, in real-time order.
+/// Checks the answers to clients, in real-time order.
 fn told<'h>(events: &'h [Event], found: &mut Vec<Anomaly>) {
     let mut known: BTreeMap<(u32, Partition), Told> = BTreeMap::new();
     let mut newest: BTreeMap<(&'h str, Partition), Newest> = BTreeMap::new();
@@ -79,7 +79,7 @@ fn told<'h>(events: &'h [Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// The newest entry of a home that any replica said.
+/// The newest coordinator entry that any replica reported.
 #[derive(Default)]
 struct Newest {
     index: u64,
@@ -95,24 +95,24 @@ impl Newest {
     }
 }
 
-/// What is known of one group's commits in one partition.
+/// The known bounds on a group's committed offset in one partition.
 #[derive(Default)]
 struct Told {
-    /// Since the last reset.
+    /// Lower bounds since the last reset.
     rising: Rising,
-    /// When that was over: what was asked before may say anything.
+    /// End of the last reset: answers to earlier requests are not checked.
     since: u64,
-    /// Where it is until somebody commits.
+    /// The exact offset after a reset, until the next commit.
     exact: Option<u64>,
-    /// Where resets that are asked for and not answered go, by process; and the same, lowest first.
+    /// Target offsets of unanswered resets, by process; `lowest` has them sorted by offset.
     open: BTreeMap<u32, u64>,
     lowest: BTreeSet<(u64, u32)>,
-    /// The lowest of the resets that may come at any time.
+    /// The lowest target of resets with an unknown outcome, which may take effect at any time.
     loose: Option<u64>,
 }
 
 impl Told {
-    /// A reset is asked for.
+    /// Records a reset request.
     fn asked(&mut self, process: u32, offset: u64) {
         // Commits before this are not told from those after the last reset any more.
         self.exact = None;
@@ -121,7 +121,7 @@ impl Told {
         self.lowest.insert((offset, process));
     }
 
-    /// The reset that a process asked for is over; gives where it goes.
+    /// Closes a process's pending reset and returns its target offset.
     fn answered(&mut self, process: u32) -> Option<u64> {
         let offset = self.open.remove(&process)?;
         self.lowest.remove(&(offset, process));
@@ -133,7 +133,7 @@ impl Told {
         self.loose = self.loose.into_iter().chain(offset).min();
     }
 
-    /// The lowest offset to which a reset may come.
+    /// Returns the lowest target of the resets that may still take effect.
     fn may_come(&self) -> Option<u64> {
         let open = self.lowest.first().map(|(offset, _)| *offset);
         open.into_iter().chain(self.loose).min()
@@ -147,7 +147,7 @@ impl Told {
         self.rising.reached(at.saturating_sub(1), offset);
     }
 
-    /// A member's commit was acknowledged. One that it asked for before a reset was over says nothing of what came then.
+    /// Records an acknowledged commit. A commit requested before a reset ended sets no bound for the time after it.
     fn committed(&mut self, at: u64, asked: u64, offset: u64) {
         self.exact = self.exact.filter(|exact| *exact == offset);
         if asked > self.since && self.open.is_empty() {
@@ -155,7 +155,7 @@ impl Told {
         }
     }
 
-    /// What is wrong with an answer.
+    /// Checks an answer; returns the anomaly's kind and evidence, if any.
     fn answer(&mut self, at: u64, asked: u64, offset: u64, moved: bool) -> Option<(&'static str, String)> {
         if asked < self.since {
             return None;

@@ -1,24 +1,24 @@
-//! What several families need of a history, gathered once.
+//! Indexes over a history, built once for several families of checks.
 
 use crate::history::{Event, Partition, Value, What};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// When something was known of a value, and how.
+/// The time and source of the first evidence that a value is in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Known {
     pub(super) at: u64,
-    /// By a read; else by an acknowledgement.
+    /// Whether the evidence is a read rather than an acknowledgement.
     pub(super) read: bool,
 }
 
-/// Where a value was to go, and when.
+/// The partition and time of a send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sent {
     pub(super) partition: Partition,
     pub(super) at: u64,
 }
 
-/// A send that takes so long is late.
+/// Latency from which a send counts as late.
 const LATE_US: u64 = 5_000_000;
 
 #[derive(Default)]
@@ -44,14 +44,14 @@ pub(super) struct Facts {
     pub(super) epochs: BTreeMap<(Partition, u64), BTreeSet<u64>>,
     /// The epoch that each acknowledgement told.
     pub(super) acked_in: BTreeMap<(Partition, u64), u64>,
-    /// Records may go within the run.
+    /// Whether retention may delete records during the run.
     pub(super) retention: bool,
-    /// How old they are then at least, microseconds, where that is said.
+    /// Minimum age of deleted records in microseconds, if the history gives one.
     pub(super) keeps_us: Option<u64>,
-    /// Where the final logs begin.
+    /// Log start of each partition in the final read.
     pub(super) starts: BTreeMap<Partition, u64>,
     pub(super) finals: BTreeMap<Partition, BTreeMap<u64, Value>>,
-    /// What does not verify.
+    /// Served batches that failed verification.
     pub(super) damaged: Vec<(Partition, String)>,
 }
 

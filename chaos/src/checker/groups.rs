@@ -1,4 +1,4 @@
-//! Consumer groups: everybody gets everything, repeats say so, no partition has two owners.
+//! Checks of consumer groups: each group gets every record, redeliveries are marked, no partition has two owners.
 
 use super::{Anomaly, anomaly, facts::Facts};
 use crate::history::{Event, Fact, Partition, What};
@@ -35,23 +35,23 @@ pub(super) fn number(place: &str) -> Partition {
     place.rsplit_once('/').and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
 }
 
-/// What members of one group hold: from being told to saying otherwise. A fact costs what it names and what its member holds,
-/// however many partitions the group has.
+/// Partition ownership in one group, from assignment until the member reports otherwise. The cost of a fact depends on the partitions that
+/// it names and that its member holds, not on the group's total.
 #[derive(Default)]
 struct Ownership<'h> {
-    /// What a member holds, and the generation in which it was told to give it up.
+    /// Each member's partitions, with the generation in which each was revoked.
     held: BTreeMap<&'h str, BTreeMap<&'h str, Option<u64>>>,
-    /// Who holds a partition.
+    /// The members that hold each partition.
     holders: BTreeMap<&'h str, BTreeSet<&'h str>>,
     /// The newest generation that a member was told.
     told: BTreeMap<&'h str, u64>,
-    /// Ends of memberships that were seen: every replica says each.
+    /// Departures already seen: every replica reports each one.
     gone: BTreeSet<(u64, &'h str)>,
     /// Partitions that were looked at.
     looked: u64,
 }
 
-/// Gives how many partitions it looked at.
+/// Checks that no partition has two owners; returns the number of partitions examined.
 pub(super) fn ownership(events: &[Event], found: &mut Vec<Anomaly>) -> u64 {
     let mut groups: BTreeMap<&str, Ownership<'_>> = BTreeMap::new();
     for event in events {
@@ -80,7 +80,7 @@ pub(super) fn ownership(events: &[Event], found: &mut Vec<Anomaly>) -> u64 {
 }
 
 impl<'h> Ownership<'h> {
-    /// Gives the partitions that somebody else holds, and who.
+    /// Records an assignment; returns the partitions in it that another member holds, with that member.
     fn told(&mut self, member: &'h str, generation: u64, partitions: &'h str) -> Vec<(&'h str, &'h str)> {
         let newest = self.told.entry(member).or_default();
         // An answer of a home that is none any more: the member does not go back.

@@ -36,9 +36,9 @@
 //! | `groups` | group lost | a group never got a record of the final read |
 //! | | group unmarked | a group got an offset twice and the later delivery did not say so |
 //! | | ownership overlaps | a member was told to consume what another had been told and had not given up |
-//! | `commits` | commit regressed | a group's committed offset went back without a reset, in its home's log or in answers, or below what a member was told is committed |
+//! | `commits` | commit regressed | a group's committed offset went back without a reset, in its coordinator's log or in answers, or below what a member was told is committed |
 //! | | reset lost | after a reset was acknowledged, and before anybody committed, the group was said to be elsewhere |
-//! | | reset of nobody | a home's log has a reset that nobody asked for |
+//! | | reset of nobody | a coordinator's log has a reset that nobody asked for |
 //! | `topics` | topic lost | its creation was acknowledged, nobody asked for its deletion, and it is not there |
 //! | | topic came back | its deletion was acknowledged, nobody asked for its creation, and it is there |
 //! | | topic made twice | its creation was acknowledged while it was there |
@@ -84,14 +84,14 @@ pub use queues::jobs_done;
 use crate::history::{History, Partition};
 use facts::Facts;
 
-/// What was found, with the shortest evidence.
+/// A violation found in a history, with the shortest evidence.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub struct Anomaly {
     /// Its name.
     pub kind: &'static str,
-    /// Where; for what concerns no partition of the run's topic, its Raft group.
+    /// The partition, or the Raft group if no partition of the run's topic is concerned.
     pub partition: Partition,
-    /// What shows it.
+    /// The evidence, as text.
     pub evidence: String,
 }
 
@@ -110,17 +110,17 @@ pub struct Verdict {
     pub read: u64,
     /// Deliveries to groups that said that they are repeated.
     pub redelivered: u64,
-    /// What is wrong, by kind; the shortest evidence of each kind first.
+    /// The anomalies, by kind; the shortest evidence of each kind first.
     pub anomalies: Vec<Anomaly>,
 }
 
 impl Verdict {
-    /// Nothing is wrong.
+    /// Whether there is no anomaly.
     pub fn is_clean(&self) -> bool {
         self.anomalies.is_empty()
     }
 
-    /// Anomalies of a kind.
+    /// Counts the anomalies of a kind.
     pub fn count(&self, kind: &str) -> usize {
         self.anomalies.iter().filter(|a| a.kind == kind).count()
     }
@@ -169,7 +169,7 @@ fn anomaly(kind: &'static str, partition: Partition, evidence: String) -> Anomal
     Anomaly { kind, partition, evidence }
 }
 
-/// A Raft group in the place of a partition.
+/// Converts a Raft group id for an anomaly's `partition` field.
 fn group_place(group: u64) -> Partition {
     Partition::try_from(group).unwrap_or(Partition::MAX)
 }

@@ -37,7 +37,7 @@ fn sends(facts: &Facts, found: &mut Vec<Anomaly>) {
     }
 }
 
-/// The first two neighbours among those that have a place whose places do not rise.
+/// Finds the first two consecutive values whose offsets do not rise, skipping values without an offset.
 fn descent(values: &[Value], place: impl Fn(&Value) -> Option<u64>) -> Option<((Value, u64), (Value, u64))> {
     let placed: Vec<(Value, u64)> = values.iter().filter_map(|value| Some((*value, place(value)?))).collect();
     placed.windows(2).find(|pair| pair[0].1 >= pair[1].1).map(|pair| (pair[0], pair[1]))
@@ -69,8 +69,8 @@ fn polls(events: &[Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// Within one poll of a member offsets of a partition rise, and nothing acknowledged is left out between two. From poll to poll
-/// the partition may be with others, or be read again.
+/// Checks that within one poll of a member a partition's offsets rise and skip nothing acknowledged. Between polls the partition may move
+/// to other members, or be read again.
 fn member_polls(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
     let mut polls: BTreeMap<(u32, u32), BTreeMap<Partition, u64>> = BTreeMap::new();
     for event in events {
@@ -103,7 +103,7 @@ fn acked_between(facts: &Facts, partition: Partition, from: u64, end: u64) -> Op
     acked.next().map(|((_, offset), _)| *offset)
 }
 
-/// From the end of each log: everything behind an offset must not have been known before the value there was sent.
+/// Checks, from the end of each log, that no value was acknowledged or read before one at a lower offset was sent.
 fn cycles(facts: &Facts, found: &mut Vec<Anomaly>) {
     for (partition, log) in &facts.finals {
         let mut earliest: Option<(Known, Value, u64)> = None;

@@ -5,7 +5,7 @@ use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, What};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a replica promised to keep, and on which node.
+/// The end of the entries that a replica reported durable, and its node.
 struct Promise {
     node: u32,
     end: u64,

@@ -142,7 +142,7 @@ impl Seen {
     }
 }
 
-/// Places of jobs that a history has: for tests of the workload.
+/// Counts the distinct jobs acknowledged as done: for tests of the workload.
 pub fn jobs_done(events: &[Event]) -> usize {
     let done = events.iter().filter_map(|event| match event.what {
         What::JobDone { partition, offset } => Some((partition, offset)),

@@ -1,4 +1,4 @@
-//! Replicas are equal: what they serve at the end, what they apply, what their machines are at boundaries. One leads a term.
+//! Checks that replicas agree in final content, applied entries and state at boundaries, and that a term has one leader.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, Partition, What};
@@ -41,7 +41,7 @@ fn served(events: &[Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// Who was first at an index: node and digest. Later ones must be the same, in other lives too.
+/// The first node and digest reported per group and index. Later digests must match, also after restarts.
 type First = BTreeMap<(u64, u64), (u32, u64)>;
 
 fn same_at_index(events: &[Event], found: &mut Vec<Anomaly>) {

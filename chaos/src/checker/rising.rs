@@ -5,14 +5,14 @@
 pub(super) struct Rising(Vec<(u64, u64)>);
 
 impl Rising {
-    /// It is known from `at` on that `mark` was reached.
+    /// Records that `mark` is known to be reached from time `at` on.
     pub(super) fn reached(&mut self, at: u64, mark: u64) {
         if self.0.last().is_none_or(|(_, highest)| mark > *highest) {
             self.0.push((at, mark));
         }
     }
 
-    /// What was known before `asked`: an answer to a question of then is not below.
+    /// Returns the highest mark known before `asked`: the lower bound for the answer to a request made then.
     pub(super) fn before(&self, asked: u64) -> u64 {
         let known = self.0.partition_point(|(at, _)| *at < asked);
         known.checked_sub(1).map_or(0, |last| self.0[last].1)

@@ -1,4 +1,4 @@
-//! Topics are there from their creation to their deletion, and at no other time.
+//! Checks that topics exist from their creation to their deletion, and at no other time.
 //!
 //! For each topic the states are followed in which it can be. An answer leaves one of them, or two when something else was asked
 //! at the same time; what was asked and never answered may be done at any later time. Clients ask again by themselves when an
@@ -37,12 +37,12 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// What is asked of a topic.
+/// A requested change to a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wish {
-    /// With so many partitions.
+    /// Create it with this many partitions.
     Create(u32),
-    /// At least so many partitions.
+    /// Grow it to at least this many partitions.
     Alter(u32),
     Delete,
 }
@@ -56,12 +56,12 @@ fn wish(operation: &Operation) -> Option<(&str, Wish)> {
     }
 }
 
-/// What is known of a topic.
+/// The possible states of a topic.
 struct Topic {
-    /// It can be there, it can be absent.
+    /// Whether it may exist; `absent` may be true at the same time.
     present: bool,
     absent: bool,
-    /// What is asked and not answered, by process, with the count of answers then.
+    /// Unanswered requests by process, with the value of `answers` when each was made.
     open: BTreeMap<u32, (Wish, u64)>,
     /// Creations and deletions that may yet be done: asked and not answered, or with an unknown outcome.
     creations: u64,
@@ -89,7 +89,7 @@ impl Default for Topic {
 }
 
 impl Topic {
-    /// What is wrong with this, if anything.
+    /// Processes an admin event; returns the kind of anomaly, if any.
     fn take(&mut self, process: u32, wish: Wish, what: &What) -> Option<&'static str> {
         match what {
             What::Admin { .. } => self.asked(process, wish),
@@ -111,7 +111,7 @@ impl Topic {
         self.may();
     }
 
-    /// One more or one less wish of this kind may yet be done.
+    /// Adjusts the count of requests of this kind that may still take effect.
     fn count(&mut self, wish: Wish, change: impl FnOnce(u64) -> u64) {
         match wish {
             Wish::Create(_) => self.creations = change(self.creations),
@@ -121,13 +121,13 @@ impl Topic {
         }
     }
 
-    /// What may yet be done may be done from now on.
+    /// Widens the possible states by the requests that may still take effect.
     fn may(&mut self) {
         self.present |= self.absent && self.creations > 0;
         self.absent |= self.present && self.deletions > 0;
     }
 
-    /// What a process asked is over. Whether nothing else was answered since it asked.
+    /// Closes a process's request; returns whether no other was answered since it was made.
     fn answered(&mut self, process: u32) -> bool {
         let Some((wish, since)) = self.open.remove(&process) else { return false };
         self.count(wish, |wishes| wishes - 1);
@@ -135,7 +135,7 @@ impl Topic {
         since + 1 == self.answers
     }
 
-    /// It surely is there, or surely is not, at a moment since `process` asked: gives what is wrong with that.
+    /// Records that the topic existed, or did not, at some moment since `process` asked; returns the kind of anomaly, if any.
     fn is(&mut self, process: u32, there: bool) -> Option<&'static str> {
         let alone = self.answered(process);
         let wrong = match there {
@@ -179,7 +179,7 @@ impl Topic {
         self.count(wish, |wishes| wishes + 1);
     }
 
-    /// At the end it has so many partitions, or is not there.
+    /// Checks the final listing: the partition count, or `None` for an absent topic.
     fn listed(&self, partitions: Option<u32>) -> Option<&'static str> {
         match partitions {
             None if !self.absent => Some("topic lost"),

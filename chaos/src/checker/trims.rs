@@ -1,4 +1,4 @@
-//! Retention takes only what is older than the topic keeps: whenever a log start moves, the youngest record below it is.
+//! Checks that retention deletes only expired records: whenever a log start moves, the youngest record below it must be old enough.
 //!
 //! Clocks that are a little ahead, or behind, make records older by as much. A single node whose clock is far ahead changes nothing, as
 //! no other confirms it.
@@ -10,7 +10,7 @@ use std::{
     ops::Range,
 };
 
-/// Clocks of producers and nodes that do not jump differ by less.
+/// Bound on the skew between clocks of producers and nodes that do not jump.
 const SLACK_US: u64 = 1_000_000;
 /// Nodes do not believe a clock that is further than this from theirs.
 const BELIEVED_MS: i64 = 61_000;

@@ -1,13 +1,13 @@
-//! Whoever waits for a mark is woken in the turn of the replica in which it is reached: in virtual time at the same instant.
+//! Checks that a waiter is woken in the replica's turn in which its mark is reached: in virtual time, at the same instant.
 //!
-//! In real time a thread may stand still between the mark and the wake-up. There a turn is counted: a replica tells its marks at
-//! most once in each, and wakes at its end. Who was parked in a turn may see that turn's marks first, so the second ones are late.
+//! In real time a thread may stall between the mark and the wake-up, so turns are counted: a replica reports its marks at most once per
+//! turn, and wakes at its end. A waiter parked in a turn may see that turn's marks first, so it is late at the second report.
 
 use super::{Anomaly, anomaly};
 use crate::history::{Event, Fact, Partition, What};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One replica's waiters, in one life of its node.
+/// A replica's waiters, during one boot of its node.
 #[derive(Default)]
 struct Replica {
     bytes: u64,
@@ -17,7 +17,7 @@ struct Replica {
     places: BTreeMap<u64, Waiter>,
     /// Waiters whose mark is reached and who were not woken yet, the first to be due first.
     due: BTreeSet<(Due, u64)>,
-    /// How often it told its marks.
+    /// Number of times that it reported its marks.
     turns: u64,
 }
 
@@ -99,7 +99,7 @@ impl Replica {
         }
     }
 
-    /// Forgets a waiter; gives where, its mark, and since when it was due.
+    /// Removes a waiter; if it was due, returns its partition, its mark and since when.
     fn end(&mut self, token: u64) -> Option<(Partition, u64, Due)> {
         let Waiter { partition, unit, at, due } = self.places.remove(&token)?;
         self.waiting[unit].remove(&(at, token));
@@ -112,7 +112,7 @@ impl Replica {
         if is_real { self.turns >= due.turns + 2 } else { due.at < now }
     }
 
-    /// A waiter that should have been woken by now and still waits. Each is told once.
+    /// Removes and returns an overdue waiter, so that each is reported once.
     fn forgotten(&mut self, now: u64, is_real: bool) -> Option<(Partition, u64, Due)> {
         let (_, token) = self.due.first().copied().filter(|(due, _)| self.is_late(*due, now, is_real))?;
         self.end(token)

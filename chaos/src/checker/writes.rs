@@ -1,4 +1,4 @@
-//! What became of each value, and whether all was served in the end.
+//! Checks of each sent value's fate, and that all requests were served after healing.
 
 use super::{Anomaly, anomaly, facts::Facts};
 use crate::history::{Event, Partition, Value, What};
@@ -37,7 +37,7 @@ fn offsets(facts: &Facts, found: &mut Vec<Anomaly>) {
     }
 }
 
-/// What must be in the final read: what was acknowledged, and what was read though nobody knew its outcome.
+/// Checks that the final read has all acknowledged values, and those that were read despite an unknown outcome.
 fn lost(facts: &Facts, found: &mut Vec<Anomaly>) {
     let mut unread: BTreeMap<Partition, u64> = BTreeMap::new();
     for (value, (partition, offset)) in &facts.acked {
@@ -62,7 +62,7 @@ fn lost(facts: &Facts, found: &mut Vec<Anomaly>) {
     }
 }
 
-/// What is wrong when a value that surely stood at an offset is not in the final read of its partition.
+/// Returns the anomaly, if any, when a value known to be at an offset is missing from the final read.
 fn missing(
     facts: &Facts,
     log: &BTreeMap<u64, Value>,
@@ -87,7 +87,7 @@ fn missing(
     Some(anomaly(kind, partition, format!("value {value} was {was} at {offset}")))
 }
 
-/// Whatever stands in a log was sent there. Garbage has a value that nobody sends.
+/// Checks that every value in a log was sent to that partition. Garbage decodes to a value that no producer sends.
 fn of_nobody(facts: &Facts, found: &mut Vec<Anomaly>) {
     for ((partition, offset), values) in &facts.seen {
         let strange = |value: &&Value| facts.sent_to.get(*value).is_none_or(|sent| sent.partition != *partition);

@@ -1,8 +1,8 @@
-//! What nodes do that no client sees: the product's `observe.rs` modules say it, as events of one `tracing` target.
+//! Internal events of nodes, which no client sees. The product's `observe.rs` modules emit them on one `tracing` target.
 
 use serde::{Deserialize, Serialize};
 
-/// What a node did.
+/// An internal event of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fact", rename_all = "snake_case")]
 pub enum Fact {
@@ -12,42 +12,42 @@ pub enum Fact {
         group: u64,
         /// Its number within the topic.
         partition: u32,
-        /// Which replica.
+        /// The replica.
         replica: u64,
         /// First offset.
         log_start: u64,
         /// Next offset.
         high_watermark: u64,
-        /// Bytes of all batches below, counted from anywhere in this life.
+        /// Total bytes of the batches below the high watermark, from an arbitrary origin per boot.
         bytes: u64,
-        /// It leads.
+        /// Whether the replica leads.
         leads: bool,
     },
-    /// A waiter came to a partition.
+    /// A waiter was parked at a partition.
     Parked {
         /// The Raft group.
         group: u64,
         /// The partition.
         partition: u32,
-        /// Unique on the node.
+        /// The waiter's token, unique on the node.
         token: u64,
         /// It waits for bytes; else for an offset.
         by_bytes: bool,
         /// The mark at which it wants to be woken.
         mark: u64,
     },
-    /// A waiter went by itself.
+    /// A waiter left without being woken.
     Unparked {
         /// The Raft group.
         group: u64,
-        /// Which.
+        /// The waiter's token.
         token: u64,
     },
     /// A waiter was woken.
     Fired {
         /// The Raft group.
         group: u64,
-        /// Which.
+        /// The waiter's token.
         token: u64,
         /// Because its mark was reached.
         ready: bool,
@@ -56,21 +56,21 @@ pub enum Fact {
     Leads {
         /// The Raft group.
         group: u64,
-        /// Which replica.
+        /// The replica.
         replica: u64,
-        /// In which term.
+        /// The term.
         term: u64,
     },
     /// A replica said that entries are on its disk.
     Kept {
         /// The Raft group.
         group: u64,
-        /// Which replica.
+        /// The replica.
         replica: u64,
-        /// All below this.
+        /// Entries below this index are durable.
         end: u64,
     },
-    /// Who votes, as of an entry that was applied.
+    /// A group's voters, as of an applied entry.
     Voters {
         /// The Raft group.
         group: u64,
@@ -79,20 +79,20 @@ pub enum Fact {
         /// Replicas, `1,2,3`; while they change, the former ones and the next ones: `1,2,3 1,2,4`.
         sets: String,
     },
-    /// A replica took entries back, as a new leader wants it.
+    /// A replica truncated its log for a new leader.
     Cut {
         /// The Raft group.
         group: u64,
-        /// Which replica.
+        /// The replica.
         replica: u64,
-        /// From this on.
+        /// Index of the first removed entry.
         end: u64,
     },
     /// A replica started.
     Opened {
         /// The Raft group.
         group: u64,
-        /// Which replica.
+        /// The replica.
         replica: u64,
         /// Its log ends before this.
         end: u64,
@@ -103,16 +103,16 @@ pub enum Fact {
     Faulty {
         /// The Raft group.
         group: u64,
-        /// Which replica.
+        /// The replica.
         replica: u64,
-        /// What does not fit.
+        /// Description of the damage.
         why: String,
     },
     /// A replica applied an entry.
     Applied {
         /// The Raft group.
         group: u64,
-        /// Which replica.
+        /// The replica.
         replica: u64,
         /// The entry's index …
         index: u64,
@@ -125,14 +125,14 @@ pub enum Fact {
     Boundary {
         /// The Raft group.
         group: u64,
-        /// Which replica.
+        /// The replica.
         replica: u64,
         /// Index of the last entry in it.
         index: u64,
         /// A hash over the checkpoint.
         digest: u64,
     },
-    /// A group's home told a member what to consume.
+    /// A group's coordinator sent a member its assignment.
     Told {
         /// The group.
         of: String,
@@ -173,38 +173,38 @@ pub enum Fact {
         index: u64,
         /// `topic/partition`.
         place: String,
-        /// Which offset.
+        /// The offset.
         offset: u64,
         /// Somebody reset the group: it may go back.
         reset: bool,
     },
     /// Credit came for a push subscription.
     Granted {
-        /// Unique on the node.
+        /// The session's id, unique on the node.
         session: u64,
         /// The subscription's link.
         link: u64,
-        /// The subscription begins with it.
+        /// Whether this is the subscription's first grant.
         fresh: bool,
-        /// Records more.
+        /// Additional credit in records.
         records: u64,
-        /// Bytes more.
+        /// Additional credit in bytes.
         bytes: u64,
     },
     /// Records were sent to a push subscription.
     Delivered {
-        /// Unique on the node.
+        /// The session's id, unique on the node.
         session: u64,
         /// The subscription's link.
         link: u64,
-        /// So many.
+        /// Number of records.
         records: u64,
         /// Their batches' bytes.
         bytes: u64,
     },
     /// A state was reached that a set of runs must reach.
     Reached {
-        /// Which.
+        /// The state's name.
         what: String,
     },
 }

@@ -1,4 +1,4 @@
-//! What clients did and saw: one event per line of JSON. A history is all that the checker knows.
+//! The history of clients' operations and results: one event per line of JSON. It is the checker's only input.
 //!
 //! Outcomes follow Jepsen's: `ok` surely happened, `fail` surely did not, `info` is unknown. `fail` is written only when it is certain.
 //! Times are microseconds since the start of the run (virtual in simulation); a sequence number orders events of one instant.
@@ -17,7 +17,7 @@ pub type Partition = u32;
 /// A value: unique in the run. The producer is in the upper half, its own count in the lower.
 pub type Value = u64;
 
-/// What stands for a record that no producer could have made. No producer sends it.
+/// The value of a record that no producer could have made. No producer sends it.
 pub const GARBAGE: Value = 0;
 
 /// One event.
@@ -25,52 +25,52 @@ pub const GARBAGE: Value = 0;
 pub struct Event {
     /// When it was written down, microseconds.
     pub at: u64,
-    /// Who did it.
+    /// The client process or node that acted.
     pub process: u32,
-    /// What.
+    /// The event's kind and data.
     #[serde(flatten)]
     pub what: What,
 }
 
-/// What happened.
+/// The kind and data of an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "e", rename_all = "snake_case")]
 pub enum What {
     /// A producer hands a value to its client. One producer's values of one partition are sent in the order of these events.
     Send {
-        /// To which partition.
+        /// The partition.
         partition: Partition,
-        /// What.
+        /// The record's value.
         value: Value,
     },
-    /// It was acknowledged.
+    /// A send was acknowledged.
     SendOk {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
-        /// What.
+        /// The record's value.
         value: Value,
-        /// Where.
+        /// The record's offset.
         offset: u64,
-        /// Of the leader who said so.
+        /// Epoch of the acknowledging leader.
         epoch: u64,
     },
-    /// It surely was not appended.
+    /// A send failed and certainly was not appended.
     SendFail {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
-        /// What.
+        /// The record's value.
         value: Value,
     },
-    /// Nobody knows.
+    /// A send's outcome is unknown.
     SendInfo {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
-        /// What.
+        /// The record's value.
         value: Value,
     },
     /// Records were given to a consumer.
     Poll {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
         /// `(offset, value)` in the order given.
         records: Vec<(u64, Value)>,
@@ -79,115 +79,115 @@ pub enum What {
     },
     /// The reader went to another offset, or is a new one: continuity starts again.
     Seek {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
     },
     /// A consumer was told that its offset is out of range.
     OutOfRange {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
-        /// Which offset.
+        /// The offset.
         offset: u64,
     },
-    /// Somebody asked for the high watermark …
+    /// A client queried the high watermark.
     Latest {
-        /// Of which partition.
+        /// The partition.
         partition: Partition,
         /// When the question was asked, microseconds.
         asked: u64,
-        /// … and was told.
+        /// The high watermark in the answer.
         offset: u64,
     },
     /// A member of a group began: the group is to get everything.
     Joined {
-        /// Which group.
+        /// The group.
         group: u32,
     },
     /// An administrator asks for a change.
     Admin {
-        /// Which.
+        /// The requested change.
         operation: Operation,
     },
-    /// It was made.
+    /// An administrator's change was acknowledged.
     AdminOk {
-        /// Which.
+        /// The requested change.
         operation: Operation,
     },
-    /// It was refused.
+    /// An administrator's change was refused.
     AdminFail {
-        /// Which.
+        /// The requested change.
         operation: Operation,
-        /// Why.
+        /// The reason.
         because: Because,
     },
-    /// Nobody knows; it may yet be made.
+    /// The outcome of an administrator's change is unknown; it may still take effect.
     AdminInfo {
-        /// Which.
+        /// The requested change.
         operation: Operation,
     },
-    /// Somebody was told which topics there are.
+    /// A client listed the topics.
     Topics {
         /// How many partitions each has, by name.
         topics: BTreeMap<String, u32>,
-        /// At the end, healed and quiet, by a node that knows all; else by one that may lag behind.
+        /// Whether this is the final listing, from an up-to-date node after healing; others may be stale.
         last: bool,
     },
-    /// Somebody asked what a group had committed …
+    /// A client queried a group's committed offset.
     Committed {
-        /// Which group.
+        /// The group.
         group: u32,
-        /// In which partition.
+        /// The partition.
         partition: Partition,
         /// When the question was asked, microseconds.
         asked: u64,
-        /// … and was told.
+        /// The committed offset in the answer.
         offset: u64,
     },
     /// A member's commit was acknowledged.
     CommitOk {
-        /// Which group.
+        /// The group.
         group: u32,
-        /// In which partition.
+        /// The partition.
         partition: Partition,
         /// When the member asked for it, microseconds.
         asked: u64,
-        /// Which offset.
+        /// The offset.
         offset: u64,
     },
-    /// Nobody knows whether a member's commit counts: what is refused may have been taken when it was sent before.
+    /// A commit's outcome is unknown: even a refused one may have been accepted in an earlier attempt.
     CommitInfo {
-        /// Which group.
+        /// The group.
         group: u32,
-        /// In which partition.
+        /// The partition.
         partition: Partition,
-        /// Which offset.
+        /// The offset.
         offset: u64,
     },
-    /// A member's poll gave records: what the process is given of the group from here to the next of these.
+    /// A member's poll returned records: the process's `Given` events for this group, up to its next `Polled`.
     Polled {
-        /// Which group.
+        /// The group.
         group: u32,
     },
-    /// A group member's record, with what the delivery said of itself.
+    /// A record was delivered to a group member.
     Given {
-        /// Which group.
+        /// The group.
         group: u32,
-        /// Which partition.
+        /// The partition.
         partition: Partition,
-        /// Where.
+        /// The record's offset.
         offset: u64,
-        /// What.
+        /// The record's value.
         value: Value,
-        /// Of the leader under whom it was appended.
+        /// Epoch of the leader that appended it.
         epoch: u64,
         /// The delivery said that it may have been given before.
         redelivered: bool,
     },
     /// At the end, healed and quiet: one replica's whole partition.
     Replica {
-        /// Which node.
+        /// The node.
         node: u32,
-        /// Which partition.
+        /// The partition.
         partition: Partition,
         /// First offset.
         log_start: u64,
@@ -198,38 +198,38 @@ pub enum What {
     },
     /// A batch was served that does not verify.
     Damaged {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
-        /// What is wrong with it.
+        /// Description of the problem.
         text: String,
     },
     /// A node did something that clients do not see. `process` is the node.
     Saw {
-        /// Which life of the node.
+        /// The node's boot.
         life: u64,
-        /// What.
+        /// The internal event.
         #[serde(flatten)]
         fact: Fact,
     },
     /// At the end: a read of everything from the log start, by a fresh reader.
     Final {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
         /// The log start: what lies below is gone for good reasons.
         start: u64,
         /// `(offset, value)`.
         records: Vec<(u64, Value)>,
     },
-    /// Nodes speak at times of a real machine: what one of them does in one turn may take any time.
+    /// The run is in real time: a node's single turn may take arbitrarily long.
     RealTime,
-    /// Somebody changed a node's files behind its back: what it had promised of them counts no more. `process` is the node.
+    /// A node's files were changed from outside, which voids its durability promises. `process` is the node.
     Tampered,
     /// The run's topic was made.
     Topic {
-        /// Its settings let records go within a run.
+        /// Whether retention may delete records during the run.
         retention: bool,
     },
-    /// Records of the run's topic go when they are older than this.
+    /// The retention time of the run's topic.
     Keeps {
         /// Milliseconds.
         ms: u64,
@@ -239,27 +239,26 @@ pub enum What {
         /// Their numbers.
         groups: Vec<u64>,
     },
-    /// Who runs as it should from here on, and who reaches whom. What these can do has to be done; before the first of these events
-    /// nobody is judged by the time that it takes.
+    /// Health and reachability from here on. Healthy, connected nodes and clients must make progress; before the first of these events no
+    /// latency is checked.
     Reach {
         /// Nodes that run, and that no fault slows.
         well: BTreeSet<u32>,
-        /// From, to: not all that one node sends the other arrives in time.
+        /// Links `(from, to)` between nodes that lose or delay messages.
         apart: BTreeSet<(u32, u32)>,
         /// Nodes that no client reaches.
         parted: BTreeSet<u32>,
         /// Processes that reach no node.
         deaf: BTreeSet<u32>,
     },
-    /// The process has an outcome of each record within so long, from when its client took it. Of a reader: it may be given records so
-    /// much later than others.
+    /// A producer's delivery timeout, counted from when its client took a record; or a reader's allowed extra delay.
     Patience {
         /// Milliseconds.
         ms: u64,
     },
     /// Somebody asked a partition's leader to hand over.
     Transfer {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
     },
     /// The run has a work queue.
@@ -271,36 +270,36 @@ pub enum What {
         /// A silent worker loses its jobs after so many milliseconds.
         lease_ms: u64,
     },
-    /// A worker was given a job, and is at it …
+    /// A worker began a job.
     JobBegun {
         /// Of which partition of the queue's topic.
         partition: Partition,
-        /// Where.
+        /// The record's offset.
         offset: u64,
-        /// Of which key.
+        /// The key.
         key: u64,
         /// How often it was given, this time included.
         attempt: u32,
     },
-    /// … until now, whatever came of it.
+    /// A worker stopped working on a job, with any outcome.
     JobEnded {
-        /// Of which partition.
+        /// The partition.
         partition: Partition,
-        /// Where.
+        /// The record's offset.
         offset: u64,
     },
     /// It was acknowledged that a job is done.
     JobDone {
-        /// Of which partition.
+        /// The partition.
         partition: Partition,
-        /// Where.
+        /// The record's offset.
         offset: u64,
     },
     /// It was acknowledged that an attempt failed.
     JobFailed {
-        /// Of which partition.
+        /// The partition.
         partition: Partition,
-        /// Where.
+        /// The record's offset.
         offset: u64,
     },
     /// At the end: a job that was scheduled is in the queue's topic.
@@ -317,16 +316,16 @@ pub enum What {
     },
     /// At the end: a job is a dead letter.
     DeadLetter {
-        /// Of which partition.
+        /// The partition.
         partition: Partition,
-        /// Where.
+        /// The record's offset.
         offset: u64,
     },
-    /// At the end: how all jobs of a partition left the queue, by its own word.
+    /// At the end: the queue's own counts of how a partition's jobs left it.
     QueueLeft {
-        /// Which partition.
+        /// The partition.
         partition: Partition,
-        /// So many there were.
+        /// Total number of jobs.
         end: u64,
         /// Accepted, dead, expired, purged.
         settled: [u64; 4],
@@ -335,11 +334,11 @@ pub enum What {
     Rests,
     /// The last fault is over and everything runs: from here on all is to be served.
     Healed,
-    /// Somebody was served.
+    /// A request was served.
     Served {
-        /// What was asked for.
+        /// Description of the request.
         what: String,
-        /// When, microseconds.
+        /// Time of the request, microseconds.
         asked: u64,
     },
     /// A node's wall clock is wrong from now on. `process` is the node.
@@ -356,7 +355,7 @@ pub enum What {
     },
     /// A fault was made (for reports; the checker does not look).
     Fault {
-        /// Which, in words.
+        /// Description of the fault.
         text: String,
     },
 }
@@ -369,7 +368,7 @@ pub struct History {
 }
 
 impl History {
-    /// Appends.
+    /// Appends an event.
     pub fn push(&mut self, at: u64, process: u32, what: What) {
         self.events.push(Event { at, process, what });
     }
@@ -386,7 +385,7 @@ impl History {
         hash
     }
 
-    /// One JSON line per event.
+    /// Writes one JSON line per event.
     pub fn write(&self, out: &mut impl std::io::Write) -> std::io::Result<()> {
         for event in &self.events {
             serde_json::to_writer(&mut *out, event)?;

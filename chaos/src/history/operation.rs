@@ -1,4 +1,4 @@
-//! What administrators do.
+//! Administrative operations in a history.
 
 use super::Partition;
 use serde::{Deserialize, Serialize};
@@ -7,39 +7,39 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Operation {
-    /// A topic is to be there.
+    /// Create a topic.
     Create {
         /// Its name.
         topic: String,
         /// How many partitions it is to have.
         partitions: u32,
     },
-    /// A topic is to have more partitions, or other settings.
+    /// Add partitions to a topic, or change its settings.
     Alter {
         /// Its name.
         topic: String,
         /// How many partitions it is to have; 0: as many as it has.
         partitions: u32,
     },
-    /// A topic is to go.
+    /// Delete a topic.
     Delete {
         /// Its name.
         topic: String,
     },
-    /// What a group has committed is to be another offset.
+    /// Reset a group's committed offset.
     Reset {
-        /// Which group.
+        /// The group.
         group: u32,
-        /// As nodes call it.
+        /// The group's name.
         of: String,
-        /// In which partition.
+        /// The partition.
         partition: Partition,
-        /// To which offset.
+        /// The offset.
         offset: u64,
     },
 }
 
-/// What a refusal says.
+/// The reason for a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Because {

@@ -27,18 +27,18 @@ use tokio::{
 const READY_MAX: Duration = Duration::from_secs(60);
 /// How long a node whose disk fails may take to end.
 const END_MAX: Duration = Duration::from_secs(30);
-/// How long a process may take to stand still.
+/// Time that a process may take to stop after SIGSTOP.
 const FREEZES: Duration = Duration::from_secs(1);
-/// Ports from node to node; the first seven are used.
+/// Size of each node's port range; the first seven are used.
 const STEP: u16 = 10;
 
-/// Nodes, and what can be done to them.
+/// The cluster that faults are injected into.
 pub(super) enum Target {
-    /// `highwater dev` starts them again.
+    /// Nodes of `highwater dev`, which restarts them.
     Dev(Option<PathBuf>),
-    /// They run from config files, on this machine, and something starts them again.
+    /// Nodes that run from config files on this machine, under a supervisor.
     Listed(RefCell<ClusterFile>),
-    /// Ours.
+    /// Nodes that this run started.
     Own(Box<Own>),
 }
 
@@ -62,15 +62,15 @@ impl Target {
         }
     }
 
-    /// A cluster that runs, as the user names it. One that is not of `highwater dev` may be anybody's: only a path that was typed for
-    /// this command means that its nodes may be killed.
+    /// Finds a running cluster. Unless it belongs to `highwater dev`, its nodes may be killed only if its path was given on the command
+    /// line.
     pub(super) fn running(path: Option<&Path>) -> anyhow::Result<Self> {
         let file = find(path)?;
         may_be_killed(&file, path.is_some())?;
         Ok(if file.from_dev { Self::Dev(path.map(Path::to_owned)) } else { Self::Listed(RefCell::new(file)) })
     }
 
-    /// A config file names one node: the cluster names the others.
+    /// Asks the cluster for its nodes, since a config file names only one.
     pub(super) async fn learn(&self, client: &Client) -> anyhow::Result<()> {
         let Self::Listed(file) = self else { return Ok(()) };
         let known = file.borrow().nodes[0].clone();
@@ -80,7 +80,7 @@ impl Target {
         each_has_a_process(&self.file()?.nodes)
     }
 
-    /// Waits until nodes that were killed run again by whoever runs them.
+    /// Waits until the supervisor has restarted the killed nodes.
     pub(super) async fn returned(&self, nodes: &[u32]) -> anyhow::Result<()> {
         if !matches!(self, Self::Listed(_)) {
             return Ok(());
@@ -132,31 +132,31 @@ pub(super) struct Own {
     pub(super) disks: Option<Disks>,
     pub(super) facts: Option<Facts>,
     clocks: Option<PathBuf>,
-    /// Until when a disk without room explains that a node ends.
+    /// Per node, the time until which a full disk explains an exit.
     excused: RefCell<BTreeMap<u32, Instant>>,
 }
 
-/// A node ended, and nobody had killed it.
+/// The exit of a node that was not killed.
 pub(super) struct Ended {
     pub(super) node: u32,
     pub(super) status: ExitStatus,
-    /// A storage error ends a node by design, and its disk had been made to fail.
+    /// Whether an injected disk fault explains it: a storage error ends a node by design.
     pub(super) is_explained: bool,
 }
 
-/// Where the library is that gives a process another wall clock.
+/// Finds libfaketime, which gives a process another wall clock.
 pub(super) fn fake_clock() -> Option<PathBuf> {
     let places = std::fs::read_dir("/usr/lib").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
     places.map(|folder| folder.join("faketime/libfaketime.so.1")).find(|path| path.exists())
 }
 
-/// The process will see the wall clock of the file.
+/// Makes the command read its wall-clock offset from `file`.
 pub(super) fn with_clock(command: &mut Command, library: &Path, file: &Path) {
     command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", file);
     command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_NO_CACHE", "1");
 }
 
-/// The file's wall clock is off by so much.
+/// Writes a wall-clock offset to `file`.
 pub(super) fn set_clock(file: &Path, by_s: i64) -> anyhow::Result<()> {
     Ok(std::fs::write(file, format!("{by_s:+}s\n"))?)
 }
@@ -280,7 +280,7 @@ impl Own {
         self.folder.join(format!("clock-{node}"))
     }
 
-    /// The node's wall clock is off by so much from now on.
+    /// Sets the offset of a node's wall clock.
     pub(super) fn set_clock(&self, node: u32, by_s: i64) -> anyhow::Result<()> {
         set_clock(&self.clock_of(node), by_s)
     }
@@ -300,7 +300,7 @@ impl Own {
         Ok(())
     }
 
-    /// Its process runs.
+    /// Whether the node's process runs.
     pub(super) fn is_up(&self, node: u32) -> anyhow::Result<bool> {
         let was_started = self.children.borrow()[node as usize - 1].is_some();
         Ok(was_started && self.ended(node)?.is_none())
@@ -313,7 +313,7 @@ impl Own {
         }
     }
 
-    /// The node's disk has no room for so long: the node may end, also a little later.
+    /// Allows the node to exit during `time`, in which its disk is full, and a little longer.
     pub(super) fn excuse(&self, node: u32, time: Duration) {
         self.excused.borrow_mut().insert(node, Instant::now() + time + END_MAX);
     }
@@ -323,7 +323,7 @@ impl Own {
         Ended { node, status, is_explained }
     }
 
-    /// A process that does nothing more, also when a call of it that is under way returns.
+    /// Sends SIGSTOP and waits until the process can do nothing more, even when a pending system call returns.
     pub(super) async fn freeze(&self, node: u32) -> anyhow::Result<()> {
         let pid = self.children.borrow()[node as usize - 1].as_ref().and_then(tokio::process::Child::id);
         let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()) else { return Ok(()) };
@@ -337,7 +337,7 @@ impl Own {
         Ok(())
     }
 
-    /// SIGKILL, and nothing of it is left; says when it had ended before.
+    /// Sends SIGKILL and reaps the process; returns its exit if it had already ended by itself.
     pub(super) async fn kill(&self, node: u32) -> anyhow::Result<Option<Ended>> {
         let child = self.children.borrow_mut()[node as usize - 1].take();
         let Some(mut child) = child else { return Ok(None) };
@@ -348,7 +348,7 @@ impl Own {
         Ok((!is_killed).then(|| self.by_itself(node, status)))
     }
 
-    /// SIGKILL for all.
+    /// Kills all nodes.
     pub(super) async fn end(&self) -> anyhow::Result<()> {
         for node in self.ids() {
             self.kill(node).await?;
@@ -369,7 +369,7 @@ impl Own {
         Ok(true)
     }
 
-    /// Starts what ended by itself.
+    /// Restarts the nodes that ended by themselves.
     pub(super) fn revive(&self) -> anyhow::Result<Vec<Ended>> {
         let mut revived = Vec::new();
         for node in self.ids() {
@@ -399,7 +399,7 @@ fn may_be_killed(file: &ClusterFile, is_typed: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether each node is a process of its own, here.
+/// Checks that each node is a separate process on this machine.
 fn each_has_a_process(nodes: &[ClusterNode]) -> anyhow::Result<()> {
     let mut seen = BTreeMap::new();
     for ClusterNode { id, native, pid, .. } in nodes {

@@ -4,7 +4,7 @@
 //!  ext4 of the node ─ loop device ─ disk.ext4 on ext4 ─ loop device ─ medium-N.ext4
 //!                                   └─ the medium: its page cache is the disk's own memory, emptied by a flush
 //! ```
-//! Two, as nodes write past the page cache of theirs: so what they write without a flush can be lost, and so a flush can fail behind
+//! Two layers are needed because nodes bypass their own page cache: this way unflushed writes can still be lost, and a flush can fail after
 //! writes that succeeded.
 
 use anyhow::Context as _;
@@ -16,13 +16,13 @@ use std::{
 };
 use tokio::process::Command;
 
-/// Bytes of a node's file system; the file has holes.
+/// Size of a node's file system; the image is sparse.
 const SIZE: u64 = 2 << 30;
-/// Bytes of the one below it.
+/// Size of the underlying file system, the medium.
 const MEDIUM_SIZE: u64 = SIZE + SIZE / 4;
 /// `EXT4_IOC_SHUTDOWN`, `_IOR('X', 125, u32)`: from then on nothing reaches the device, and every call fails.
 const SHUTDOWN: rustix::ioctl::Opcode = 0x8004_587d;
-/// Without writing the journal: what was not synced is gone.
+/// Shutdown flag that skips flushing the journal, so that unsynced data is lost.
 const WITHOUT_LOG: u32 = 2;
 /// `LOOP_GET_STATUS64` and `LOOP_SET_STATUS64`.
 const LOOP_STATUS: (rustix::ioctl::Opcode, rustix::ioctl::Opcode) = (0x4c05, 0x4c04);
@@ -70,7 +70,7 @@ impl Disks {
         self.folder.join(format!("medium-{node}.ext4"))
     }
 
-    /// The power goes: nothing is written any more, not even a journal, and the disk's own memory is gone.
+    /// Cuts the power: nothing more is written, not even the journal, and the disk's cache is lost.
     pub(super) fn cut(&self, node: u32) -> anyhow::Result<()> {
         for at in [self.at(node), self.medium(node)] {
             self.is_own(&at)?;
@@ -80,8 +80,7 @@ impl Disks {
         Ok(())
     }
 
-    /// Whether a folder has a file system of its own. One that nothing is mounted on is part of the machine's, which a fault would
-    /// take down with all its programs.
+    /// Checks that a folder is a mount point. Otherwise a fault would take down the machine's own file system with all its programs.
     fn is_own(&self, at: &Path) -> anyhow::Result<()> {
         let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev());
         let own = device(at)? != device(&self.folder)?;
@@ -89,8 +88,8 @@ impl Disks {
         Ok(())
     }
 
-    /// The medium fails: it takes and gives nothing more. Writes go on to succeed, as they end in the disk's memory; the first call
-    /// to fail is `fdatasync`, with `EIO`: what it could not write is gone, as on a disk that dies.
+    /// Makes the medium fail all I/O. Writes still succeed, into the disk's cache; the first call to fail is `fdatasync`, with `EIO`, and
+    /// the unwritten data is lost, as on a dying disk.
     pub(super) fn fail(&self, node: u32) -> anyhow::Result<()> {
         self.is_own(&self.medium(node))?;
         let device = std::fs::metadata(self.medium(node))?.dev();
@@ -102,7 +101,7 @@ impl Disks {
             .with_context(|| format!("could not shrink the device of {}", self.medium(node).display()))
     }
 
-    /// The power comes back: what the device holds is there. Nobody has a file open on it.
+    /// Restores the power by remounting the device. No file may be open on it.
     pub(super) async fn restore(&self, node: u32) -> anyhow::Result<()> {
         run("umount", &[self.at(node).as_ref()]).await?;
         run("umount", &[self.medium(node).as_ref()]).await?;
@@ -110,7 +109,7 @@ impl Disks {
         mount(&self.image(node), &self.at(node)).await
     }
 
-    /// Takes all the space there is.
+    /// Fills the node's file system with a filler file.
     pub(super) fn fill(&self, node: u32) -> anyhow::Result<u64> {
         let path = self.at(node).join("filler");
         let file = File::create(&path)?;
@@ -129,7 +128,7 @@ impl Disks {
         self.fillers.borrow().contains_key(&node)
     }
 
-    /// Gives it back.
+    /// Removes the filler file.
     pub(super) fn empty(&self, node: u32) -> anyhow::Result<()> {
         match self.fillers.borrow_mut().remove(&node) {
             Some(path) => Ok(std::fs::remove_file(path)?),

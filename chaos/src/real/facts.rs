@@ -1,7 +1,7 @@
-//! Facts of real nodes: a file per life of a node, and how they come into the history of the run.
+//! Facts of real nodes: a file per boot of a node, merged into the history of the run.
 //!
 //! - Times of all files, and of clients' events, are those of one clock ([`machine_us`](crate::observe::machine_us)).
-//! - A life that SIGKILL ended may lack the end of its last line; anything else that is no fact is an error.
+//! - After SIGKILL a file may lack the end of its last line; any other line that is not a fact is an error.
 //! - Files are read when all nodes have ended: facts that one node has not written yet would make another's look wrong.
 
 use crate::history::{Event, Fact, History, What};
@@ -15,14 +15,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where the nodes of one run write.
+/// The fact files of one run.
 pub(super) struct Facts {
     folder: PathBuf,
-    /// Whose each life is.
+    /// The node of each boot.
     lives: RefCell<Vec<u32>>,
 }
 
-/// One line.
+/// A line of a fact file.
 #[derive(Deserialize)]
 struct Said {
     at: u64,
@@ -31,7 +31,7 @@ struct Said {
 }
 
 impl Facts {
-    /// Those of an earlier run are gone: they are of other data, or of before the machine started.
+    /// Creates the folder, removing an earlier run's files: they concern other data, or predate the machine's start.
     pub(super) fn make(folder: &Path) -> anyhow::Result<Self> {
         let folder = folder.join("facts");
         match fs::remove_dir_all(&folder) {
@@ -41,7 +41,7 @@ impl Facts {
         Ok(Self { folder, lives: RefCell::default() })
     }
 
-    /// Where the life of a node writes that begins now.
+    /// Registers a new boot of a node and returns the path of its file.
     pub(super) fn born(&self, node: u32) -> PathBuf {
         let mut lives = self.lives.borrow_mut();
         lives.push(node);
@@ -52,8 +52,8 @@ impl Facts {
         self.folder.join(format!("life-{life}-of-node-{node}.jsonl"))
     }
 
-    /// Puts what the nodes said into the history of what clients saw, in the order of time; gives how many facts they are.
-    /// `begun` is when times of the history begin; what was before is at 0.
+    /// Merges the nodes' facts into the clients' history in time order, and returns their number. `begun` is the history's time origin;
+    /// earlier facts get time 0.
     ///
     /// # Errors
     /// When a file is not what a node writes, or a node said nothing; the history is as it was.

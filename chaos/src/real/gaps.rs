@@ -1,21 +1,21 @@
-//! Write gaps: how long a partition went without an acknowledgement around the fall of its leader, and which partitions never
+//! Write gaps: how long a partition went without an acknowledgement around its leader's failure, and which partitions never
 //! came back.
 
 use super::load::Ack;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// A gap that begins so long behind a fall is still its own: acknowledgements may be under way when a node falls, and its return
+/// Time after a node's failure within which a new gap is attributed to it: acknowledgements may still be in flight, and the node's return
 /// may cost another election.
 const WINDOW: Duration = Duration::from_secs(5);
-/// A gap that begins so shortly before a fault is that fault's.
+/// Time before a fault within which a new gap is attributed to that fault.
 const SHORTLY: Duration = Duration::from_millis(100);
 
-/// Faults, and the nodes that fell with them.
+/// The times of faults and of the node failures that they caused.
 pub(super) struct Gaps {
     begun: Instant,
     faults: Vec<Instant>,
-    /// When a node fell, and the partitions that it led.
+    /// Time of each node failure, and the partitions that the node led.
     falls: Vec<(Instant, Vec<u32>)>,
 }
 
@@ -24,22 +24,23 @@ impl Gaps {
         Self { begun, faults: Vec::new(), falls: Vec::new() }
     }
 
-    /// A fault begins.
+    /// Records the start of a fault.
     pub(super) fn fault(&mut self, at: Instant) {
         self.faults.push(at);
     }
 
-    /// The leader of these partitions stops serving.
+    /// Records that the leader of these partitions stopped serving.
     pub(super) fn fell(&mut self, at: Instant, led: Vec<u32>) {
         self.falls.push((at, led));
     }
 
-    /// Falls of nodes that led a partition.
+    /// Counts the failures of nodes that led a partition.
     pub(super) fn count(&self) -> u64 {
         self.falls.iter().filter(|(_, led)| !led.is_empty()).count() as u64
     }
 
-    /// Median and maximum over falls of the longest gap of a partition that the node led, milliseconds. The load ended at `end`.
+    /// Returns the median and maximum, over node failures, of the longest gap in a partition that the node led, in milliseconds. The load
+    /// ended at `end`.
     pub(super) fn summary(&self, acks: &[Ack], end: Instant) -> (u64, u64) {
         let mut times: BTreeMap<u32, Vec<Instant>> = BTreeMap::new();
         for partition in self.falls.iter().flat_map(|(_, led)| led) {
@@ -59,7 +60,7 @@ impl Gaps {
         (gaps.get(gaps.len() / 2).copied().unwrap_or(0), gaps.last().copied().unwrap_or(0))
     }
 
-    /// The longest time between two neighbours that overlaps the window behind a fall; the next fault ends it.
+    /// Returns the longest interval between acknowledgements that overlaps the window after a failure; the next fault ends the window.
     fn gap(&self, at: Instant, times: &[Instant]) -> u64 {
         let next = self.faults.iter().copied().find(|fault| *fault > at);
         let until = next.map_or(at + WINDOW, |next| (at + WINDOW).min(next - SHORTLY).max(at));
@@ -70,7 +71,7 @@ impl Gaps {
     }
 }
 
-/// Partitions that acknowledged nothing of what was sent since.
+/// Returns the partitions that acknowledged no record sent after `since`.
 pub(super) fn silent(acks: &[Ack], partitions: u32, since: Instant) -> Vec<u32> {
     let spoke = |partition: &u32| acks.iter().rev().any(|ack| ack.partition == *partition && ack.sent > since);
     (0..partitions).filter(|partition| !spoke(partition)).collect()

@@ -27,7 +27,7 @@ h1{font-size:1.4rem;margin:0}h2{font-size:1rem;margin:1.6rem 0 .3rem}\
 p,td{color:var(--soft)}figure{margin:0;overflow-x:auto}svg{width:100%;min-width:900px;height:auto}text{font:11px system-ui,sans-serif;fill:var(--soft)}\
 table{border-collapse:collapse}td{padding:.1rem 1rem .1rem 0}td:first-child{text-align:right;font-variant-numeric:tabular-nums}";
 
-/// What happened when.
+/// The timeline of a run: acknowledgements and faults.
 #[derive(Default)]
 pub(super) struct Course {
     acked: Vec<Acked>,
@@ -45,7 +45,7 @@ impl Course {
     }
 }
 
-/// The page.
+/// Renders the page.
 pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
     let Course { acked, faults } = course;
     let second = |at: &Duration| usize::try_from(at.as_secs()).unwrap_or(0);
@@ -99,7 +99,7 @@ fn seconds_of(micros: u64) -> f64 {
     micros as f64 / 1e6
 }
 
-/// Lines over seconds, broken where there is no value; a fault is an upright line that says what it is.
+/// Draws an SVG line chart over seconds, broken where there is no value, with a labelled vertical line per fault.
 #[allow(clippy::cast_precision_loss, reason = "a plot")]
 fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> String {
     let seconds = lines.iter().map(|(values, _)| values.len()).max().unwrap_or(1) as f64;
@@ -149,7 +149,7 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
     svg + "</svg></figure>"
 }
 
-/// A piece for each run of points; one that stands alone is a dot.
+/// Builds an SVG path with a piece for each run of points; a lone point is a dot.
 fn path(points: impl Iterator<Item = Option<(f64, f64)>>) -> String {
     let (mut path, mut goes_on) = (String::new(), false);
     for point in points {
@@ -164,13 +164,13 @@ fn path(points: impl Iterator<Item = Option<(f64, f64)>>) -> String {
     path
 }
 
-/// The next of 1, 2, 5, 10, 20 …
+/// Rounds up to the next of 1, 2, 5, 10, 20 …
 fn round_up(value: f64) -> f64 {
     let power = 10f64.powf(value.log10().floor());
     [1.0, 2.0, 5.0, 10.0].into_iter().map(|step| step * power).find(|step| *step >= value).unwrap_or(value)
 }
 
-/// `12,500`; fractions only below ten.
+/// Formats a number like `12,500`; fractions only below ten.
 fn grouped(value: f64) -> String {
     if value < 10.0 && value.fract() != 0.0 {
         return format!("{value:.2}").trim_end_matches('0').to_owned();

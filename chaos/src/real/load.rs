@@ -1,5 +1,5 @@
-//! The load on real nodes: producers that pipeline and a group of two, with everything written down. Who looks on beside them is
-//! in `readers`, the end of it all in `replicas`.
+//! The load on real nodes: pipelining producers and a consumer group of two, all recorded in the history. Observers are in `readers`, the
+//! final comparison in `replicas`.
 
 mod queue;
 mod readers;
@@ -28,14 +28,14 @@ use tokio::time::Instant;
 
 pub(super) struct Load {
     client: Client,
-    /// Who looks on has connections of its own: what it gives up on does not disturb the load.
+    /// The observers' client. It has its own connections, so that its abandoned requests do not disturb the load.
     onlooker: Client,
-    /// How both reach the nodes.
+    /// The dialer of both clients.
     dialer: Arc<dyn Dialer>,
     topic: TopicName,
     partitions: u32,
     begun: Instant,
-    /// The same, by the clock that nodes tell their facts by.
+    /// The start time on the clock that nodes use for their facts.
     begun_us: u64,
     history: RefCell<History>,
     acks: RefCell<Vec<Ack>>,
@@ -69,17 +69,17 @@ struct Open {
 
 /// How often producers look for outcomes.
 const LOOK: Duration = Duration::from_millis(1);
-/// A reader whose poll failed polls again after this.
+/// Pause after a failed poll.
 const AGAIN: Duration = Duration::from_millis(50);
-/// Until a record fails that nobody acknowledges.
+/// The producers' delivery timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Records of one producer that may be unacknowledged.
 const OPEN_MAX: usize = 2_000;
-/// The group, in the history.
+/// The consumer group's id in the history.
 const GROUP: u32 = 1;
-/// Who makes the topic and removes it, in the history.
+/// The history's process id for creating and deleting the topic.
 const ADMIN: u32 = 203;
-/// How long a node may lag behind in which topics there are, with all healed.
+/// Time for which a node's topic list may be stale after healing.
 const LISTED_MAX: Duration = Duration::from_secs(20);
 /// Longest wait for the removal of what a run made: longer than sessions of members that ended.
 const ABANDON_MAX: Duration = Duration::from_secs(15);
@@ -117,7 +117,7 @@ impl Load {
         Ok(self.ask(operation, self.client.admin().create_topic(topic)).await.map(drop)?)
     }
 
-    /// Removes it. The last one: what clients and nodes know of it is written down before and after.
+    /// Deletes the topic, as the run's last operation, and records the topic list before and after.
     async fn delete(&self) -> anyhow::Result<()> {
         self.list(|there| there).await?;
         let operation = Operation::Delete { topic: self.topic.to_string() };
@@ -125,7 +125,7 @@ impl Load {
         self.list(|there| !there).await
     }
 
-    /// Asks for something, and writes down what came of it.
+    /// Runs an admin operation and records its outcome.
     async fn ask<T>(
         &self,
         operation: Operation,
@@ -171,12 +171,12 @@ impl Load {
         self.begun_us
     }
 
-    /// What clients did and saw; from then on it begins again.
+    /// Takes the history so far, leaving an empty one.
     pub(super) fn history(&self) -> History {
         self.history.take()
     }
 
-    /// In the order in which they came.
+    /// Returns the acknowledgements in order of arrival.
     pub(super) fn acks(&self) -> Ref<'_, Vec<Ack>> {
         self.acks.borrow()
     }
@@ -186,7 +186,7 @@ impl Load {
         self.acks().iter().map(|ack| (ack.at - self.begun, ack.at - ack.sent)).collect()
     }
 
-    /// Acknowledged within the last second.
+    /// Counts the records acknowledged within the last second.
     pub(super) fn rate(&self) -> usize {
         let now = Instant::now();
         self.acks().iter().rev().take_while(|ack| now - ack.at < Duration::from_secs(1)).count()
@@ -197,7 +197,7 @@ impl Load {
         self.over.set(Some(Instant::now()));
     }
 
-    /// When producers were told to end; now, when they were not.
+    /// Returns when producers were told to stop, or now if they were not.
     pub(super) fn end(&self) -> Instant {
         self.over.get().unwrap_or_else(Instant::now)
     }
@@ -206,7 +206,7 @@ impl Load {
         self.note(0, What::Fault { text });
     }
 
-    /// Which nodes run as they should from here on, each within everybody's reach.
+    /// Records which nodes are healthy and fully reachable from here on.
     pub(super) fn note_well(&self, nodes: impl IntoIterator<Item = u32>) {
         let none = BTreeSet::new;
         let well = nodes.into_iter().collect();
@@ -223,7 +223,7 @@ impl Load {
         observe::machine_us() - self.begun_us
     }
 
-    /// A batch that does not verify is an anomaly, whatever the client does about it.
+    /// Logs a failed poll. A damaged batch is recorded as an anomaly, whatever the client does about it.
     fn note_failed(&self, process: u32, error: &ConsumeError) {
         if let ConsumeError::Damaged { partition, .. } = error {
             self.note(process, What::Damaged { partition: *partition, text: error.to_string() });
@@ -231,7 +231,7 @@ impl Load {
         tracing::warn!(%error, process, "a poll failed");
     }
 
-    /// Who leads which partition now.
+    /// Returns the current leader of each partition.
     pub(super) async fn leaders(&self) -> anyhow::Result<BTreeMap<u32, u32>> {
         let topic = self.client.admin().describe_topic(&self.topic).await?;
         let leaders = (0u32..).zip(topic.partitions).filter_map(|(p, facts)| facts.leader.map(|leader| (p, leader.0)));
@@ -279,7 +279,7 @@ impl Load {
         Ok(Open { partition, value, sent, receipt })
     }
 
-    /// Writes down the outcomes that are there.
+    /// Records the outcomes of completed sends.
     fn settle(&self, process: u32, open: &mut VecDeque<Open>) {
         // Partitions settle apart from each other: what is not ready yet keeps its place.
         open.retain_mut(|one| {
@@ -304,7 +304,7 @@ impl Load {
         });
     }
 
-    /// A member of the group, until it has caught up.
+    /// Runs a group member until it has caught up.
     pub(super) async fn consume(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
         let builder = self.client.consumer().start(Position::Earliest);
         let mut consumer = builder.subscribe(self.group()?, [self.topic.clone()]).await?;

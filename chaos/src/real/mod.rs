@@ -112,7 +112,7 @@ pub struct Args {
     pub json: bool,
 }
 
-/// `90s`, `2m`, `1h`, `500ms`.
+/// Parses a duration such as `90s`, `2m`, `1h` or `500ms`.
 fn duration(text: &str) -> Result<Duration, String> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let number: u64 = text[..digits].parse().map_err(|_| format!("{text:?} is not a time such as 90s or 2m"))?;
@@ -134,7 +134,8 @@ const FACTS_OF_SCENARIOS: &str = "--facts needs a scenario: nodes write down wha
 /// Longest time that may be asked for.
 const TIME_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 
-/// Loads, does faults, counts. What fails once nodes are started is in the report; after a signal there is none.
+/// Runs the load and the faults, and judges the result. Failures after the nodes started are in the report; after a signal there is no
+/// report.
 ///
 /// # Errors
 /// When there is no such cluster or scenario, the machine does not allow what is required, or results cannot be written.
@@ -184,7 +185,7 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
     Ok(Ok(report))
 }
 
-/// Whether a file of results can be written, while there are none to lose. What is there stays.
+/// Checks before the run that a result file can be written. Leaves an existing file unchanged.
 fn try_to_write(path: &Path) -> anyhow::Result<()> {
     let is_new = !path.exists();
     let opened = std::fs::File::options().append(true).create(true).open(path);
@@ -195,10 +196,10 @@ fn try_to_write(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A file in folders that belong to runs.
+/// Name of the marker file in folders that belong to runs.
 const MARK: &str = ".highwater-chaos";
 
-/// Where a run may write and remove what it likes: a folder that is new, empty, or of an earlier run.
+/// Returns the run's working folder, in which it may remove anything: new, empty, or from an earlier run.
 fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     let Some(dir) = given else {
         let unique = highwater_raft::env::Env::real().random_u64();
@@ -217,7 +218,7 @@ fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     Ok(dir.canonicalize()?)
 }
 
-/// `refused` says why the machine does not allow something.
+/// Runs a scenario on nodes that it starts itself. `refused` says why the machine lacks an ability.
 async fn on_own_nodes(
     args: &Args,
     scenario: &Scenario,
@@ -254,7 +255,7 @@ async fn on_own_nodes(
     Ok((report, course))
 }
 
-/// A cluster that answers, and a topic for the load.
+/// Connects to the cluster, starting our own nodes first, and creates the load's topic.
 async fn begin(args: &Args, scenario: &Scenario, target: &Target) -> anyhow::Result<Rc<Load>> {
     if let Target::Own(own) = target {
         own.start().await?;
@@ -311,7 +312,7 @@ async fn storm(
     (report, Course::of(&history, load.acked_at()))
 }
 
-/// Ends the nodes and puts what they said of themselves into the history; gives how many facts they are.
+/// Stops the nodes and merges their facts into the history; returns the number of facts.
 async fn hear(target: &Target, history: &mut History, begun_us: u64) -> anyhow::Result<u64> {
     let Target::Own(own) = target else { return Ok(0) };
     let Some(facts) = &own.facts else { return Ok(0) };
@@ -324,7 +325,7 @@ fn write(history: &History, path: &Path) -> anyhow::Result<()> {
     Ok(history.write(&mut std::io::BufWriter::new(file))?)
 }
 
-/// Producers and readers at work while the faults are done; then everything is read again.
+/// Runs producers and readers during the faults, then reads everything again.
 async fn under_load(
     scenario: &Scenario,
     target: &Target,
@@ -360,7 +361,7 @@ async fn under_load(
     load.finish().await
 }
 
-/// Where everything of the load's topic ends, once every partition answers.
+/// Returns the end offsets of the topic, once every partition answers.
 async fn ends(client: &Client, topic: &TopicName) -> anyhow::Result<BTreeMap<u32, u64>> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
@@ -374,7 +375,7 @@ async fn ends(client: &Client, topic: &TopicName) -> anyhow::Result<BTreeMap<u32
     }
 }
 
-/// Says that a test was not run, where the output of tests is captured too: that is what macros print, not what is written.
+/// Reports a skipped test. Writes to stderr directly, since the test harness captures only the print macros.
 #[cfg(test)]
 fn not_run(why: &str) {
     use std::io::Write as _;

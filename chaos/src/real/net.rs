@@ -1,24 +1,24 @@
-//! What lies between the nodes of a scenario: proxies, which need no rights, or namespaces.
+//! The network between a scenario's nodes: proxies, which need no privileges, or namespaces.
 
 use super::{proxy::Proxies, spaces, spaces::Spaces};
 use std::{collections::BTreeMap, io, net::SocketAddr, time::Duration};
 
-/// What happens to datagrams of one direction between two nodes.
+/// The faults applied to datagrams in one direction between two nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rule {
     pub(super) cut: bool,
     pub(super) delay: Duration,
     pub(super) jitter: Duration,
-    /// Percent.
+    /// Percent of datagrams lost.
     pub(super) loss: u32,
-    /// Percent.
+    /// Percent of datagrams duplicated.
     pub(super) twice: u32,
 }
 
-/// By `(from, to)`; no rule lets everything through.
+/// Rules by `(from, to)`; a direction without a rule passes everything.
 pub(super) type Rules = BTreeMap<(u32, u32), Rule>;
 
-/// All that is no node, in rules of proxies.
+/// The id that stands for every sender that is not a node, in proxy rules.
 pub(super) const CLIENTS: u32 = 0;
 
 /// One cluster's network.
@@ -27,7 +27,7 @@ pub(super) enum Net {
     Spaces(Spaces),
 }
 
-/// Nothing goes from any of `from` to any of `to`.
+/// Builds rules that block traffic from any of `from` to any of `to`.
 pub(super) fn cut(from: &[u32], to: &[u32]) -> Rules {
     let ways = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
     ways.filter(|(from, to)| from != to).map(|way| (way, Rule { cut: true, ..Rule::default() })).collect()
@@ -42,12 +42,12 @@ impl Net {
         }
     }
 
-    /// Rights or not, all rules can be had.
+    /// Whether the network uses proxies, which support all rules without privileges.
     pub(super) fn is_proxied(&self) -> bool {
         matches!(self, Self::Proxies(_))
     }
 
-    /// Starts something on the node's machine.
+    /// Runs `what` in the node's network namespace, if it has one.
     pub(super) fn inside<T>(&self, node: u32, what: impl FnOnce() -> T) -> io::Result<T> {
         match self {
             Self::Proxies(_) => Ok(what()),
@@ -55,7 +55,7 @@ impl Net {
         }
     }
 
-    /// These rules instead of all that were there.
+    /// Replaces all rules.
     pub(super) fn set(&self, rules: Rules) -> anyhow::Result<()> {
         match self {
             Self::Proxies(proxies) => proxies.set(rules),
@@ -64,7 +64,7 @@ impl Net {
         Ok(())
     }
 
-    /// Datagrams that went nowhere.
+    /// Returns the number of dropped datagrams.
     pub(super) fn dropped(&self) -> u64 {
         match self {
             Self::Proxies(proxies) => proxies.dropped(),

@@ -1,4 +1,4 @@
-//! What the machine allows, tried out.
+//! Probes for the kinds of fault that this machine supports.
 
 use super::{cluster, disks::Disks, scenario::Ability, scenario::Scenario, spaces};
 use anyhow::Context as _;
@@ -6,10 +6,10 @@ use highwater_raft::env::Env;
 use std::{collections::BTreeMap, os::unix::fs::FileExt as _, path::Path};
 use tokio::process::Command;
 
-/// What the scenario needs and the machine does not allow, with the reason that `refused` gives.
+/// Returns the abilities that the scenario needs and the machine lacks, with the reasons from `refused`.
 ///
 /// # Errors
-/// When that is required, or something is required that the scenario does not need.
+/// When a missing ability is required, or a required one is not needed by the scenario.
 pub(super) async fn probe(
     scenario: &Scenario,
     require: &[Ability],
@@ -30,7 +30,7 @@ pub(super) async fn probe(
     Ok(without)
 }
 
-/// Why the machine does not allow it; `None` when it does.
+/// Probes an ability; returns why it is unavailable, or `None` if it works.
 pub(super) async fn refused(ability: Ability, folder: &Path) -> Option<String> {
     let tried = match ability {
         Ability::Netns => return spaces::refused(),
@@ -52,7 +52,7 @@ pub(super) async fn refused(ability: Ability, folder: &Path) -> Option<String> {
     tried.err().map(|error| format!("{error:#}"))
 }
 
-/// A process under the library prints another time.
+/// Checks that a process under libfaketime sees a shifted clock.
 async fn try_clock(library: &Path, file: &Path) -> anyhow::Result<()> {
     const AHEAD_S: u64 = 1_000_000;
     cluster::set_clock(file, i64::try_from(AHEAD_S)?)?;
@@ -65,7 +65,7 @@ async fn try_clock(library: &Path, file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes a disk, does something to it, and sees whether it can be had again.
+/// Creates a disk, applies `harm`, and checks that it can be restored without its unsynced file.
 async fn try_disk(probe: &Path, harm: impl FnOnce(&Disks) -> anyhow::Result<()>) -> anyhow::Result<()> {
     std::fs::create_dir_all(probe)?;
     let disks = Disks::make(probe, 1).await?;
@@ -83,10 +83,10 @@ fn forgets(disks: &Disks) -> anyhow::Result<()> {
     disks.cut(1)
 }
 
-/// What is synced before the disk fails.
+/// Data synced before the disk fails.
 const SYNCED: [u8; 8192] = [b'.'; 8192];
 
-/// Syncs fail, and nothing before them, of a file that does not grow: as the write-ahead log's.
+/// Checks that a failed disk fails syncs but not writes, on a file that does not grow, like the write-ahead log's.
 fn fails(disks: &Disks) -> anyhow::Result<()> {
     let file = std::fs::File::create(disks.at(1).join("kept"))?;
     file.write_all_at(&SYNCED, 0)?;

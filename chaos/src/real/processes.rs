@@ -1,4 +1,4 @@
-//! What this machine says of processes: which one is which node, and whether one does anything.
+//! Process inspection through `/proc`: finds a node's process, and tells whether it is stopped.
 
 use std::{
     fs,
@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-/// The process that takes what is sent to this UDP address, `host:port`, if the address is one of this machine.
+/// Finds the process that listens on this UDP address, `host:port`, if the address is local.
 pub(super) fn at_address(address: &str) -> Option<u32> {
     // Only its own addresses can be bound; no packet is sent for that.
     let is_here = |at: &SocketAddr| !at.ip().is_unspecified() && UdpSocket::bind((at.ip(), 0)).is_ok();
@@ -24,7 +24,7 @@ fn at_socket(address: SocketAddr) -> Option<u32> {
     })
 }
 
-/// Whether no thread of a process runs, or will before it is told to: a stopped one may still be in a call that nothing interrupts.
+/// Whether all threads of a process are stopped; a thread in an uninterruptible system call counts as stopped.
 pub(super) fn stand_still(pid: i32) -> bool {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().filter_map(Result::ok);
     threads.filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok()).all(|stat| {
@@ -34,7 +34,8 @@ pub(super) fn stand_still(pid: i32) -> bool {
     })
 }
 
-/// Of lines such as `  12: 0100007F:1CFC 00000000:0000 07 00000000:00000000 00:00000000 00000000  0  0 424242 2 …`.
+/// Finds the sockets that receive at `address`, in a table with lines such as
+/// `  12: 0100007F:1CFC 00000000:0000 07 00000000:00000000 00:00000000 00000000  0  0 424242 2 …`.
 fn sockets(table: &str, address: SocketAddr) -> Vec<PathBuf> {
     let of = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -47,7 +48,7 @@ fn sockets(table: &str, address: SocketAddr) -> Vec<PathBuf> {
     table.lines().filter_map(of).collect()
 }
 
-/// Of `0100007F` or 32 digits: words of four bytes in the order of this machine.
+/// Parses an address such as `0100007F`, or of 32 digits: four-byte words in native byte order.
 fn ip_of(digits: &str) -> Option<IpAddr> {
     let word = |at: usize| Some(u32::from_str_radix(digits.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
     if digits.len() == 8 {

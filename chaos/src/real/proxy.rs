@@ -1,5 +1,4 @@
-//! What lies between real nodes: a UDP proxy before each port that nodes reach each other by, and where a scenario wants it before
-//! those that clients come to.
+//! UDP proxies that inject network faults: one in front of each peer port and, if the scenario needs it, each client port.
 //!
 //! ```text
 //!   node 1 ──▶ proxy of 2 ──▶ node 2          rule (1, 2)
@@ -22,7 +21,7 @@ pub(super) struct Proxies(Rc<Shared>);
 
 struct Shared {
     rules: RefCell<Rules>,
-    /// Which node has a port.
+    /// The node that owns each address.
     nodes: RefCell<BTreeMap<SocketAddr, u32>>,
     env: Env,
     dropped: RefCell<u64>,
@@ -42,12 +41,12 @@ impl Proxies {
         Ok(())
     }
 
-    /// These rules instead of all that were there.
+    /// Replaces all rules.
     pub(super) fn set(&self, rules: Rules) {
         *self.0.rules.borrow_mut() = rules;
     }
 
-    /// Datagrams that went nowhere.
+    /// Returns the number of dropped datagrams.
     pub(super) fn dropped(&self) -> u64 {
         *self.0.dropped.borrow()
     }
@@ -72,7 +71,7 @@ impl Proxies {
         }
     }
 
-    /// Answers of the node to one source.
+    /// Forwards the node's answers to one source.
     async fn back(self, way: Rc<UdpSocket>, front: Rc<UdpSocket>, direction: (u32, u32), source: SocketAddr) {
         let mut buffer = vec![0; DATAGRAM];
         loop {

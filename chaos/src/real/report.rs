@@ -1,21 +1,21 @@
-//! What came of a run, in numbers and words.
+//! The report of a run, in numbers and text.
 
 use super::Ability;
 use crate::checker::{Anomaly, Verdict};
 use std::{collections::BTreeMap, time::Duration};
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug, Default, serde::Serialize)]
 pub struct Report {
     /// Records acknowledged.
     pub acked: u64,
     /// Records read at the end.
     pub read: u64,
-    /// Acknowledged and not there, above the last that was read too.
+    /// Acknowledged records that are missing, including those above the last offset read.
     pub lost: usize,
-    /// There twice.
+    /// Records stored twice.
     pub duplicated: usize,
-    /// In another order than sent.
+    /// Records stored in another order than sent.
     pub reordered: usize,
     /// Other anomalies.
     pub other: usize,
@@ -27,29 +27,29 @@ pub struct Report {
     pub seconds: f64,
     /// How often each kind of fault was done.
     pub faults: BTreeMap<&'static str, u64>,
-    /// What nodes said of themselves that was judged too.
+    /// Number of the nodes' internal facts that were checked too.
     pub facts: u64,
     /// Jobs that workers were done with, if the run had a work queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jobs_done: Option<usize>,
     /// Datagrams between nodes that were lost on purpose.
     pub datagrams_lost: u64,
-    /// Faults of the scenario that this machine does not allow: why.
+    /// Faults of the scenario that this machine does not support, with reasons.
     pub not_applied: Vec<String>,
-    /// What went wrong beside the records.
+    /// Failures other than anomalies in the history.
     pub failures: Vec<String>,
-    /// Nodes that fell while they led a partition of the load.
+    /// Failures of nodes that led a partition of the load.
     pub failovers: u64,
-    /// Longest time without an acknowledgement in a partition that the fallen node led, per fall: median, milliseconds.
+    /// Median over failovers of the longest time without an acknowledgement in a partition that the node led, milliseconds.
     pub gap_p50_ms: u64,
-    /// The worst of them.
+    /// The longest of those gaps.
     pub gap_max_ms: u64,
     /// Evidence, at most ten.
     pub evidence: Vec<Anomaly>,
 }
 
 impl Report {
-    /// What the history shows.
+    /// Builds a report from the checker's verdict.
     pub(super) fn of(verdict: Verdict) -> Self {
         let lost = verdict.count("lost write") + verdict.count("unseen");
         let (duplicated, reordered) = (verdict.count("duplicate"), verdict.count("reordered"));
@@ -67,26 +67,26 @@ impl Report {
         }
     }
 
-    /// Of a run that an error kept from beginning.
+    /// Builds the report of a run that failed to start.
     pub(super) fn failed(error: &anyhow::Error) -> Self {
         Self { failures: vec![format!("{error:#}")], ..Self::default() }
     }
 
-    /// What was required and never done is a failure.
+    /// Adds a failure for each required ability that no fault used.
     pub(super) fn require(&mut self, required: &[Ability]) {
         let undone =
             required.iter().filter(|ability| ability.faults().iter().all(|kind| !self.faults.contains_key(kind)));
         self.failures.extend(undone.map(|ability| format!("{ability:?} is required, and was never done")));
     }
 
-    /// Nothing is wrong. Sends may fail or be late by faults only.
+    /// Whether the run passed. Sends may fail or be late only if there were faults.
     pub fn is_good(&self) -> bool {
         let is_whole = self.lost + self.duplicated + self.reordered + self.other == 0;
         let is_explained = !self.faults.is_empty() || self.failed + self.late == 0;
         is_whole && is_explained && self.failures.is_empty() && self.acked > 0 && self.jobs_done != Some(0)
     }
 
-    /// One line.
+    /// Formats a one-line summary.
     pub fn line(&self) -> String {
         format!(
             "acked {} · read {} · lost {} · duplicated {} · reordered {} · other {} · failovers {} · write gap p50 {:.1} s max {:.1} s · failed sends {} · late sends {}",
@@ -104,7 +104,7 @@ impl Report {
         )
     }
 
-    /// What was done, in words.
+    /// Summarizes the injected faults.
     pub fn faults_done(&self) -> String {
         let mut faults_done: Vec<String> = self.faults.iter().map(|(kind, times)| format!("{kind} {times}")).collect();
         if self.datagrams_lost > 0 {

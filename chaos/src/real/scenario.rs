@@ -1,4 +1,4 @@
-//! What is done to a cluster of real nodes, as a file.
+//! Scenario files: the load and the faults for a cluster of real nodes.
 //!
 //! ```toml
 //! about = "leaders die, then everybody"
@@ -17,7 +17,7 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Scenario {
-    /// What it shows.
+    /// Description of the scenario.
     pub about: String,
     /// Nodes of the cluster.
     pub nodes: u16,
@@ -27,11 +27,11 @@ pub struct Scenario {
     pub producers: u32,
     /// Records per second and producer at most.
     pub rate: u32,
-    /// How long, when the command line does not say.
+    /// Duration of the run, unless the command line gives one.
     pub minutes: f64,
     /// Seconds between the end of one fault and the next one.
     pub pause_s: f64,
-    /// What lies between the nodes.
+    /// The kind of network between the nodes.
     pub network: Network,
     /// Mode of a work queue beside the topic; no queue, if absent.
     #[serde(default, with = "crate::jobs::by_name", skip_serializing_if = "Option::is_none")]
@@ -58,7 +58,7 @@ impl Default for Scenario {
     }
 }
 
-/// What lies between nodes.
+/// The kind of network between the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Network {
@@ -86,7 +86,7 @@ pub enum Who {
 pub enum Fault {
     /// SIGKILL.
     Kill {
-        /// Whom.
+        /// The target of the fault.
         who: Who,
         /// Seconds until it is started again.
         #[serde(default = "second")]
@@ -94,52 +94,52 @@ pub enum Fault {
     },
     /// SIGSTOP, then SIGCONT.
     Pause {
-        /// Whom.
+        /// The target of the fault.
         who: Who,
         /// Seconds in between.
         for_s: f64,
     },
     /// No datagram goes from the node to the others, or from them to it.
     Alone {
-        /// Whom.
+        /// The target of the fault.
         who: Who,
-        /// For how many seconds.
+        /// Duration in seconds.
         for_s: f64,
     },
     /// No datagram goes between clients and the node; the other nodes reach it.
     CutClients {
-        /// From whom.
+        /// The target of the fault.
         who: Who,
-        /// For how many seconds.
+        /// Duration in seconds.
         for_s: f64,
     },
     /// No datagram goes from the node to the others; it still hears them.
     Mute {
-        /// Whom.
+        /// The target of the fault.
         who: Who,
-        /// For how many seconds.
+        /// Duration in seconds.
         for_s: f64,
     },
-    /// The others are halved, and only this node hears both halves.
+    /// The other nodes are split in two halves, and only this node reaches both.
     Middle {
-        /// Which.
+        /// The target of the fault.
         who: Who,
-        /// For how many seconds.
+        /// Duration in seconds.
         for_s: f64,
     },
     /// The node's cable is pulled: nobody reaches it, no client either.
     Unplug {
-        /// Whose.
+        /// The target of the fault.
         who: Who,
-        /// For how many seconds.
+        /// Duration in seconds.
         for_s: f64,
     },
     /// Datagrams between all nodes are late, uneven, lost and doubled.
     Rough {
-        /// Milliseconds that each takes.
+        /// Base delay of each datagram, milliseconds.
         #[serde(default)]
         delay_ms: u64,
-        /// And up to so many more.
+        /// Maximum random extra delay, milliseconds.
         #[serde(default)]
         jitter_ms: u64,
         /// Percent that are lost.
@@ -148,12 +148,12 @@ pub enum Fault {
         /// Percent that come twice.
         #[serde(default)]
         twice: u32,
-        /// For how many seconds.
+        /// Duration in seconds.
         for_s: f64,
     },
     /// The node's file system loses everything that was not synced.
     PowerLoss {
-        /// Whose.
+        /// The target of the fault.
         who: Who,
         /// Seconds until it is started again.
         #[serde(default = "second")]
@@ -162,19 +162,19 @@ pub enum Fault {
     /// The node's device fails: writes succeed in memory, `fdatasync` fails with `EIO` (and reads of what is not in memory). The
     /// node ends by itself, and is started again without what could not be written.
     SyncError {
-        /// Whose.
+        /// The target of the fault.
         who: Who,
     },
     /// The node's file system is full.
     DiskFull {
-        /// Whose.
+        /// The target of the fault.
         who: Who,
-        /// For how many seconds.
+        /// Duration in seconds.
         for_s: f64,
     },
     /// The node's wall clock jumps.
     Clock {
-        /// Whose.
+        /// The target of the fault.
         who: Who,
         /// By how many seconds.
         by_s: i64,
@@ -203,12 +203,12 @@ pub enum Ability {
 }
 
 impl Ability {
-    /// It takes a file system per node.
+    /// Whether it needs a file system per node.
     pub fn is_of_disks(self) -> bool {
         matches!(self, Self::PowerLoss | Self::FsyncError | Self::DiskFull)
     }
 
-    /// Faults of a report that are not done without it.
+    /// Returns the names, as in a report, of the faults that use this ability.
     pub fn faults(self) -> &'static [&'static str] {
         match self {
             Self::PowerLoss => &["power loss", "power loss of all"],
@@ -223,7 +223,7 @@ impl Ability {
 }
 
 impl Fault {
-    /// What the machine must allow.
+    /// Returns the ability that this fault needs, if any.
     pub fn needs(&self) -> Option<Ability> {
         match self {
             Self::PowerLoss { .. } => Some(Ability::PowerLoss),
@@ -235,7 +235,7 @@ impl Fault {
         }
     }
 
-    /// Only processes are needed, not what lies between them.
+    /// Whether the fault only signals processes, and so works on any cluster.
     pub fn is_for_any_cluster(&self) -> bool {
         matches!(self, Self::Kill { .. } | Self::Pause { .. })
     }
@@ -245,7 +245,7 @@ impl Scenario {
     /// Reads a file.
     ///
     /// # Errors
-    /// When it cannot be read, or says what no scenario can.
+    /// When it cannot be read or is not a valid scenario.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))?;
         Self::parse(&text).with_context(|| format!("{} is no scenario", path.display()))
@@ -273,7 +273,7 @@ impl Scenario {
         Ok(scenario)
     }
 
-    /// What it needs beyond processes and datagrams.
+    /// Returns the abilities that the scenario needs beyond signals and proxies.
     pub fn needs(&self) -> BTreeSet<Ability> {
         let mut needs: BTreeSet<_> = self.faults.iter().filter_map(Fault::needs).collect();
         if self.network == Network::Namespaces {
@@ -285,12 +285,12 @@ impl Scenario {
         needs
     }
 
-    /// Something must lie between clients and nodes.
+    /// Whether a fault cuts clients off, so that their traffic must be intercepted too.
     pub(super) fn cuts_clients(&self) -> bool {
         self.faults.iter().any(|fault| matches!(fault, Fault::CutClients { .. }))
     }
 
-    /// Between faults.
+    /// Returns the pause between faults.
     pub fn pause(&self) -> Duration {
         Duration::from_secs_f64(self.pause_s)
     }

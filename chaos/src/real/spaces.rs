@@ -31,7 +31,7 @@ pub(super) struct Spaces {
 }
 
 impl Spaces {
-    /// Makes everything, and moves this thread.
+    /// Creates the namespaces and the bridge, and moves this thread into the bridge's namespace.
     pub(super) fn make(nodes: u16) -> anyhow::Result<Self> {
         let home = current()?;
         let hub = fresh().context("a network namespace could not be made")?;
@@ -57,7 +57,7 @@ impl Spaces {
         Ok(spaces)
     }
 
-    /// Does something as if on the node's machine.
+    /// Runs `what` in the node's namespace.
     pub(super) fn inside<T>(&self, node: u32, what: impl FnOnce() -> T) -> io::Result<T> {
         enter(&self.nodes[node as usize - 1])?;
         let done = what();
@@ -65,7 +65,7 @@ impl Spaces {
         Ok(done)
     }
 
-    /// These rules instead of all that were there.
+    /// Replaces all rules.
     pub(super) fn set(&self, rules: &Rules) -> anyhow::Result<()> {
         self.dropped.set(self.dropped());
         say("nft", &["-f", "-"], &ruleset(rules))?;
@@ -101,26 +101,26 @@ impl Drop for Spaces {
     }
 }
 
-/// Where a node is reached.
+/// Returns a node's IP address.
 pub(super) fn address(node: u32) -> IpAddr {
     IpAddr::from([10, 77, 0, u8::try_from(node).unwrap_or(u8::MAX)])
 }
 
-/// Why packets cannot be late here; `None` when they can.
+/// Returns why this machine cannot delay packets; `None` if it can.
 pub(super) fn no_delay() -> Option<String> {
     let tried = Spaces::make(1)
         .and_then(|_spaces| delay(1, &Rule { delay: std::time::Duration::from_millis(1), ..Rule::default() }));
     tried.err().map(|error| format!("{error:#}"))
 }
 
-/// Why all this cannot be had here; `None` when it can.
+/// Returns why namespaces or their rules are unavailable here; `None` if they work.
 pub(super) fn refused() -> Option<String> {
     let all = Rule { loss: 1, twice: 1, cut: true, ..Rule::default() };
     let tried = Spaces::make(2).and_then(|spaces| spaces.set(&[((1, 2), all)].into()));
     tried.err().map(|error| format!("{error:#}"))
 }
 
-/// Whatever goes to the node is late: `delay`, and up to `jitter` more.
+/// Delays all packets to the node by `delay`, plus up to `jitter`.
 fn delay(node: u32, rule: &Rule) -> anyhow::Result<()> {
     let half = rule.jitter / 2;
     let (mean, half) = (format!("{}us", (rule.delay + half).as_micros()), format!("{}us", half.as_micros()));
@@ -137,7 +137,7 @@ fn enter(space: &File) -> io::Result<()> {
     Ok(move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network))?)
 }
 
-/// A new namespace, with this thread in it.
+/// Creates a namespace and moves this thread into it.
 #[allow(unsafe_code, reason = "the only way to a namespace without a name")]
 fn fresh() -> io::Result<File> {
     // SAFETY: file descriptors stay shared between threads; only the network is another.
@@ -164,7 +164,7 @@ fn say(program: &str, words: &[&str], input: &str) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// What `nft` is told. Only IP is dropped: who lives where stays known, so that one direction can go alone.
+/// Builds the `nft` ruleset. Only IP is dropped: ARP keeps working, so that a single direction can be cut.
 fn ruleset(rules: &Rules) -> String {
     let (mut cross, mut copies) = (String::new(), String::new());
     for ((from, to), rule) in rules {
@@ -189,7 +189,7 @@ fn ruleset(rules: &Rules) -> String {
     )
 }
 
-/// For so many packets of a hundred.
+/// Builds an `nft` match for `percent` of the packets.
 fn chance(percent: u32) -> String {
     if percent < 100 { format!("numgen random mod 100 < {percent} ") } else { String::new() }
 }

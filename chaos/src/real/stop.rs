@@ -1,16 +1,16 @@
-//! A run that a signal ends.
+//! Interruption of a run by a signal.
 
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A signal ended the run: what it had started is gone, and there is no verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stopped {
-    /// As a shell ends with after this signal.
+    /// The exit code that a shell gives for this signal.
     pub code: u8,
 }
 
-/// Until Ctrl-C or SIGTERM, which from then on end nothing by themselves: nodes have process groups of their own, and would
-/// go on without this process.
+/// Waits for Ctrl-C or SIGTERM, which then no longer end this process by themselves: nodes have their own process groups and would outlive
+/// it.
 pub(super) async fn stopped() -> Stopped {
     let signals = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
     let (Ok(mut interrupt), Ok(mut terminate)) = signals else { return std::future::pending().await };

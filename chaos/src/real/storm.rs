@@ -16,15 +16,15 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How often the storm looks around while it waits.
+/// Interval of progress updates and node checks while waiting.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// What was done.
+/// The record of the injected faults.
 pub(super) struct Done {
     pub(super) gaps: Gaps,
     /// How often each kind of fault was done.
     pub(super) faults: BTreeMap<&'static str, u64>,
-    /// What went wrong beside the records.
+    /// Failures other than anomalies in the history.
     pub(super) failures: Vec<String>,
     /// When the last fault ended.
     pub(super) healed: Instant,
@@ -34,7 +34,7 @@ pub(super) struct Storm<'a> {
     scenario: &'a Scenario,
     target: &'a Target,
     load: &'a Rc<Load>,
-    /// What the machine does not allow.
+    /// Abilities that the machine lacks.
     without: BTreeSet<Ability>,
     pub(super) done: Done,
     round: u32,
@@ -60,7 +60,7 @@ impl<'a> Storm<'a> {
         Self { scenario, target, load, without, done, round: 0, clock_s: BTreeMap::new(), bar }
     }
 
-    /// Until `end`; the last fault leaves time to see what it does.
+    /// Injects faults until `end`, leaving time to observe the last one's effect.
     pub(super) async fn run(&mut self, end: Instant) -> anyhow::Result<()> {
         let faults: Vec<&Fault> = {
             let possible = |fault: &&Fault| fault.needs().is_none_or(|needed| !self.without.contains(&needed));
@@ -86,7 +86,7 @@ impl<'a> Storm<'a> {
         Ok(())
     }
 
-    /// Lets time go by; shows what happens, and starts nodes that ended.
+    /// Waits for `time`, showing progress and restarting nodes that ended.
     async fn wait(&mut self, time: Duration) -> anyhow::Result<()> {
         let until = Instant::now() + time;
         loop {
@@ -143,7 +143,7 @@ impl<'a> Storm<'a> {
         self.load.note_fault(format!("node {node} {text}"));
     }
 
-    /// The node stops serving now: the gaps of what it leads are measured.
+    /// Records that the node stops serving now, to measure write gaps in the partitions that it leads.
     fn falls(&mut self, node: u32, led: &BTreeMap<u32, u32>) {
         let of_node = led.iter().filter(|(_, leader)| **leader == node).map(|(partition, _)| *partition);
         self.done.gaps.fell(Instant::now(), of_node.collect());
@@ -340,7 +340,7 @@ impl<'a> Storm<'a> {
         }
     }
 
-    /// Waits until nothing is left of nodes that were killed; gives those that had ended by themselves before.
+    /// Reaps killed nodes; returns those that had already ended by themselves.
     async fn bury(&mut self, nodes: &[u32]) -> anyhow::Result<Vec<u32>> {
         let Target::Own(own) = self.target else { return Ok(Vec::new()) };
         let mut before = Vec::new();
@@ -353,7 +353,7 @@ impl<'a> Storm<'a> {
         Ok(before)
     }
 
-    /// Starts nodes again that are down; others' are started by whoever runs them.
+    /// Restarts our own nodes after `down_s`; for other clusters, waits for their supervisor to do so.
     async fn again(&self, nodes: &[u32], down_s: f64) -> anyhow::Result<()> {
         let Target::Own(own) = self.target else { return self.target.returned(nodes).await };
         tokio::time::sleep(secs(down_s)).await;
@@ -365,7 +365,7 @@ impl<'a> Storm<'a> {
     }
 }
 
-/// What a kill counts as: all are killed when all were alive.
+/// Names a kill for the report; it is a "kill of all" only if all nodes were alive.
 fn kill_of(who: Who, victims: &[u32], killed: &[u32], led: &BTreeMap<u32, u32>) -> Option<&'static str> {
     let leads = |node: &u32| led.values().any(|leader| leader == node);
     match killed {
@@ -376,7 +376,7 @@ fn kill_of(who: Who, victims: &[u32], killed: &[u32], led: &BTreeMap<u32, u32>) 
     }
 }
 
-/// What a loss of power counts as: all lose it when all were up.
+/// Names a power loss for the report; it is "of all" only if all nodes were up.
 fn loss_of(who: Who, victims: &[u32], up: &[u32]) -> Option<&'static str> {
     match up {
         [] => None,

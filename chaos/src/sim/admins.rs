@@ -1,5 +1,5 @@
-//! Administrators: one makes, alters and deletes topics and asks which there are, one resets a group. What they ask for and what
-//! they are told is in the history.
+//! Simulated administrators: one creates, alters, deletes and lists topics, another resets a group. Their requests and answers are in the
+//! history.
 
 use super::{clients, jobs, world::World};
 use crate::{
@@ -12,7 +12,7 @@ use highwater::{
 };
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
-/// Asks for something, and writes down what came of it.
+/// Runs an admin operation and records its outcome.
 pub(super) async fn ask<T>(
     world: &World,
     process: u32,
@@ -25,7 +25,7 @@ pub(super) async fn ask<T>(
     answer
 }
 
-/// Makes a topic, with records that go after a while or stay.
+/// Creates a topic, with or without a retention time.
 pub(super) async fn create(
     world: &World,
     client: &Client,
@@ -59,7 +59,7 @@ pub(super) async fn set(world: &World, client: &Client, process: u32, name: &str
     }
 }
 
-/// Makes topics, produces a little, asks for what is done already, deletes most of them.
+/// Creates topics, produces a little, repeats completed requests, and deletes most of the topics.
 pub(super) async fn churn(world: Rc<World>, process: u32) {
     let client = clients::connect(&world, process).await;
     let mut count = 0;
@@ -108,7 +108,7 @@ pub(super) async fn list(world: &World, client: &Client, process: u32, last: boo
 /// The group that is reset.
 const GROUP: u32 = 2;
 
-/// A group of one member that comes, commits and leaves; then it is reset, and asked where it is.
+/// Repeatedly lets a group's only member join, commit and leave, then resets the group and queries its offsets.
 pub(super) async fn reset(world: Rc<World>, process: u32) {
     let client = clients::connect(&world, process).await;
     let group: GroupName = "rereaders".parse().expect("a good name");
@@ -130,7 +130,7 @@ pub(super) async fn reset(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// As a member: polls a few times, and commits each time.
+/// Joins the group, polls a few times, and commits each time.
 async fn consume(world: &World, client: &Client, process: u32, group: &GroupName) {
     let builder = client.consumer().start(Position::Earliest).session(Duration::from_secs(2)).auto_commit(None);
     let Ok(mut consumer) = builder.poll_records_max(50).subscribe(group.clone(), [clients::topic()]).await else {
@@ -147,8 +147,7 @@ async fn consume(world: &World, client: &Client, process: u32, group: &GroupName
     let _ = consumer.close().await;
 }
 
-/// Commits, and writes down what came of it in the partitions of which something was given since the last time: the commit
-/// has nothing new of others.
+/// Commits, and records the outcome for the partitions in `given`: the commit has nothing new for the others.
 async fn commit(world: &World, process: u32, consumer: &Consumer, given: &[Delivery]) {
     let ends: BTreeMap<u32, u64> = given.iter().map(|record| (record.partition, record.offset + 1)).collect();
     let asked = world.now();
@@ -164,7 +163,7 @@ async fn commit(world: &World, process: u32, consumer: &Consumer, given: &[Deliv
     }
 }
 
-/// An offset of the partition.
+/// Draws a random offset between the partition's log start and end.
 async fn somewhere(world: &World, client: &Client, partition: u32) -> Option<u64> {
     let admin = client.admin();
     let first = admin.list_known_offsets(&clients::topic(), Position::Earliest).await.ok()?.remove(&partition)?;

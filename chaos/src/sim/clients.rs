@@ -20,7 +20,7 @@ pub(super) fn topic() -> TopicName {
     "storm".parse().expect("a good name")
 }
 
-/// A client of its own for a process.
+/// Connects a separate client for a process.
 pub(super) async fn connect(world: &World, process: u32) -> Client {
     let delay = Duration::from_micros(world.env.random_below(2_000));
     let dialer = world.way_of(process, delay).dialer();
@@ -39,11 +39,11 @@ pub(super) async fn connect(world: &World, process: u32) -> Client {
     }
 }
 
-/// Before a client that was told of an error begins again.
+/// Pause before a client retries after an error.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// One of the producers gives up so soon that some of what it hands over is surely never sent; not before a slow disk is through with
-/// what others handed over.
+/// Returns a producer's delivery timeout. For one producer it is so short that some records are certainly never sent, but long enough for a
+/// slow disk to finish the others' writes.
 fn patience(world: &World, process: u32) -> Duration {
     let disk = Duration::from_micros(world.options.storm.sync_us) * 40;
     if process == IMPATIENT {
@@ -101,8 +101,8 @@ pub(super) async fn produce(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Reads all partitions from the start, alone; now and then goes back to the start as a new reader. One that is `busy` has something to
-/// do with what it is given, and little room.
+/// Reads all partitions from the start without a group, and now and then starts over as a new reader. A `busy` reader spends time on each
+/// poll and has a small prefetch buffer.
 pub(super) async fn read(world: Rc<World>, process: u32, busy: bool) {
     let client = connect(&world, process).await;
     while !world.is_calm() {
@@ -148,7 +148,7 @@ pub(super) async fn read(world: Rc<World>, process: u32, busy: bool) {
     client.close();
 }
 
-/// A batch that does not verify is an anomaly, whatever the client does about it.
+/// Records a damaged batch as an anomaly, whatever the client does about it.
 pub(super) fn note_damage(world: &World, error: &ConsumeError) {
     if let ConsumeError::Damaged { partition, .. } = error {
         world.note(99, What::Damaged { partition: *partition, text: error.to_string() });
@@ -160,8 +160,8 @@ thread_local! {
     static LISTENS: RefCell<Option<Rc<World>>> = const { RefCell::new(None) };
 }
 
-/// Has all partitions pushed to it, with little credit, and takes its time for each record; now and then begins anew, from
-/// what is new. The last one, which begins in the storm, has to arrive behind it.
+/// Runs a slow push subscriber of all partitions, with little credit; now and then it restarts at the latest offsets. The last subscriber
+/// begins during the storm and must reach the records written after it.
 pub(super) async fn listen(world: Rc<World>, process: u32) {
     LISTENS.set(Some(world.clone()));
     let client = connect(&world, process).await;
@@ -236,7 +236,7 @@ pub(super) fn below(world: &World, limit: u64) -> u32 {
     u32::try_from(world.env.random_below(limit)).unwrap_or(0)
 }
 
-/// With all healed every partition takes a record, and the controller a change: asks until each did.
+/// Retries, after healing, until every partition has accepted a record and the controller a change.
 pub(super) async fn ask_all(world: Rc<World>, process: u32) {
     let client = connect(&world, process).await;
     let producer = client.producer().delivery_timeout(Duration::from_secs(120)).build();
@@ -293,8 +293,7 @@ fn group() -> GroupName {
 /// The group that members of [`join`] are in.
 pub(super) const GROUP: u32 = 1;
 
-/// A member of a group: comes, consumes for a while, leaves or just vanishes, comes again. After the storm it stays until
-/// the group has seen `ends`.
+/// Runs a group member that joins, consumes for a while, leaves or vanishes, and rejoins. After the storm it goes on until the run is over.
 pub(super) async fn join(world: Rc<World>, process: u32) {
     let mut client = connect(&world, process).await;
     let group = group();

@@ -6,21 +6,21 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Who {
-    /// This one.
+    /// The node with this number.
     Node(u32),
-    /// Whoever had the role.
+    /// The node that had this role.
     Role(Role),
 }
 
-/// What a node was to a partition.
+/// A node's role in a partition when roles were chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// It led.
+    /// The leader.
     Leader,
-    /// It followed.
+    /// The first follower.
     First,
-    /// It followed too.
+    /// The second follower.
     Second,
 }
 
@@ -44,37 +44,37 @@ pub enum Loss {
 pub enum Fault {
     /// A node loses power, if possible while it has written what it has not synced, and comes back.
     Crash {
-        /// Which.
+        /// The target node.
         node: u32,
-        /// For how long it is down.
+        /// The downtime.
         down_ms: u64,
     },
     /// A process dies: what it wrote survives, synced or not.
     Kill {
-        /// Which node.
+        /// The node.
         node: u32,
-        /// For how long it is down.
+        /// The downtime.
         down_ms: u64,
     },
     /// The node that leads a partition loses power with an unsynced tail.
     CrashLeader {
-        /// Of which partition.
+        /// The partition.
         partition: u32,
-        /// For how long it is down.
+        /// The downtime.
         down_ms: u64,
     },
     /// All nodes lose power at once.
     Blackout {
-        /// For how long.
+        /// Duration of the fault.
         down_ms: u64,
     },
     /// A node is cut off from all others, and from its clients or not.
     Alone {
-        /// Which.
+        /// The target node.
         node: u32,
-        /// From clients too.
+        /// Whether it is cut off from clients too.
         clients: bool,
-        /// For how long.
+        /// Duration of the fault.
         ms: u64,
     },
     /// Nothing goes from one node to another; the way back is open.
@@ -83,21 +83,21 @@ pub enum Fault {
         from: u32,
         /// … to there.
         to: u32,
-        /// For how long.
+        /// Duration of the fault.
         ms: u64,
     },
     /// Two halves see one node and not each other.
     Bridge {
-        /// Whom all see.
+        /// The node that both halves reach.
         node: u32,
-        /// For how long.
+        /// Duration of the fault.
         ms: u64,
     },
     /// Connections between two nodes, and of one to its clients, break.
     Break {
-        /// Dialled by …
+        /// The dialling node.
         from: u32,
-        /// … to.
+        /// The dialled node.
         to: u32,
     },
     /// The network is slow and uneven, and connections break now and then.
@@ -106,31 +106,31 @@ pub enum Fault {
         jitter_ms: u64,
         /// One message in so many breaks its connection; 0: none.
         break_one_in: u64,
-        /// For how long.
+        /// Duration of the fault.
         ms: u64,
     },
     /// Links are bad: messages are late, and below QUIC also lost, repeated and overtaken.
     LinkQuality {
-        /// Only what this node sends; 0: any.
+        /// The sending node; 0: any.
         from: u32,
-        /// Only what this node is sent; 0: any. In frames a single link has no quality of its own.
+        /// The receiving node; 0: any. In frames mode a single link has no quality of its own.
         to: u32,
-        /// Milliseconds on top of each, at random from 0.
+        /// Maximum random extra delay per message, milliseconds.
         jitter_ms: u64,
-        /// Of a thousand.
+        /// Datagrams lost, per thousand.
         lost: u16,
-        /// Of a thousand.
+        /// Datagrams duplicated, per thousand.
         twice: u16,
-        /// Of a thousand, by up to 300 ms.
+        /// Datagrams delayed by up to 300 ms, per thousand.
         late: u16,
-        /// For how long.
+        /// Duration of the fault.
         ms: u64,
     },
     /// A process stands still, as if stopped by a signal: what it is sent waits, its timers go on.
     Pause {
-        /// Which node.
+        /// The node.
         node: u32,
-        /// For how long.
+        /// Duration of the fault.
         ms: u64,
     },
     /// Some faults at once.
@@ -140,14 +140,14 @@ pub enum Fault {
     },
     /// A disk does nothing for a while.
     Stall {
-        /// Whose.
+        /// The target node.
         node: u32,
-        /// For how long.
+        /// Duration of the fault.
         ms: u64,
     },
     /// A disk is full for a while.
     Full {
-        /// Whose.
+        /// The target node.
         node: u32,
         /// For how long.
         ms: u64,
@@ -161,99 +161,98 @@ pub enum Fault {
     },
     /// The next sync of a disk fails: the node stops, and is started again.
     SyncError {
-        /// Whose.
+        /// The target node.
         node: u32,
     },
     /// The next write of a disk fails when part of it is written.
     WriteError {
-        /// Whose.
+        /// The target node.
         node: u32,
     },
     /// The next read of a disk fails.
     ReadError {
-        /// Whose.
+        /// The target node.
         node: u32,
     },
     /// A wall clock jumps.
     Jump {
-        /// Whose.
+        /// The target node.
         node: u32,
-        /// By so much.
+        /// Size of the jump.
         by_ms: i64,
     },
-    /// A bit of a file turns; then the node loses power, so that it reads its files again.
+    /// A bit of a file flips; then the node loses power, so that it reads its files again.
     Flip {
-        /// Whose.
+        /// The target node.
         node: u32,
         /// Only files whose path contains this.
         within: String,
-        /// Which of them, byte and bit: from this number.
+        /// Random number that selects the file, byte and bit.
         draw: u64,
-        /// For how long the node is down.
+        /// The downtime.
         down_ms: u64,
     },
     /// A node loses its disk and comes back with an empty one.
     Wipe {
-        /// Which.
+        /// The target node.
         node: u32,
-        /// For how long it is down.
+        /// The downtime.
         down_ms: u64,
     },
-    /// As soon as Raft has voters in the place of what was on the last disk that was lost, reported or not, another node loses
-    /// its disk.
+    /// Another node loses its disk as soon as Raft has replaced the voters of the last lost disk, whether or not that was reported.
     WipeNext {
-        /// Which of the others: from this number.
+        /// Random number that selects the node.
         draw: u64,
-        /// Not later than this.
+        /// Longest wait for the replacement.
         within_ms: u64,
-        /// For how long it is down.
+        /// The downtime.
         down_ms: u64,
     },
     /// A client is cut off from all nodes for a while.
     Deaf {
         /// Which process of the workload.
         process: u32,
-        /// For how long.
+        /// Duration of the fault.
         ms: u64,
     },
     /// The leader of a partition hands over to the next node, which does not hear it if `unreachable`.
     Transfer {
-        /// Which partition.
+        /// The partition.
         partition: u32,
         /// The target is cut off right before.
         unreachable: bool,
     },
-    /// A node stands still for a part of each 100 ms, as one whose share of the processor is used up.
+    /// A node is paused for part of every 100 ms, as if its CPU quota were used up.
     Stutter {
-        /// Which.
+        /// The target node.
         node: u32,
-        /// For how much of it.
+        /// Length of each pause.
         stand_ms: u64,
         /// For how long in all.
         ms: u64,
     },
-    /// All replicas of a node fail one right behind the other, and once more when they are back.
+    /// All replicas of a node fail in quick succession, and once more when they are back.
     Fail {
-        /// Whose.
+        /// The target node.
         node: u32,
-        /// From one to the next.
+        /// Interval between two replicas' failures.
         apart_ms: u64,
-        /// For how long they are left alone in between.
+        /// Pause between the two rounds.
         ms: u64,
     },
-    /// A node is told to close, which is given up in the middle; then it is told again.
+    /// A node's shutdown is cancelled midway, then requested again.
     Close {
-        /// Which.
+        /// The target node.
         node: u32,
-        /// When it is given up.
+        /// Time after which the first shutdown is cancelled.
         patience_ms: u64,
-        /// For how long the node is down.
+        /// The downtime.
         down_ms: u64,
     },
-    /// Roles of a partition are given to its voters, the followers' by `draw`. Those that follow are over at once: what they did
-    /// stays until it is undone, or the storm is over.
+    /// Assigns a partition's roles to its voters, the followers' by `draw`. The faults below return at once: their effect lasts until it is
+    /// undone or the storm is over.
     Choose {
-        /// Which partition.
+        /// The partition.
         partition: u32,
         /// Odd: the followers' roles the other way round.
         draw: u64,
@@ -261,35 +260,35 @@ pub enum Fault {
     /// Waits until the partition's lead changed hands, or was won again by a node that had been down. Its new leader and its old
     /// one change roles.
     ChooseAgain {
-        /// At most so long.
+        /// Longest wait.
         ms: u64,
     },
     /// A node is cut off from all others, and from its clients or not.
     Cut {
-        /// Which.
+        /// The target node.
         node: Who,
-        /// From clients too.
+        /// Whether it is cut off from clients too.
         clients: bool,
     },
-    /// It is cut off no more.
+    /// A node that was cut off is reconnected.
     Join {
-        /// Which.
+        /// The target node.
         node: Who,
     },
     /// A node goes down.
     Down {
-        /// Which.
+        /// The target node.
         node: Who,
-        /// What it loses.
+        /// The kind of outage.
         loses: Loss,
     },
-    /// Syncs of some of a node's files take longer, in later lives too.
+    /// Syncs of some of a node's files take longer, also after restarts.
     Drag {
-        /// Whose.
+        /// The target node.
         node: Who,
         /// Files whose path contains this.
         within: String,
-        /// So many times as long; 1: as usual again.
+        /// Slowdown factor; 1 restores normal speed.
         times: u32,
     },
     /// Frames that a node sends to clients are held back for a while.
@@ -306,7 +305,7 @@ pub enum Fault {
     },
     /// A node that is down starts.
     Up {
-        /// Which.
+        /// The target node.
         node: Who,
     },
 }
@@ -381,12 +380,12 @@ impl Fault {
     }
 }
 
-/// What lies between two faults, and the second of them.
+/// A fault with the pause before it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// Virtual milliseconds before it.
     pub pause_ms: u64,
-    /// What is done then.
+    /// The fault.
     #[serde(flatten)]
     pub fault: Fault,
 }

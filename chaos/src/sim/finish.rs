@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-/// What the final reads found: `(offset, value)` of each partition.
+/// The result of the final reads: `(offset, value)` of each partition.
 pub(super) type Logs = BTreeMap<u32, Vec<(u64, Value)>>;
 
 /// Reads every partition from its start to its end.
@@ -40,7 +40,7 @@ pub(super) async fn read_all(world: &World) -> Logs {
     }
 }
 
-/// From here on nothing is taken away while it is read.
+/// Turns retention off, so that no record is deleted during the final read.
 async fn stop_retention(world: &World, client: &Client) {
     if world.options.retention_ms.is_none() {
         return;
@@ -49,7 +49,7 @@ async fn stop_retention(world: &World, client: &Client) {
     tokio::time::sleep(Duration::from_secs(5)).await;
 }
 
-/// Which topics there are, when all nodes know the same.
+/// Records the final topic list, once all nodes have the same metadata version.
 pub(super) async fn list_topics(world: &World) {
     let client = last_client(world).await;
     loop {
@@ -140,7 +140,7 @@ pub(super) async fn compare_replicas(world: &World, logs: &Logs) {
 
 type Replicas = Vec<(u32, workload::Served)>;
 
-/// The same range at every node that has it.
+/// Reads the same range from every voting replica.
 async fn read_replicas(world: &World, at: TopicPartition, range: std::ops::Range<u64>) -> Result<Replicas, String> {
     let partition = at.partition;
     let damaged = |text| world.note(99, What::Damaged { partition, text });
@@ -155,7 +155,7 @@ async fn read_replicas(world: &World, at: TopicPartition, range: std::ops::Range
     Ok(replicas)
 }
 
-/// Which nodes have a replica that votes.
+/// Returns the nodes with a voting replica.
 async fn hosts(world: &World, partition: TopicPartition) -> Vec<u32> {
     loop {
         let live = world.everybody().find_map(|node| world.node(node));

@@ -7,20 +7,20 @@ use super::{
 };
 use std::{rc::Rc, time::Duration};
 
-/// Below QUIC a connection that breaks is one that hears nothing for so long.
+/// Length of the blackout that stands for a broken connection below QUIC.
 const GAP_MS: u64 = 700;
-/// The quota of a processor is given anew so often.
+/// Period of the simulated CPU quota.
 const BEAT_MS: u64 = 100;
-/// How long a replica stays out that failed twice, and its return.
+/// Time for a replica that failed twice to wait out its back-off and return.
 const STAYS_OUT: Duration = Duration::from_secs(12);
-/// How long it may take until another replica is in the place of one that is damaged.
+/// Time allowed for replacing a damaged replica.
 const RECOVERS: Duration = Duration::from_secs(20);
 
-/// Who has which role in a partition.
+/// The nodes chosen for the roles in a partition.
 #[derive(Default)]
 pub(super) struct Chosen {
     partition: u32,
-    /// The leader's life.
+    /// The leader's boot.
     life: Option<u64>,
     nodes: Vec<u32>,
 }
@@ -33,7 +33,7 @@ impl Chosen {
         }
     }
 
-    /// The leader first; nobody when there is none.
+    /// Assigns the roles, leader first. Without a leader, chooses no node and returns false.
     fn choose(&mut self, world: &World, partition: u32, draw: u64) -> bool {
         *self = Chosen { partition, ..Chosen::default() };
         let Some((life, leader)) = world.leading(partition) else { return false };
@@ -68,7 +68,7 @@ pub(super) async fn wait(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-/// Makes a fault; returns when it is over. It counts when it did something.
+/// Injects a fault and waits until it is over. Counts it, and returns true, if it had an effect.
 pub(super) async fn make(world: &Rc<World>, chosen: &mut Chosen, fault: &Fault) -> bool {
     world.fault(serde_json::to_string(fault).unwrap_or_default());
     let bit = bite(world, chosen, fault.clone()).await;
@@ -291,7 +291,7 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
     }
 }
 
-/// What stays until it is undone.
+/// Injects a fault that lasts until it is undone.
 fn lasting(world: &World, node: u32, fault: &Fault) -> bool {
     let lives = world.lives(node);
     match fault {
@@ -325,7 +325,7 @@ fn lasting(world: &World, node: u32, fault: &Fault) -> bool {
     lives
 }
 
-/// All replicas of a node fail; gives whether there were any.
+/// Fails all replicas of a node; returns whether there were any.
 async fn fail(world: &World, node: u32, apart_ms: u64) -> bool {
     let Some(lives) = world.node(node) else { return false };
     let groups: Vec<_> = lives.controller().metadata().groups.keys().copied().collect();
@@ -361,7 +361,7 @@ fn others(world: &World, than: &[u32]) -> Vec<u32> {
     world.everybody().filter(|node| !than.contains(node)).collect()
 }
 
-/// A while of which some pairs do not hear each other: it counts when both of one live. Others' breaks stay.
+/// Waits `ms`, then heals these partitioned pairs and no others. Counts as a partition if both nodes of some pair were up.
 async fn parted(world: &World, pairs: Vec<(u32, u32)>, ms: u64) -> bool {
     let bit = pairs.iter().any(|(a, b)| world.lives(*a) && world.lives(*b));
     world.sums.borrow_mut().partitions += u64::from(bit);

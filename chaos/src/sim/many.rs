@@ -1,4 +1,4 @@
-//! Many seeds, some at a time, told in their order.
+//! Parallel runs of many seeds, reported in seed order.
 
 use super::{Options, Outcome, Sums, run, table};
 use highwater_raft::observe::digest;
@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// How far a search goes: so many seeds, and behind them as many as begin in time.
+/// The extent of a search: a fixed range of seeds, then as many more as start before a deadline.
 #[derive(Clone, Copy, Debug)]
 pub struct Length {
     end: u64,
@@ -21,49 +21,49 @@ pub struct Length {
 }
 
 impl Length {
-    /// Seeds below `end`; then, for so many minutes from now, whichever come.
+    /// Covers the seeds below `end`, and further ones until `minutes` from now.
     pub fn new(end: u64, minutes: Option<f64>) -> Self {
         Self { end, until: minutes.map(|minutes| Instant::now() + Duration::from_secs_f64(minutes * 60.0)) }
     }
 
-    /// How many more seeds are begun just now, of `most` from this one on.
+    /// Returns how many seeds from `seed` on may start now, up to `most`.
     pub fn left(&self, seed: u64, most: u64) -> u64 {
         let in_time = self.until.is_some_and(|until| Instant::now() < until);
         if in_time { most } else { self.end.saturating_sub(seed).min(most) }
     }
 }
 
-/// Which seeds, and when the set is good.
+/// The seeds to run, and the conditions for the set to pass.
 #[derive(Clone, Debug)]
 pub struct Many {
-    /// The first.
+    /// The first seed.
     pub seed: u64,
-    /// How many at least; of these each storm must reach what such a storm reaches, or the set proves little.
+    /// Minimum number of seeds. Each of these storms must reach its minimum coverage, or the set proves little.
     pub runs: u64,
-    /// Goes on behind those for so long, of wall time.
+    /// Wall time during which further seeds are started.
     pub minutes: Option<f64>,
-    /// At a time.
+    /// Seeds run in parallel.
     pub jobs: u64,
     /// Stops at the first seed whose history is not clean, which is what is wanted: a bug is planted.
     pub until_caught: bool,
     /// Fails unless every interesting state was reached.
     pub require_sometimes: bool,
-    /// Says at last what came of all, as JSON: a [`Tally`].
+    /// Prints a [`Tally`] as JSON at the end.
     pub tally: bool,
 }
 
-/// What came of a range of seeds.
+/// The combined result of a range of seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Tally {
-    /// How many.
+    /// Number of seeds run.
     pub runs: u64,
     /// Seeds whose history is refused, that got stuck, or in which something failed.
     pub wrong: Vec<u64>,
-    /// Seeds whose storm reached less than such a storm should. Nothing is wrong there: of many seeds a few are.
+    /// Seeds whose storm fell short of the minimum coverage. Not an error: among many seeds a few do.
     pub mild: Vec<u64>,
-    /// Over the hashes of the histories, in the order of the seeds.
+    /// Hash over the histories' hashes, in seed order.
     pub hash: u64,
-    /// What they reached.
+    /// Their combined coverage.
     #[serde(flatten)]
     pub sums: Sums,
 }
@@ -75,7 +75,7 @@ impl Tally {
         Self { runs: 1, wrong, mild, hash: outcome.history.hash(), sums: outcome.sums.clone() }
     }
 
-    /// Adds what came of the seeds behind these.
+    /// Adds the result of the next range of seeds.
     pub fn add(&mut self, next: &Self) {
         self.hash = digest([&self.hash.to_be_bytes()[..], &next.hash.to_be_bytes()[..]]);
         self.runs += next.runs;
@@ -86,7 +86,7 @@ impl Tally {
 }
 
 impl Many {
-    /// What is wrong with the set as a whole.
+    /// Lists the reasons why the set as a whole fails.
     fn complaints(&self, tally: &Tally) -> Vec<String> {
         let never = tally.sums.never();
         let wrong = (!tally.wrong.is_empty()).then(|| format!("wrong seeds: {:?}", tally.wrong));
@@ -106,7 +106,7 @@ struct Queue {
 }
 
 impl Queue {
-    /// One of them. The clock is asked under the lock: none is left out before one that is begun.
+    /// Takes the next seed. The clock is read under the lock, so that the started seeds have no gaps.
     fn take(&self) -> Option<u64> {
         let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         let seed = (self.length.left(*next, 1) > 0).then_some(*next);
@@ -114,13 +114,13 @@ impl Queue {
         seed
     }
 
-    /// The first that was not begun.
+    /// Returns the first seed that was not started.
     fn end(&self) -> u64 {
         *self.next.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Runs them all; `options` makes each one. Tells of each by `say`. Gives whether all went as wanted, and the last run.
+/// Runs all seeds, configured by `options`, and reports each through `say`. Returns whether the set passed, and the last run.
 ///
 /// # Errors
 /// When this build cannot replay, or a run's thread died.
@@ -191,7 +191,7 @@ pub fn run_many(
 
 type Came = Result<Outcome, String>;
 
-/// What came of a seed; nothing when no more come.
+/// Waits for a seed's outcome; `None` when no more outcomes will come.
 fn next_of(seed: u64, waiting: &mut BTreeMap<u64, Came>, outcomes: &mpsc::Receiver<(u64, Came)>) -> Option<Came> {
     loop {
         if let Some(outcome) = waiting.remove(&seed) {
@@ -202,7 +202,7 @@ fn next_of(seed: u64, waiting: &mut BTreeMap<u64, Came>, outcomes: &mpsc::Receiv
     }
 }
 
-/// A line about the seed, and one about each thing that is wrong.
+/// Prints a line for the seed, and one for each problem.
 fn tell(options: &Options, outcome: &Outcome, say: &mut impl FnMut(String)) {
     let (seed, short) = (options.seed, outcome.sums.short_of(options));
     let word = match (outcome.is_good(), &short) {

@@ -50,10 +50,10 @@ use std::{
     sync::Arc,
 };
 
-/// What is run.
+/// Settings of a simulation run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Everything random comes from it.
+    /// The seed of all randomness.
     pub seed: u64,
     /// Nodes.
     pub nodes: u32,
@@ -61,35 +61,34 @@ pub struct Options {
     pub partitions: u32,
     /// Virtual seconds of storm.
     pub seconds: u64,
-    /// Records older than this go; none, if absent.
+    /// The topic's retention time; unlimited if absent.
     pub retention_ms: Option<u64>,
-    /// What kind of storm the seed draws.
+    /// The kind of storm that the seed draws from.
     pub storm: Arc<Storm>,
     /// Faults instead of those that the seed draws.
     pub script: Option<Rc<Vec<Step>>>,
     /// Full mode: QUIC and TLS over simulated UDP, between nodes and to clients. Otherwise whole frames in memory.
     pub full: bool,
-    /// What the storm draws.
+    /// The pattern in which faults are drawn.
     pub course: Course,
     /// With a work queue of this mode.
     pub queue: Option<highwater::types::QueueMode>,
 }
 
-/// How a storm goes on.
+/// The pattern in which a storm draws its faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Course {
-    /// One card of its deck after the other.
+    /// Faults are drawn from the storm's deck, one after the other.
     #[default]
     Deck,
-    /// Likewise, with pauses, bad links, failing reads and writes and several faults at once in the deck, and disks that are lost one
-    /// behind the other.
+    /// Like `Deck`, plus pauses, bad links, failing reads and writes, simultaneous faults, and successive disk losses.
     Wide,
-    /// In three of four a disk is lost while all is well; then come one to three faults of any kind, close together, and that was
-    /// all. What is weakened is hit before it is whole again: ways to stand still show here that a long storm passes by.
+    /// In three of four runs a healthy cluster loses a disk; then come just one to three faults of any kind, close together. Hitting the
+    /// cluster before it has recovered reveals stalls that a long storm misses.
     Brief,
 }
 
-/// One of so many seeds is in full mode.
+/// Seeds that are multiples of this run in full mode.
 pub const FULL_EVERY: u64 = 7;
 
 impl Options {
@@ -122,16 +121,16 @@ impl Options {
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The checker's word.
+    /// The checker's verdict.
     pub verdict: Verdict,
-    /// Set-up or healing did not come to an end: what was still missing.
+    /// The condition still awaited, if set-up or healing did not finish.
     pub stuck: Option<String>,
     /// Panics, each with its place, and nodes that did not start.
     pub failures: Vec<String>,
-    /// What was reached.
+    /// Coverage counters.
     pub sums: Sums,
     /// The faults that were drawn.
     pub faults: Vec<Step>,
@@ -140,12 +139,12 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Clean and alive.
+    /// Whether the run had no anomaly or failure and did not get stuck.
     pub fn is_good(&self) -> bool {
         self.verdict.is_clean() && self.stuck.is_none() && self.failures.is_empty()
     }
 
-    /// What gives a planted bug away: the checker's word, or a livelock. A panic, or a run that got stuck, does not.
+    /// Returns the evidence of a planted bug: anomalies, or a livelock. A panic or a stuck run does not count.
     pub fn evidence(&self) -> Vec<String> {
         let livelock = self.stuck.iter().filter(|stuck| stuck.starts_with(LIVELOCK));
         self.verdict.lines().chain(livelock.cloned()).collect()
@@ -157,15 +156,15 @@ thread_local! {
     static FAILURES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// How a run that was stopped for too many polls, or too much wall time, begins to say so.
+/// Prefix of the message of a run that was stopped for too many polls or too much wall time.
 pub(crate) const LIVELOCK: &str = "livelock";
 
-/// Something that no run may have.
+/// Records a failure of the current run.
 fn note_failure(what: String) {
     FAILURES.with_borrow_mut(|failures| failures.push(what));
 }
 
-/// Tasks catch panics; a run must not miss them.
+/// Installs a hook that records panics as failures, since tasks would swallow them.
 fn watch_panics() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {

@@ -11,7 +11,7 @@ use super::{
 };
 use std::rc::Rc;
 
-/// Cards on top of the deck of a wide storm.
+/// Extra cards in the deck of a wide storm.
 const WIDE: usize = 8;
 
 /// Makes faults until the storm is over, then heals.
@@ -71,19 +71,19 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
     }
 }
 
-/// What a storm has on top of its deck where the world is uneven, and is not made for a single weakness.
+/// Returns the extra cards for a storm in an uneven world, unless it targets a single weakness.
 fn uneven(storm: &Storm) -> &'static [Card] {
     let has_more = !storm.uneven.is_even() && storm.groups.is_empty();
     if has_more { &[Card::Stutter, Card::Stutter, Card::Close, Card::Fail, Card::NoFiles, Card::OldDisk] } else { &[] }
 }
 
-/// Plays what was drawn, and keeps it for a script.
+/// Plays the drawn steps and records them for a script.
 async fn make(world: &Rc<World>, chosen: &mut Chosen, steps: Vec<Step>) {
     world.drawn.borrow_mut().extend(steps.iter().cloned());
     play(world, chosen, &steps).await;
 }
 
-/// A disk is lost in three of four, then a few faults come close together.
+/// Runs a brief storm: a disk loss in three of four runs, then a few faults close together.
 async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
     let pause_ms = between(world, 300, 3_000);
     let roles = Fault::Choose { partition: partition(world), draw: world.env.random_below(2) };
@@ -113,7 +113,7 @@ async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
     }
 }
 
-/// In wide storms a disk is seldom lost alone: others follow, each as soon as may be.
+/// Turns a fault into steps. In wide storms a disk loss is usually followed by others, each as soon as allowed.
 fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     let more = if world.options.course == Course::Wide && matches!(fault, Fault::Wipe { .. }) {
         world.env.random_below(4)
@@ -145,7 +145,7 @@ fn old_disk(world: &World) -> Vec<Step> {
         .collect()
 }
 
-/// One of the storm's groups of faults, with other parts and other pauses.
+/// Draws one of the storm's fault groups and varies its roles and pauses.
 fn group(world: &World, storm: &Storm) -> Vec<Step> {
     let which = usize::try_from(world.env.random_below(storm.groups.len() as u64)).unwrap_or(0);
     let mut steps = storm.groups.get(which).cloned().unwrap_or_default();
@@ -163,8 +163,8 @@ fn group(world: &World, storm: &Storm) -> Vec<Step> {
     steps
 }
 
-/// What there is too little of by now for what a storm must have, spread over its time: some more than that, all of it before the
-/// end is near.
+/// Returns a card for the kind of fault that is behind schedule for the storm's minimum coverage. Aims a little higher, so that the minimum
+/// is reached well before the end.
 fn lacking(world: &World) -> Option<Card> {
     let total = world.options.seconds.max(1) * 1_000_000;
     let due = |least: u64| least * world.now() / total;
@@ -221,7 +221,7 @@ fn draw(world: &World, card: Card) -> Fault {
     }
 }
 
-/// What only wide storms have.
+/// Draws one of the faults that only wide storms have.
 fn wide(world: &World) -> Fault {
     match world.env.random_below(12) {
         0..3 => Fault::Pause { node: any(world), ms: between(world, 100, 4_000) },
@@ -257,7 +257,7 @@ fn link_quality(world: &World) -> Fault {
     }
 }
 
-/// A fault that may come beside any other.
+/// Draws a fault that can be combined with any other.
 fn companion(world: &World) -> Fault {
     match world.env.random_below(6) {
         0 => Fault::Pause { node: any(world), ms: between(world, 300, 3_000) },
@@ -302,7 +302,7 @@ fn between(world: &World, least: u64, most: u64) -> u64 {
     least + world.env.random_below(most - least)
 }
 
-/// Now and then faster than anybody suspects it.
+/// Draws a downtime, now and then too short for the node to be suspected.
 fn down(world: &World) -> u64 {
     let most = if world.env.random_below(3) == 0 { 300 } else { 2_500 };
     between(world, 20, most)
@@ -316,7 +316,7 @@ fn partition(world: &World) -> u32 {
     u32::try_from(world.env.random_below(world.options.partitions.into())).unwrap_or(0)
 }
 
-/// Two nodes that differ.
+/// Draws two different nodes.
 fn pair(world: &World) -> (u32, u32) {
     let from = any(world);
     let others = world.options.nodes.saturating_sub(1).max(1);

@@ -1,4 +1,4 @@
-//! What lies between nodes, and between clients and nodes: frames in memory, or QUIC and TLS over simulated UDP.
+//! The simulated network of nodes and clients: frames in memory, or QUIC and TLS over simulated UDP.
 //!
 //! Faults speak of nodes and mean the same in both modes, but for what only datagrams can do (loss, repetition, disorder), which
 //! QUIC hides from frames.
@@ -52,7 +52,7 @@ pub(super) struct Lan {
     net: u8,
 }
 
-/// A client's way to the nodes. Clones are the same way.
+/// A client's transport to the nodes. Clones share it.
 #[derive(Clone)]
 pub(super) enum Way {
     /// Links in memory.
@@ -61,11 +61,11 @@ pub(super) enum Way {
     Full(Arc<QuicDialer>, IpAddr),
 }
 
-/// What the network is like for a while.
+/// Network quality: jitter, breaks and loss.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rough {
     pub(super) jitter_ms: u64,
-    /// Frames: the ends of a connection hear so far apart that it broke.
+    /// Frames: maximum delay between the two ends noticing a broken connection.
     pub(super) apart_ms: u64,
     /// Frames: one message in so many breaks its connection.
     pub(super) break_one_in: u64,
@@ -99,7 +99,7 @@ impl Net {
         Net::Full(Lan { wire: Wire::new(seed, LinkQuality::CALM), certificates, nodes: options.nodes, net })
     }
 
-    /// How a client's process reaches the nodes; tasks of the way are not in any node's set.
+    /// Creates a client process's transport; its tasks are not in any node's set.
     pub(super) fn way(&self, env: &Env, process: u32, line: Line) -> Way {
         match self {
             Net::Frames(_) => Way::Frames(SimDialer::over(line)),
@@ -118,7 +118,7 @@ impl Net {
         }
     }
 
-    /// What clients are told first.
+    /// Returns a node's bootstrap address for clients.
     pub(super) fn bootstrap(&self, node: u32) -> String {
         match self {
             Net::Frames(_) => format!("node-{node}"),
@@ -126,7 +126,7 @@ impl Net {
         }
     }
 
-    /// A node's life is over, or not begun: nothing that it sends from now on arrives.
+    /// Detaches a node that is down: nothing that it sends from now on arrives.
     pub(super) fn cut(&self, node: u32) {
         match self {
             Net::Frames(hub) => hub.cut(NodeId(node)),
@@ -134,7 +134,7 @@ impl Net {
         }
     }
 
-    /// Nothing goes from one node to another until healed.
+    /// Blocks traffic from one node to another until healed.
     pub(super) fn block(&self, from: u32, to: u32) {
         match self {
             Net::Frames(hub) => hub.block(NodeId(from), NodeId(to)),
@@ -161,8 +161,7 @@ impl Net {
         }
     }
 
-    /// What is dialled from one node to another is of no use: in frames its connections break, below QUIC it hears nothing until
-    /// healed.
+    /// Breaks the connections from one node to another; in full mode, blocks both directions until healed.
     pub(super) fn break_connection(&self, from: u32, to: u32) {
         match self {
             Net::Frames(hub) => {
@@ -175,7 +174,7 @@ impl Net {
         }
     }
 
-    /// From now on all links are like this.
+    /// Sets the quality of all links.
     pub(super) fn be(&self, rough: Rough) {
         match self {
             Net::Frames(hub) => {
@@ -187,7 +186,7 @@ impl Net {
         }
     }
 
-    /// From now on what goes from one node to another is like this; 0: any node.
+    /// Sets the quality of the link from one node to another; 0: any node.
     pub(super) fn be_between(&self, from: u32, to: u32, rough: Rough) {
         let Net::Full(lan) = self else { return self.be(rough) };
         if (from, to) == (0, 0) {
@@ -199,7 +198,7 @@ impl Net {
         }
     }
 
-    /// In full mode: what became of datagrams, as interesting states.
+    /// In full mode: returns the counts of datagram faults, as interesting states.
     pub(super) fn reached(&self) -> Vec<(&'static str, u64)> {
         let Net::Full(lan) = self else { return Vec::new() };
         let counts = lan.wire.counts();
@@ -220,7 +219,7 @@ impl Net {
         }
     }
 
-    /// Clients and a node hear nothing of each other from now on, or all again.
+    /// Partitions a node from all clients, or reconnects it.
     pub(super) fn part_clients<'a>(&self, node: u32, part: bool, ways: impl Iterator<Item = &'a Way>) {
         for way in ways {
             match (way, self) {
@@ -233,7 +232,7 @@ impl Net {
         }
     }
 
-    /// A client hears nothing of any node until it is [over](Net::hear).
+    /// Cuts a client off from all nodes until it is [reconnected](Net::hear).
     pub(super) fn deafen(&self, way: &Way, time: Duration) {
         match (way, self) {
             (Way::Frames(dialer), _) => dialer.deafen(time),
@@ -242,7 +241,7 @@ impl Net {
         }
     }
 
-    /// A client hears the nodes again, but for those that no client hears.
+    /// Reconnects a client to all nodes except those in `parted`.
     pub(super) fn hear(&self, way: &Way, parted: &BTreeSet<u32>) {
         if let (Way::Full(_, client), Net::Full(lan)) = (way, self) {
             (1..=lan.nodes).filter(|node| !parted.contains(node)).for_each(|node| lan.join(*client, node));
@@ -262,7 +261,7 @@ impl Net {
         Some(lan.certificates.of(types::NodeId(node)))
     }
 
-    /// In full mode: where a node is.
+    /// In full mode: returns a node's address.
     pub(super) fn address_of(&self, node: u32) -> Option<IpAddr> {
         match self {
             Net::Frames(_) => None,

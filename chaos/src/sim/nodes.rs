@@ -1,4 +1,4 @@
-//! The nodes of a world: their disks, which outlive their lives, and how lives begin and end.
+//! Simulated nodes: their start, crash and restart, and their disks. A "life" is one boot of a node.
 
 use super::{
     Options,
@@ -25,16 +25,16 @@ pub(super) const EPOCH_MS: u64 = 1_767_225_600_000;
 /// Starts of a node in a row that may fail.
 const STARTS_MAX: u32 = 12;
 
-/// A node that closes has ended within this: handing over may take its time, and so may a disk.
+/// Deadline for a node's shutdown, allowing for leadership transfers and a slow disk.
 const CLOSES: Duration = Duration::from_secs(60);
 
-/// Until the node closes, and a moment longer.
+/// Waits until the node starts closing, and a moment longer.
 async fn closes(node: &Node) {
     node.phases().reached(Phase::Closing).await;
     tokio::time::sleep(Duration::from_millis(2)).await;
 }
 
-/// One node's place: its disk outlives its lives.
+/// A node's slot, which keeps its disk across restarts.
 pub(super) struct Place {
     server: Server,
     /// Backup of the disk, to go back to.
@@ -46,7 +46,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// With an empty disk; nothing runs.
+    /// Creates a slot with an empty disk and no running node.
     pub(super) fn new(world: &World, id: u32) -> Self {
         let (config, env) = (config(&world.options, &world.net, id), world.env_of(TaskSet::default()));
         let server = Server::new(config, env, limits(&world.options), world.net.hub());
@@ -56,7 +56,7 @@ impl Place {
 
 struct Life {
     number: u64,
-    /// It was told to: nobody starts it again.
+    /// Whether the node was told to close, so that it is not restarted automatically.
     closes: Cell<bool>,
 }
 
@@ -180,7 +180,7 @@ impl World {
         Ok(())
     }
 
-    /// Power is lost: links first, then the disk, then whatever ran. Gives whether the node lived.
+    /// Cuts a node's power: links first, then the disk, then its tasks. Returns whether the node was up.
     pub(super) fn crash(&self, id: u32) -> bool {
         let lived = self.end(id, Outage::PowerLost);
         if lived {
@@ -190,7 +190,7 @@ impl World {
         lived
     }
 
-    /// The process ends, the machine does not. Gives whether the node lived.
+    /// Kills a node's process; unsynced writes survive. Returns whether the node was up.
     pub(super) fn kill(&self, id: u32) -> bool {
         let lived = self.end(id, Outage::Killed);
         if lived {
@@ -199,8 +199,7 @@ impl World {
         lived
     }
 
-    /// The node is told to close, which is given up after a while; then it is told again, and has to come to an end. Gives whether it
-    /// lived.
+    /// Starts a node's shutdown, cancels it after `patience`, then requires a second one to finish. Returns whether the node was up.
     pub(super) async fn close(&self, id: u32, patience: Duration) -> bool {
         let (Some(node), Some(tasks)) = (self.node(id), self.tasks_of(id)) else { return false };
         if let Some(life) = self.nodes.borrow().get(&id).and_then(|place| place.life.as_ref()) {
@@ -234,7 +233,7 @@ impl World {
         true
     }
 
-    /// A node that is down gets an empty disk.
+    /// Gives a node that is down an empty disk.
     pub(super) fn wipe(&self, id: u32) {
         self.damaged.set(Some(Damage { node: id, at: Instant::now(), disk: true }));
         self.votes.borrow_mut().lose(id);
@@ -266,7 +265,7 @@ impl World {
         self.is_ill(id, true);
     }
 
-    /// A bit of one of the node's files turns, if it has such a file.
+    /// Flips a bit in one of the node's files whose path contains `within`, if there is one.
     pub(super) fn flip(&self, id: u32, within: &str, draw: u64) -> bool {
         let mut bit = false;
         self.on_disk(id, |disk| {
@@ -306,12 +305,12 @@ impl World {
         }
     }
 
-    /// What a node's disk did wrong so far.
+    /// Returns the injected failures of a node's disk so far.
     pub(super) fn failures_of(&self, node: u32) -> Failures {
         self.nodes.borrow().get(&node).map(|place| place.server.disk.failures()).unwrap_or_default()
     }
 
-    /// What a failing disk leaves may look like damage: that nobody touched it is said no more.
+    /// Records `Tampered` if the disk has failed since the last call: the remains may look like damage.
     pub(super) fn note_failures(&self, node: u32) {
         let Failures { syncs, writes, reads, .. } = self.failures_of(node);
         let before = self.failed.borrow_mut().insert(node, syncs + writes + reads).unwrap_or(0);
@@ -320,7 +319,7 @@ impl World {
         }
     }
 
-    /// Faults that a disk was told to do, and did. For a disk that is not used any more.
+    /// Adds a disk's injected failures to the run's totals. For a disk that is no longer used.
     pub(super) fn count_failures(&self, node: u32) {
         let Failures { syncs, writes, reads, .. } = self.failures_of(node);
         let mut sums = self.sums.borrow_mut();

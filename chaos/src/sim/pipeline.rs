@@ -1,5 +1,5 @@
 //! A producer that is not idempotent and waits for nothing: it fills a link with batches of one record and never sends one again.
-//! Whatever the broker takes of them keeps its order.
+//! The batches that the broker accepts must keep their order.
 
 use super::{clients, world::World};
 use crate::history::What;
@@ -75,7 +75,7 @@ async fn fill(
     Ok(())
 }
 
-/// Answers come in the order of the requests; what has none has an unknown outcome, as has what was refused.
+/// Records the answers, which come in request order. Unanswered and refused requests have an unknown outcome.
 async fn note_answers(world: Rc<World>, mut receiver: Box<dyn LinkReceiver>, process: u32, partition: u32) {
     while let Ok(frame) = receiver.receive().await {
         let value = (u64::from(process) << 32) | u64::from(frame.correlation);

@@ -1,4 +1,4 @@
-//! What of a world is whole, and whose files may therefore be damaged next: no majority of a group's voters ever loses its disks.
+//! The quorum guard: decides whose files may be damaged next, so that no majority of a group's voters ever loses its disks.
 
 use super::world::World;
 use crate::history::Fact;
@@ -10,7 +10,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// After a bit turned in a node's files no other's are damaged for so long.
+/// Time after a bit flip during which no other node's files are damaged.
 const HEALS: Duration = Duration::from_secs(20);
 
 /// The last damage to anybody's files.
@@ -19,23 +19,23 @@ pub(super) struct Damage {
     pub(super) node: u32,
     /// When it is taken to have begun.
     pub(super) at: Instant,
-    /// The whole disk is gone, which shows at the next start; a bit that turned may be found late.
+    /// Whether the whole disk was lost, which shows at the next start; a flipped bit may be found late.
     pub(super) disk: bool,
 }
 
-/// Who votes in which group, and on which disks.
+/// The voters of each group, and the disks that they are on.
 #[derive(Default)]
 pub(super) struct Votes {
-    /// Per group the newest entry that says so, and what it says: two sets while they change.
+    /// Per group, the index and voters of the newest membership entry: two sets during a change.
     newest: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
-    /// The node and its how manieth disk on which each replica of a group began.
+    /// The node on which each replica of a group began, and how many disks that node had lost by then.
     began: BTreeMap<(u64, u64), (u32, u32)>,
     /// How many disks each node has lost.
     lost: BTreeMap<u32, u32>,
 }
 
 impl Votes {
-    /// What a node says of itself.
+    /// Updates voters and replica locations from a node's fact.
     pub(super) fn hear(&mut self, node: u32, fact: &Fact) {
         match fact {
             Fact::Voters { group, index, sets } if self.newest.get(group).is_none_or(|(newest, _)| newest < index) => {
@@ -50,12 +50,12 @@ impl Votes {
         }
     }
 
-    /// A node's disk is gone, with the votes that it held.
+    /// Records that a node lost its disk, with the voters on it.
     pub(super) fn lose(&mut self, node: u32) {
         *self.lost.entry(node).or_default() += 1;
     }
 
-    /// Whether all who vote in a group do so from disks that are there.
+    /// Whether a group has a single voter set, all on disks that still exist.
     fn is_whole(&self, group: u64) -> bool {
         let stands = |replica: &u64| {
             let began = self.began.get(&(group, *replica));
@@ -67,7 +67,7 @@ impl Votes {
 }
 
 impl World {
-    /// A node whose files may be damaged: one at a time, or a majority could be.
+    /// Picks a node whose files may be damaged: only one at a time, to protect the majority.
     pub(super) fn fragile(&self) -> Option<u32> {
         let may_others = match self.damaged.get() {
             // Others need not know that it is replaced.
@@ -85,7 +85,7 @@ impl World {
         }
     }
 
-    /// Another node than the one that lost its disk last, once Raft has voters in the place of what was on it.
+    /// Picks another node than the last to lose its disk, once Raft has replaced the lost voters.
     pub(super) fn next_to_lose(&self, draw: u64) -> Option<u32> {
         let Damage { node: last, disk: true, .. } = self.damaged.get()? else { return None };
         let others: Vec<u32> = self.everybody().filter(|node| *node != last).collect();
@@ -108,7 +108,7 @@ impl World {
         self.everybody().filter_map(|node| Some((node, self.node(node)?.controller().metadata())))
     }
 
-    /// Whether in each group all voters are on disks that are there, whoever knows.
+    /// Whether all voters of every group are on existing disks, whether or not the nodes know it yet.
     fn is_replaced(&self) -> bool {
         let votes = self.votes.borrow();
         self.newest().is_some_and(|metadata| metadata.groups.keys().all(|group| votes.is_whole(group.0)))
@@ -119,20 +119,20 @@ impl World {
         self.newest().is_some() && self.unsettled().is_none()
     }
 
-    /// The newest metadata that any node ever had, unless all who had them are away or do not know it any more: who has just
-    /// started knows nothing before somebody leads.
+    /// Returns the newest metadata that any node ever had, if a live node has it. A node that has just started knows nothing until there is
+    /// a leader.
     fn newest(&self) -> Option<Arc<Metadata>> {
         let newest = self.metadata().map(|(_, metadata)| metadata).max_by_key(|metadata| metadata.version);
         newest.filter(|metadata| metadata.version >= self.known.get())
     }
 
-    /// A node that ends takes with it what it knows.
+    /// Records the metadata version of a node that is about to stop.
     pub(super) fn note_known(&self, id: u32) {
         let version = self.node(id).map_or(0, |node| node.controller().metadata().version);
         self.known.set(self.known.get().max(version));
     }
 
-    /// A replica that is being replaced, and who knows of it.
+    /// Describes a replica that is being replaced, and a node that knows of it.
     pub(super) fn unsettled(&self) -> Option<String> {
         let settled = |state| matches!(state, ReplicaState::Voter | ReplicaState::Observer);
         self.metadata().find_map(|(id, metadata)| {

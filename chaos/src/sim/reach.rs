@@ -1,4 +1,4 @@
-//! Who runs as it should, and who reaches whom: the history holds it, so that the checker can tell what stands still for no reason.
+//! Tracking of node health and reachability. It goes into the history, so that the checker can find unexplained stalls.
 
 use super::world::World;
 use crate::history::What;
@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-/// What faults have done and not undone yet.
+/// The effects of the active faults.
 #[derive(Default)]
 pub(super) struct Reach {
     live: BTreeSet<u32>,
@@ -16,9 +16,9 @@ pub(super) struct Reach {
     ill: BTreeMap<u32, u32>,
     /// Nodes whose disks are slow.
     dragged: BTreeSet<u32>,
-    /// From, to: nothing gets there.
+    /// Blocked links, as `(from, to)`.
     blocked: BTreeSet<(u32, u32)>,
-    /// From, to: by so many faults not all gets there, or late.
+    /// Number of faults that lose or delay messages, per link `(from, to)`.
     rough: BTreeMap<(u32, u32), u32>,
     /// Nodes that no client reaches.
     parted: BTreeSet<u32>,
@@ -51,7 +51,7 @@ fn count<T: Ord>(counts: &mut BTreeMap<T, u32>, of: T, more: bool) {
 }
 
 impl World {
-    /// Changes what is known of who reaches whom, and writes it down if it is new.
+    /// Applies `change`, and records the reachability in the history if it differs.
     fn reaches(&self, change: impl FnOnce(&mut Reach)) {
         let told = {
             let mut reach = self.reach.borrow_mut();
@@ -63,7 +63,7 @@ impl World {
         }
     }
 
-    /// A node's life began or ended.
+    /// Records that a node started or stopped.
     pub(super) fn is_up(&self, node: u32, up: bool) {
         self.reaches(|reach| {
             if up {
@@ -74,12 +74,12 @@ impl World {
         });
     }
 
-    /// A fault slows a node from now on, or does so no more.
+    /// Records the start or end of a fault that slows a node.
     pub(super) fn is_ill(&self, node: u32, ill: bool) {
         self.reaches(|reach| count(&mut reach.ill, node, ill));
     }
 
-    /// A node's syncs take longer from now on, or as long as usual.
+    /// Records whether a node's syncs are slowed.
     pub(super) fn is_dragged(&self, node: u32, dragged: bool) {
         self.reaches(|reach| {
             if dragged {
@@ -90,7 +90,7 @@ impl World {
         });
     }
 
-    /// The node may need so long to be as it was.
+    /// Marks a node as impaired for `time`, which it may need to recover.
     pub(super) fn is_ill_for(self: &Rc<Self>, node: u32, time: Duration) {
         self.is_ill(node, true);
         let world = self.clone();
@@ -100,7 +100,7 @@ impl World {
         });
     }
 
-    /// What goes from one node to another is worse from now on, or no more; 0: any node.
+    /// Records the start or end of a fault that degrades a link; 0: any node.
     pub(super) fn is_rough(&self, from: u32, to: u32, rough: bool) {
         let some = |one: u32| if one == 0 { self.everybody() } else { one..=one };
         self.reaches(|reach| {
@@ -110,13 +110,13 @@ impl World {
         });
     }
 
-    /// Nothing goes from one node to another until healed.
+    /// Blocks traffic from one node to another until healed.
     pub(super) fn block(&self, from: u32, to: u32) {
         self.net.block(from, to);
         self.reaches(|reach| reach.blocked.extend([(from, to)]));
     }
 
-    /// Nothing goes between two nodes until healed.
+    /// Blocks both directions between two nodes until healed.
     pub(super) fn partition(&self, a: u32, b: u32) {
         self.block(a, b);
         self.block(b, a);
@@ -135,7 +135,7 @@ impl World {
         self.reaches(|reach| reach.blocked.clear());
     }
 
-    /// No client reaches a node from now on, or all do again.
+    /// Partitions a node from all clients, or reconnects it.
     pub(super) fn part_clients(&self, node: u32, part: bool) {
         self.net.part_clients(node, part, self.ways.borrow().iter().map(|(_, way)| way));
         self.reaches(|reach| {
@@ -147,7 +147,7 @@ impl World {
         });
     }
 
-    /// A client reaches no node from now on, or all again.
+    /// Records whether a client is cut off from all nodes.
     pub(super) fn is_deaf(&self, process: u32, deaf: bool) {
         self.reaches(|reach| {
             if deaf {

@@ -10,7 +10,7 @@ const TRIES: u64 = 40;
 /// A run as a file: one JSON object.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Script {
-    /// What it showed when it was kept.
+    /// Description of the problem that the run showed.
     pub about: String,
     /// First seed of everything but the faults; 0 if absent.
     #[serde(default)]
@@ -22,7 +22,7 @@ pub struct Script {
     pub partitions: Option<u32>,
     /// Virtual seconds of storm.
     pub seconds: u64,
-    /// Records older than this go.
+    /// The topic's retention time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
     /// QUIC and TLS over simulated UDP.
@@ -31,11 +31,11 @@ pub struct Script {
     /// Mode of a work queue beside the topic; no queue, if absent.
     #[serde(default, with = "crate::jobs::by_name", skip_serializing_if = "Option::is_none")]
     pub queue: Option<highwater::types::QueueMode>,
-    /// What kind of storm; the ordinary one, if absent.
+    /// The kind of storm; the ordinary one if absent.
     #[serde(default, skip_serializing_if = "Storm::is_ordinary")]
     pub storm: Storm,
-    /// Interesting states that it is kept for, and kinds of faults that did something: a run without one of them shows nothing,
-    /// and fails. A run that is kept names all that it reached: those that it is not about are to be taken out.
+    /// Interesting states and kinds of effective faults that a replay must reach, or it fails. A newly kept run lists all that it reached:
+    /// remove those that are irrelevant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reaches: Vec<String>,
     /// The faults, one after the other; those that the storm draws, if there are none.
@@ -49,7 +49,7 @@ impl Script {
         Ok(serde_json::from_slice(&std::fs::read(path)?)?)
     }
 
-    /// A run, to be kept.
+    /// Builds a script from a finished run.
     pub fn of(options: &Options, outcome: &Outcome) -> Script {
         Script {
             about: outcome.verdict.lines().next().unwrap_or_default(),
@@ -66,7 +66,7 @@ impl Script {
         }
     }
 
-    /// As a file: one fault per line.
+    /// Formats the script as a file, one fault per line.
     ///
     /// # Errors
     /// None that a script can cause.
@@ -97,7 +97,7 @@ impl Script {
         }
     }
 
-    /// Tells what came of it. A state that it is kept for and reaches no more is a failure.
+    /// Reports the script's outcome. Missing a state in `reaches` is a failure.
     fn judge(&self, (seed, outcome): &(u64, Outcome), say: &mut impl FnMut(String)) -> bool {
         let missed = self.missed(outcome);
         missed.iter().for_each(|what| say(format!("  ERROR: no longer reached: {what}")));
@@ -111,7 +111,7 @@ impl Script {
         self.reaches.iter().map(String::as_str).filter(|what| outcome.sums.times(what) == 0).collect()
     }
 
-    /// What it runs.
+    /// Returns the options of the script's run.
     pub fn options(&self) -> Options {
         Options {
             nodes: self.nodes,

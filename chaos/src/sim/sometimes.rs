@@ -1,4 +1,4 @@
-//! What runs reached. A storm that reached nothing proves nothing: a run below the minima fails, and so does a set of runs that
+//! Coverage of runs. A storm that reached nothing proves nothing: a run below the minima fails, and so does a set of runs that
 //! never came to one of the interesting states.
 
 use super::{Course, Fault, Options};
@@ -39,7 +39,7 @@ pub(super) const EXISTS: &str = "topic refused that exists";
 pub(super) const TORN: &str = "write of which a loss of power left a part";
 const LOSSY: &str = "unsynced bytes really lost";
 
-/// What a run, or a set of them, reached.
+/// Coverage counters of a run or a set of runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Sums {
     /// Acknowledged records.
@@ -48,7 +48,7 @@ pub struct Sums {
     pub crashes: u64,
     /// Losses of power that took bytes which were written and not synced.
     pub lossy_crashes: u64,
-    /// Those bytes.
+    /// Unsynced bytes lost to power losses.
     pub bytes_lost: u64,
     /// Partitions of the network.
     pub partitions: u64,
@@ -56,7 +56,7 @@ pub struct Sums {
     pub blackouts: u64,
     /// Virtual time of runs in frames mode, with set-up and healing.
     pub frames_ms: u64,
-    /// The same in full mode.
+    /// Virtual time of runs in full mode.
     pub full_ms: u64,
     /// Faults that did something, by kind.
     pub made: BTreeMap<String, u64>,
@@ -64,15 +64,15 @@ pub struct Sums {
     pub reached: BTreeMap<String, u64>,
 }
 
-/// Crashes that lose bytes: a storm of 60 s has at least so many.
+/// Minimum number of crashes that lose bytes in a storm of 60 s.
 pub(super) const LOSSY_CRASHES_MIN: u64 = 5;
-/// Partitions, likewise.
+/// Minimum number of network partitions in a storm of 60 s.
 pub(super) const PARTITIONS_MIN: u64 = 3;
-/// What a storm of 60 s reaches at least, or it was none: acknowledged records, crashes that lose bytes, partitions.
+/// Minimum coverage of a storm of 60 s: acknowledged records, crashes that lose bytes, partitions.
 const LEAST: [u64; 3] = [1_000, LOSSY_CRASHES_MIN, PARTITIONS_MIN];
 
 impl Sums {
-    /// Adds another run's.
+    /// Adds another run's counters.
     pub fn add(&mut self, other: &Sums) {
         self.acked += other.acked;
         self.crashes += other.crashes;
@@ -109,7 +109,7 @@ impl Sums {
         format!("simulated: {:.2} h of frames, {:.2} h of QUIC over UDP", hours(self.frames_ms), hours(self.full_ms))
     }
 
-    /// What is below the least that such a storm has to reach, by its length; of a brief one only records are asked.
+    /// Describes the first counter below its minimum, scaled by the storm's length. A brief storm only needs the records.
     pub fn short_of(&self, options: &Options) -> Option<String> {
         let reached = [self.acked, self.lossy_crashes, self.partitions];
         let names = ["acknowledged records", "crashes that lose bytes", "partitions"];

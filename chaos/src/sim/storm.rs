@@ -1,4 +1,4 @@
-//! What a storm is made of, as data: which faults, how often, over what kind of world. The ordinary one is the default; a kept run
+//! A storm's definition as data: which faults, how often, over what kind of world. The ordinary one is the default; a kept run
 //! or a control may have one that goes for a single weakness.
 
 use super::{faults::Step, net::Rough, uneven::Uneven};
@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 pub enum Card {
     /// A node loses power.
     Crash,
-    /// A leader does.
+    /// A leader loses power.
     CrashLeader,
-    /// All nodes do.
+    /// All nodes lose power.
     Blackout,
     /// A node is cut off.
     Alone,
@@ -26,11 +26,11 @@ pub enum Card {
     Stall,
     /// A clock jumps.
     Jump,
-    /// One of many that are rarer.
+    /// A fault drawn from the rarer kinds.
     Rare,
     /// A client is cut off.
     Deaf,
-    /// A bit of a file turns.
+    /// A bit of a file flips.
     Flip,
     /// A disk is lost.
     Wipe,
@@ -38,19 +38,19 @@ pub enum Card {
     Stutter,
     /// All replicas of a node fail, twice.
     Fail,
-    /// A node closes, which is given up in the middle.
+    /// A node's shutdown is cancelled midway.
     Close,
     /// A node runs out of file descriptors.
     NoFiles,
     /// A disk goes back to a backup, and is emptied a while later.
     OldDisk,
-    /// One of those that only wide storms have.
+    /// A fault that only wide storms have.
     Wide,
-    /// One of the storm's [groups](Storm::groups).
+    /// A fault group from the storm's [groups](Storm::groups).
     Group,
 }
 
-/// See the module.
+/// The fault mix of a run, and the settings of its simulated world.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Storm {
@@ -77,7 +77,7 @@ pub struct Storm {
     pub members: u32,
     /// Polls of a member before it leaves and comes again, at least; at most six times as many.
     pub member_polls: u64,
-    /// Time, clocks and lines.
+    /// Irregularities of timing, clocks and client links.
     #[serde(skip_serializing_if = "Uneven::is_even")]
     pub uneven: Uneven,
 }
@@ -113,7 +113,7 @@ impl Default for Storm {
 }
 
 impl Storm {
-    /// The ordinary one over another kind of world: disks, files, network and members as the seed says.
+    /// Returns the ordinary storm with disk, file, network and member settings drawn from the seed.
     pub fn varied(seed: u64) -> Self {
         let mut bits = digest([b"storm", &seed.to_be_bytes()[..]]);
         let mut one_of = |of: &[u64]| {
@@ -138,7 +138,7 @@ impl Storm {
         self.deck.iter().flat_map(|(card, times)| std::iter::repeat_n(*card, *times)).collect()
     }
 
-    /// What the network is like when no fault makes it worse.
+    /// Returns the network quality without faults.
     pub(super) fn usual(&self) -> Rough {
         Rough { jitter_ms: self.jitter_ms, apart_ms: self.uneven.apart_ms, ..Rough::default() }
     }

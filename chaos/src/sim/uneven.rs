@@ -1,5 +1,5 @@
-//! What is uneven in a world: time passes while code runs, tasks begin late, clocks are wrong, and some clients are farther away, have a
-//! slow line, or give up a call in the middle.
+//! Irregularities of a simulated world: time passes while code runs, tasks start late, clocks are skewed, and some clients are farther
+//! away, have a slow link, or cancel calls midway.
 
 use super::{Options, link::Line, world::World};
 use highwater::limits::TIMESTAMP_AFTER_MS_DEFAULT;
@@ -7,44 +7,44 @@ use highwater_raft::{clock, env::TaskSet, observe::digest};
 use serde::{Deserialize, Serialize};
 use std::{num::NonZeroU64, time::Duration};
 
-/// Leaders refuse records from further ahead than an hour, and a producer that has all of them refused tests nothing else: two clocks
-/// are closer to each other than that, also when one of them jumps by ten minutes, and then the other one.
+/// Maximum clock error. Two clocks stay within an hour of each other even if each jumps by ten minutes: leaders refuse records from further
+/// ahead, and a producer whose records are all refused tests nothing else.
 const WRONG_S_MAX: u64 = 1_000;
 const _: () = assert!(2 * (WRONG_S_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAULT, "clocks too far apart");
 
-/// What a record takes in an answer: most are alone in their batch.
+/// Size of a record in a fetch answer: most are alone in their batch.
 const RECORD_BYTES: u64 = 200;
-/// Polls that empty a busy reader's room …
+/// Polls needed to empty a busy reader's prefetch buffer.
 const POLLS: u64 = 10;
-/// … which one partition may fill so many times before it is another's turn: two requests are under way.
+/// Times that one partition may fill that buffer before another's turn: two requests are in flight.
 const TURNS: u64 = 2;
 
-/// See the module. All zero: time stands still while anything runs, and all ways are equal.
+/// Settings of the irregularities. All zero: time stands still while code runs, and all links are equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Uneven {
     /// Each look at the monotonic clock moves it by up to so many microseconds.
     pub look_us: u64,
-    /// One in so many steps of a node's tasks, and of clients', begins late …
+    /// Task polls of nodes and clients are delayed with a chance of 1 in this.
     pub late_one_in: u64,
-    /// … by up to so many milliseconds.
+    /// Maximum delay of such a poll, milliseconds.
     pub late_ms: u64,
     /// Frames: the two ends of a connection between nodes hear of its end up to so many milliseconds apart.
     pub apart_ms: u64,
-    /// Each client and each node are up to so many milliseconds farther from each other.
+    /// Maximum extra latency between a client and a node, milliseconds.
     pub far_ms: u64,
-    /// Frames: one client in three has a line for so many bytes a second.
+    /// Frames: bandwidth of one client in three, bytes per second.
     pub slow_line: u64,
     /// Wall clocks of nodes and clients are wrong by up to so many seconds.
     pub clocks_s: u64,
-    /// One in so many calls of clients is dropped in the middle; and of half of the nodes' lives `run` is, when they close.
+    /// Client calls are cancelled midway with a chance of 1 in this. If set, half of the nodes' boots also drop `run` while closing.
     pub dropped_one_in: u64,
-    /// A reader takes up to so many milliseconds for what a poll gives, and has little room.
+    /// Maximum time that a busy reader, which has a small buffer, spends on a poll's records, milliseconds.
     pub busy_ms: u64,
 }
 
 impl Uneven {
-    /// As the seed says.
+    /// Draws the settings from the seed.
     pub fn drawn(seed: u64) -> Self {
         let mut bits = digest([b"uneven", &seed.to_be_bytes()[..]]);
         let mut one_of = |of: &[u64]| {
@@ -66,12 +66,12 @@ impl Uneven {
         }
     }
 
-    /// Whether it has anything.
+    /// Whether all irregularities are off.
     pub fn is_even(&self) -> bool {
         *self == Self::default()
     }
 
-    /// How time passes on this thread from now on.
+    /// Sets how far clock readings advance time on this thread.
     pub(super) fn begin(options: &Options) {
         let most = Duration::from_micros(options.storm.uneven.look_us);
         clock::let_time_pass((!most.is_zero()).then_some((options.seed, most)));
@@ -83,13 +83,13 @@ impl World {
         &self.options.storm.uneven
     }
 
-    /// A number of the run's seed that is the same whenever it is asked for.
+    /// Derives a number below `below` from the run's seed; equal arguments give the same number.
     fn fixed(&self, what: &str, of: u64, below: u64) -> u64 {
         let parts = [what.as_bytes(), &self.options.seed.to_be_bytes(), &of.to_be_bytes()];
         digest(parts) % below.max(1)
     }
 
-    /// What lies between a client and the nodes.
+    /// Returns the latency and bandwidth of a client's link to the nodes.
     pub(super) fn line_of(&self, process: u32, delay: Duration) -> Line {
         let Uneven { far_ms, slow_line, .. } = *self.uneven();
         let is_slow = self.fixed("line", process.into(), 3) == 0;
@@ -101,8 +101,8 @@ impl World {
         Line { delay, farther, rate: NonZeroU64::new(slow_line).filter(|_| is_slow) }
     }
 
-    /// How much later than others a reader that begins now may be given what is there, in milliseconds: a slow line brings the first
-    /// record of an answer with the last one, and who is busy takes one partition's records after the other's.
+    /// Returns the extra delay allowed to a reader that starts now, in milliseconds: a slow link delivers an answer's first record with its
+    /// last, and a busy reader takes one partition after the other.
     pub(super) fn reads_late_by(&self, process: u32, busy: bool) -> u64 {
         let rate = self.line_of(process, Duration::ZERO).rate.filter(|_| !self.options.full);
         let line = rate.map_or(0, |rate| self.sums.borrow().acked * RECORD_BYTES * 1_000 / rate);
@@ -116,7 +116,7 @@ impl World {
         i64::try_from(self.fixed("clock", whose.into(), 2 * most + 1)).unwrap_or(0) - i64::try_from(most).unwrap_or(0)
     }
 
-    /// Tasks of the set are late now and then.
+    /// Enables random scheduling delays for the set's tasks.
     pub(super) fn let_be_late(&self, tasks: &TaskSet) {
         let Uneven { late_one_in, late_ms, .. } = *self.uneven();
         if late_one_in > 0 {
@@ -124,17 +124,17 @@ impl World {
         }
     }
 
-    /// Whether whoever runs this life of a node drops its `run` when it closes.
+    /// Whether this boot of a node has its `run` future dropped while it closes.
     pub(super) fn gives_up(&self, life: u64) -> bool {
         self.uneven().dropped_one_in > 0 && self.fixed("give up", life, 2) == 0
     }
 
-    /// The longest way of a client, in milliseconds.
+    /// Returns the maximum extra latency of a client, in milliseconds.
     pub(super) fn farthest(&self) -> u32 {
         u32::try_from(self.uneven().far_ms).unwrap_or(u32::MAX)
     }
 
-    /// A call of a client, which may be dropped in the middle: then there is no answer.
+    /// Runs a client's call, and now and then cancels it midway and returns `None`.
     pub(super) async fn maybe<T>(&self, call: impl Future<Output = T>) -> Option<T> {
         let one_in = self.uneven().dropped_one_in;
         if one_in == 0 || self.env.random_below(one_in) > 0 {
@@ -144,7 +144,7 @@ impl World {
         tokio::time::timeout(patience, call).await.ok()
     }
 
-    /// What a reader does with what it was given.
+    /// Simulates a reader's processing time.
     pub(super) async fn be_busy(&self) {
         let most = self.uneven().busy_ms;
         if most > 0 {

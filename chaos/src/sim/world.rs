@@ -35,7 +35,7 @@ const BOUND: Duration = Duration::from_secs(90);
 /// Polls of all tasks of all nodes per virtual second: a hundred times what a storm needs.
 const POLLS_MAX: u64 = 20_000_000;
 
-/// See the module.
+/// The shared state of one simulation run.
 pub(super) struct World {
     pub(super) options: Options,
     pub(super) env: Env,
@@ -49,19 +49,19 @@ pub(super) struct World {
     over: Cell<bool>,
     /// The work queue has no jobs left, and there will be none.
     drained: Cell<bool>,
-    /// What the run waits for just now, for reports.
+    /// The condition that the run is waiting for, for reports.
     waits: RefCell<String>,
     pub(super) nodes: RefCell<BTreeMap<u32, Place>>,
     pub(super) lives: Cell<u64>,
     pub(super) damaged: Cell<Option<Damage>>,
-    /// Of the newest metadata that a node had when it ended.
+    /// The highest metadata version that any node had when it stopped.
     pub(super) known: Cell<u64>,
     pub(super) votes: RefCell<Votes>,
-    /// Of each node's disk: how often it had failed when that was last noted.
+    /// Failure count of each node's disk when it was last recorded.
     pub(super) failed: RefCell<BTreeMap<u32, u64>>,
     /// Nodes that stopped by themselves.
     pub(super) stopped: mpsc::UnboundedSender<(u32, u64, String)>,
-    /// Who led each partition of the topic last, and which Raft groups they are.
+    /// The last leader of each partition of the topic, as boot and node.
     leaders: RefCell<BTreeMap<u32, (u64, u32)>>,
     /// Raft groups of the topic's partitions.
     groups: RefCell<BTreeSet<u64>>,
@@ -71,7 +71,7 @@ pub(super) struct World {
     got: RefCell<BTreeMap<u32, BTreeSet<u64>>>,
     /// The next offset of the listener, per partition.
     pub(super) heard: RefCell<BTreeMap<u32, u64>>,
-    /// Where the record stands that each partition took first when all was healed.
+    /// Offset of the record that each partition accepted first after healing.
     pub(super) asked: RefCell<BTreeMap<u32, u64>>,
 }
 
@@ -287,7 +287,7 @@ impl World {
         1..=self.options.nodes
     }
 
-    /// What a node's task says of itself.
+    /// Processes a fact emitted by a node's task.
     fn hear(&self, label: u64, fact: Fact) {
         self.votes.borrow_mut().hear(node_of(label), &fact);
         if matches!(fact, Fact::Faulty { .. }) {
@@ -303,12 +303,12 @@ impl World {
         self.note(node_of(label), What::Saw { life: label >> 8, fact });
     }
 
-    /// Who leads a partition of the topic, if that node lives.
+    /// Returns the leader of a partition of the topic, if that node is up.
     pub(super) fn leader_of(&self, partition: u32) -> Option<u32> {
         self.leading(partition).map(|(_, node)| node)
     }
 
-    /// The same, with its life.
+    /// Returns the boot and node of a partition's leader, if that boot still runs.
     pub(super) fn leading(&self, partition: u32) -> Option<(u64, u32)> {
         self.leaders.borrow().get(&partition).copied().filter(|(life, node)| self.is_life(*node, *life))
     }
@@ -344,12 +344,12 @@ impl World {
         }
     }
 
-    /// The storm is over.
+    /// Whether the storm is over.
     pub(super) fn is_calm(&self) -> bool {
         self.calm.get()
     }
 
-    /// The listener has what each partition took when all was healed.
+    /// Whether the listener has received the record that each partition accepted after healing.
     pub(super) fn has_arrived(&self) -> bool {
         let (heard, asked) = (self.heard.borrow(), self.asked.borrow());
         let has =
@@ -362,7 +362,7 @@ impl World {
         self.drained.get()
     }
 
-    /// Everything is over.
+    /// Whether the run is over.
     pub(super) fn is_over(&self) -> bool {
         self.over.get()
     }
@@ -376,7 +376,7 @@ impl World {
         self.net.cut_clients(node, self.ways.borrow().iter().map(|(_, way)| way));
     }
 
-    /// A way to the nodes for a process; one that it had before is forgotten.
+    /// Creates a process's transport to the nodes, replacing its previous one.
     pub(super) fn way_of(&self, process: u32, delay: Duration) -> Way {
         let way = self.net.way(&self.env, process, self.line_of(process, delay));
         for node in self.reach.borrow().parted() {
@@ -403,7 +403,7 @@ impl World {
         true
     }
 
-    /// A node hears none of the others, nor they it, until healed.
+    /// Partitions a node from all others until healed.
     pub(super) fn isolate(&self, node: u32) {
         self.everybody().filter(|other| *other != node).for_each(|other| self.partition(node, other));
     }
@@ -413,10 +413,10 @@ fn node_of(label: u64) -> u32 {
     u32::try_from(label & 0xff).unwrap_or(0)
 }
 
-/// Clients live outside of the nodes: a crash does not touch them.
+/// The host of a client. It is outside the nodes, so a crash does not affect it.
 pub(super) struct WorldHost {
     env: Env,
-    /// Its wall clock, milliseconds.
+    /// Error of its wall clock, milliseconds.
     wrong_by: i64,
 }
 

@@ -1,5 +1,5 @@
 //! The operating system's files. Every call completes at once on its caller's thread: so only threads that may wait for
-//! a disk call it (the WAL thread, the retirer, readers).
+//! a disk call it (the WAL thread, the WAL recycler, readers).
 
 use super::{BLOCK, Disk, File, is_whole};
 use bytes::Bytes;
@@ -14,12 +14,11 @@ use std::{
 
 /// Linux takes at most 1,024 parts per call.
 const PARTS_MAX: usize = 1024;
-/// Bytes that are gathered for one write past the page cache.
+/// Bytes gathered for one direct write, which bypasses the page cache.
 const GATHER_BYTES: usize = 1 << 20;
 
 thread_local! {
-    /// Where blocks are gathered, with room to begin at a multiple of [`BLOCK`]: always the same memory, so it stays in the
-    /// processor's caches.
+    /// Buffer for direct writes, with room to align to [`BLOCK`]. It is reused, so it stays in the processor's caches.
     static GATHER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -27,7 +26,7 @@ thread_local! {
 #[derive(Debug)]
 pub struct RealDisk {
     root: PathBuf,
-    /// Held for as long as this lives.
+    /// The directory's lock file, locked until this is dropped.
     _lock: fs::File,
 }
 
@@ -82,8 +81,8 @@ impl RealDisk {
     }
 }
 
-/// Makes the data directory and those above it, durably: where its name is lost, all that was synced in it is gone. Other
-/// accounts of the machine do not get into it.
+/// Creates the data directory and its parents, durably: if its name were lost, all data synced in it would be too. Other users of the
+/// machine get no access.
 fn make_root(root: &Path) -> io::Result<()> {
     let missing = root.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
     let missing: Vec<&Path> = missing.collect();
@@ -136,8 +135,8 @@ fn warn_if_open(root: &Path) {
 #[cfg(not(unix))]
 fn warn_if_open(_: &Path) {}
 
-/// Makes the names in a folder durable. Some file systems know no such call (shared folders of virtual machines): they refuse it
-/// as invalid, and do what they do.
+/// Makes the names in a folder durable. Some file systems (shared folders of virtual machines) refuse the call as invalid; that is not
+/// treated as an error.
 fn sync_folder(path: &Path) -> io::Result<()> {
     match fs::File::open(path)?.sync_all() {
         Err(error) if is_no_such_sync(&error) => {
@@ -152,8 +151,8 @@ fn is_no_such_sync(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
-/// Raises the number of files that this process may have open to the highest that it may set itself; gives it. Many systems
-/// begin with 1,024 for the sake of old programs: connections and segments of a busy node need more.
+/// Raises this process's limit of open files to the hard limit and returns it. Many systems default to 1,024 for the sake of old programs:
+/// connections and segments of a busy node need more.
 #[cfg(unix)]
 pub fn raise_files_limit() -> Option<u64> {
     use rustix::process::{Resource, getrlimit, setrlimit};
@@ -173,7 +172,7 @@ pub fn raise_files_limit() -> Option<u64> {
     None
 }
 
-/// What was tried, and on what, beside the system's answer.
+/// An I/O error with the operation and path that caused it.
 #[derive(Debug, thiserror::Error)]
 #[error("{what} {}: {error}", .path.display())]
 struct Named {
@@ -186,7 +185,7 @@ fn named(error: io::Error, what: &'static str, path: &Path) -> io::Error {
     io::Error::new(error.kind(), Named { what, path: path.into(), error })
 }
 
-/// The system's number of an error that was named.
+/// Returns the OS error code of an error wrapped in `Named`.
 pub(super) fn code_of(error: &io::Error) -> Option<i32> {
     error.get_ref()?.downcast_ref::<Named>()?.error.raw_os_error()
 }
@@ -228,7 +227,7 @@ impl Disk for RealDisk {
 struct RealFile {
     file: fs::File,
     path: PathBuf,
-    /// For writes past the page cache, from the first one on; `None` where there are none.
+    /// Handle for direct writes, opened at the first one; `None` where they are unsupported.
     direct: OnceLock<Option<fs::File>>,
 }
 
@@ -284,7 +283,7 @@ impl RealFile {
     }
 }
 
-/// Another handle of an open file, whose writes go past the page cache. Not a flag of the first one: others read by that.
+/// Reopens a file with `O_DIRECT`. The flag is not set on the first handle, because readers use that one.
 #[cfg(target_os = "linux")]
 fn past_the_cache(file: &fs::File) -> io::Result<fs::File> {
     use std::os::{fd::AsRawFd, unix::fs::OpenOptionsExt};
@@ -299,7 +298,7 @@ fn past_the_cache(_: &fs::File) -> io::Result<fs::File> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Some kernels leave old pages beside what was written past the cache (btrfs, when a readahead runs into the write).
+/// Evicts the file's cached pages. Some kernels keep stale pages after a direct write (btrfs, when a readahead runs into the write).
 #[cfg(target_os = "linux")]
 fn forget(file: &fs::File) -> io::Result<()> {
     // Pages that were not written yet would stay.

@@ -1,16 +1,16 @@
-//! A disk that waits while no file descriptor is left: that says nothing of the disk, and it passes.
+//! A disk wrapper that retries while file descriptors are exhausted: that is temporary, and not a disk failure.
 
 use super::{Disk, File};
 use crate::sabotage::{self, Bug};
 use futures_util::future::BoxFuture;
 use std::{io, sync::Arc, time::Duration};
 
-/// Between two tries.
+/// Pause between retries.
 const AGAIN: Duration = Duration::from_millis(50);
 /// Tries between two warnings: 10 s.
 const WARN_EACH: u32 = 200;
 
-/// Every other error is handed on.
+/// A disk that retries when file descriptors run out and passes on every other error.
 pub(crate) struct Waiting(pub(crate) Arc<dyn Disk>);
 
 /// Whether a process, or the system, has as many files open as it may.

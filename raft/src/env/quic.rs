@@ -1,7 +1,7 @@
 //! QUIC's share of the seam: sockets, timers, tasks and randomness of an endpoint.
 //!
 //! On a real node sockets and randomness are the operating system's. In simulation sockets come from whatever
-//! [`Env::take_sockets_from`] was given, and all that quinn draws comes from the seed. What is left is random bytes inside of
+//! [`Env::take_sockets_from`] was given, and all that quinn draws comes from the seed. The exception is random bytes inside
 //! TLS (keys, nonces, the order of extensions): they change the content of packets, never their number, length or time.
 
 use super::{Env, Kind};
@@ -18,7 +18,7 @@ use std::{
 
 /// Simulation: gives out UDP sockets.
 pub trait Datagrams: Send + Sync + 'static {
-    /// A socket of this host.
+    /// Binds a socket on this host.
     ///
     /// # Errors
     /// When the address is taken or not the host's.
@@ -34,15 +34,15 @@ pub trait Datagrams: Send + Sync + 'static {
 pub enum Socket {
     /// The operating system's, not driven by anything yet.
     Real(UdpSocket),
-    /// A simulation's.
+    /// A simulated socket.
     Simulated(Arc<dyn AsyncUdpSocket>),
 }
 
 impl Socket {
-    /// Where it is bound.
+    /// Returns the bound address.
     ///
     /// # Errors
-    /// As the system's.
+    /// When the operating system reports one.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Socket::Real(socket) => socket.local_addr(),
@@ -52,15 +52,15 @@ impl Socket {
 }
 
 impl Env {
-    /// Simulation: where UDP sockets come from; asked once per node.
+    /// Simulation: sets the source of UDP sockets; called once per node.
     pub fn take_sockets_from(&self, datagrams: Arc<dyn Datagrams>) {
         if let Kind::Simulated { datagrams: place, .. } = &*self.0 {
             let _ = place.set(datagrams);
         }
     }
 
-    /// Binds a socket: by `real`, which also tells the bytes that its buffers were granted, or in a simulation that has sockets,
-    /// where nothing is refused.
+    /// Binds a socket and returns it with its granted buffer size. Uses `real`, except in a simulation that has sockets, where the size is
+    /// unlimited.
     ///
     /// # Errors
     /// When the address cannot be bound.
@@ -90,7 +90,7 @@ impl Env {
         Ok(tokio::net::lookup_host(address).await?.collect())
     }
 
-    /// An endpoint on a socket, its tasks in this surroundings. Must be called on the thread that drives it.
+    /// Creates a QUIC endpoint whose tasks run in this `Env`. Must be called on the thread that drives it.
     ///
     /// # Errors
     /// When the runtime does not take the socket.
@@ -113,7 +113,7 @@ impl Env {
         }
     }
 
-    /// Simulation: what a dialler draws comes from the seed too.
+    /// Simulation: derives the initial connection ids of outgoing connections from the seed.
     pub fn seed_dialling(&self, config: &mut ClientConfig) {
         if self.is_simulated() {
             let env = self.clone();

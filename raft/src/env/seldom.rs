@@ -1,4 +1,4 @@
-//! Log lines of what strangers or a bad hour may cause a thousand times a second.
+//! Rate limiting of log lines for events that outsiders or an outage may cause a thousand times a second.
 
 use crate::clock;
 use std::{
@@ -10,10 +10,10 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Between two lines of one kind.
+/// Minimum interval between two lines of one kind.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// Counts, and says when it is time for a line.
+/// An event counter that limits how often the event is logged.
 #[derive(Debug, Default)]
 pub(crate) struct Seldom {
     count: AtomicU64,
@@ -21,7 +21,7 @@ pub(crate) struct Seldom {
 }
 
 impl Seldom {
-    /// One more. Gives how many there were since the last line, if there is to be one now.
+    /// Counts an event. If a log line is due, returns the number of events since the last line.
     pub(crate) fn note(&self) -> Option<u64> {
         let count = self.count.fetch_add(1, Relaxed) + 1;
         let now = clock::now();
@@ -35,7 +35,7 @@ impl Seldom {
         Some(count - before)
     }
 
-    /// How many there were.
+    /// Returns the total number of events.
     pub(crate) fn count(&self) -> u64 {
         self.count.load(Relaxed)
     }

@@ -1,8 +1,8 @@
 //! UDP sockets of real nodes.
 //!
-//! **Invariant:** the system is asked for news of room only after it had none. tokio's own sockets ask always: then each
-//! packet that a peer on the same host reads is news to its sender, a wake-up that nobody waits for.
-//! **Invariant:** an error of one receive ends nothing: QUIC takes what it is told for the socket's end. It is told of errors that last.
+//! **Invariant:** a socket registers for writability only after a send found the buffer full. tokio's sockets always do, so each packet
+//! that a peer on the same host reads causes a needless wake-up of its sender.
+//! **Invariant:** only persistent receive errors reach QUIC, which treats any error as the end of the socket.
 
 use super::Seldom;
 use quinn::{
@@ -26,23 +26,23 @@ use tokio::{
     time::Sleep,
 };
 
-/// Must be made and used on the runtime that drives it.
+/// A UDP socket for quinn. Must be created and used on the runtime that drives it.
 #[derive(Debug)]
 struct Socket {
     io: AsyncFd<std::net::UdpSocket>,
     state: UdpSocketState,
-    /// The last packet found no room.
+    /// Whether the last send found the buffer full.
     full: AtomicBool,
     /// Receives in a row that failed.
     failed: AtomicU32,
-    /// The next one waits for that.
+    /// Back-off before the next receive.
     pause: Mutex<Option<Pin<Box<Sleep>>>>,
     failures: Seldom,
 }
 
 /// Receives that are tried again at once: each takes one error off the socket.
 const TRIES_AT_ONCE: u32 = 8;
-/// Between two tries from then on: the system may be short of memory.
+/// Pause between further retries: the system may be short of memory.
 const TRY_AGAIN: Duration = Duration::from_millis(10);
 /// Receives in a row that may fail: five seconds, after which the connections are gone anyway.
 const TRIES_MAX: u32 = 500;
@@ -82,7 +82,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Whether a receive that failed is tried again; how long that waits is set then.
+    /// Counts a failed receive, sets the back-off, and returns whether to retry.
     fn outlasts(&self, error: &io::Error) -> bool {
         let failed = self.failed.fetch_add(1, Relaxed);
         if let Some(count) = self.failures.note() {
@@ -174,7 +174,7 @@ impl AsyncUdpSocket for Socket {
     }
 }
 
-/// How one connection waits for room.
+/// A connection's poller for space in the send buffer.
 struct Room {
     socket: Arc<Socket>,
     wait: Option<Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>>,

@@ -1,7 +1,7 @@
-//! What a node cannot do without: tasks whose end nobody would see, while all that relies on them waits.
+//! Vital tasks: those whose unnoticed end would leave their dependents waiting for ever.
 //!
-//! **Invariant:** such a task ends in order, or somebody is told which one it was and why. Of a node that is [`Env::failed`],
-//! and the node is to stop; of a replica that is the replica, which fails alone.
+//! **Invariant:** such a task ends cleanly, or its name and reason are reported. A node's task reports through [`Env::failed`], and the
+//! node must stop; a replica's task fails only that replica.
 
 use super::Env;
 use futures_util::FutureExt as _;
@@ -10,17 +10,17 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
 };
 
-/// How a vital task ends: in order, or for a reason.
+/// The result of a vital task: a clean end, or the reason for its failure.
 pub(crate) type Ended = Result<(), String>;
 
-/// Runs a task to its end; a panic is its reason. Nothing that it was changing is looked at afterwards.
+/// Runs a task and turns a panic into an error. State that it was changing is not read afterwards.
 pub(crate) async fn caught<T>(what: &'static str, task: impl Future<Output = T>) -> Result<T, String> {
     #[cfg(test)]
     let task = tests::mortal(what, task);
     AssertUnwindSafe(task).catch_unwind().await.map_err(|panic| ended(what, &words(&*panic)))
 }
 
-/// The same task; a panic in it is told, and goes on.
+/// Wraps a task so that a panic is reported to `tell` and then resumed.
 pub(crate) fn told<F: Future, T: FnOnce(String)>(
     what: &'static str,
     task: F,
@@ -51,7 +51,7 @@ impl Env {
         self.spawn(self.vital(what, task));
     }
 
-    /// The same for a task that runs elsewhere, such as on a thread of its own.
+    /// Wraps a task so that its error or panic fails the node; for tasks that run elsewhere, such as on their own thread.
     pub(crate) fn vital<F: Future<Output = Ended>>(
         &self,
         what: &'static str,
@@ -67,8 +67,7 @@ impl Env {
         }
     }
 
-    /// Does one thing of several that do not depend on each other: a panic fails the node, and the others are done all the same,
-    /// so that it can end in order.
+    /// Runs one of several independent steps. A panic fails the node but is caught, so that the other steps run and it can stop cleanly.
     pub(crate) fn attempt(&self, what: &'static str, work: impl FnOnce()) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
             self.fail(ended(what, &words(&*panic)));
@@ -85,8 +84,8 @@ impl Env {
         });
     }
 
-    /// Waits until something has ended that this node cannot do without, and gives what it was and why. The node is to be stopped
-    /// then and started anew: it may look alive to others, and part of it stands still.
+    /// Waits until a vital task fails, and returns its name and the reason. The node must then be restarted: it may look alive to others
+    /// while part of it is stuck.
     pub async fn failed(&self) -> String {
         let mut failure = self.1.subscribe();
         // The sender is in `self`: it cannot be gone while this waits.
@@ -106,12 +105,12 @@ pub(crate) mod tests {
         static KILLED: watch::Sender<Option<&'static str>> = watch::Sender::new(None);
     }
 
-    /// One vital task of this thread that is called so panics at its next turn.
+    /// Makes one vital task of this name on this thread panic at its next poll.
     pub(crate) fn kill(what: &'static str) {
         KILLED.with(|killed| killed.send_replace(Some(what)));
     }
 
-    /// Whether somebody was killed since.
+    /// Whether the last `kill` has hit a task.
     pub(crate) fn is_dead() -> bool {
         KILLED.with(|killed| killed.borrow().is_none())
     }

@@ -1,4 +1,4 @@
-//! What can go wrong, per operation.
+//! Errors of group operations, one type per operation.
 
 use crate::{GroupId, NodeId, ReplicaId};
 use std::time::Duration;
@@ -9,25 +9,25 @@ pub enum OpenError {
     /// This node hosts it already.
     #[error("group {group} is already open as replica {replica}")]
     AlreadyOpen {
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// As which replica.
+        /// The replica that is open.
         replica: ReplicaId,
     },
     /// The log refused: another living replica of this group is here, or its data is damaged.
     #[error("group {group}: {source}")]
     Log {
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// What the log says.
+        /// The log's error.
         source: crate::log::CreateError,
     },
-    /// The machine did not take its checkpoint, or Raft its log.
+    /// The state machine rejected its checkpoint, or Raft its log.
     #[error("group {group} cannot start: {why}")]
     Start {
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// What happened.
+        /// The cause.
         why: String,
     },
 }
@@ -35,22 +35,22 @@ pub enum OpenError {
 /// Why a barrier was not reached.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
-    /// Ask there.
+    /// This replica is not the leader; ask the one in `hint`.
     #[error("this replica does not lead (leader: {hint:?})")]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
     /// No quorum answered in time.
     #[error("no quorum answered in {after:?}")]
     NoQuorum {
-        /// How long it was waited for.
+        /// The time waited.
         after: Duration,
     },
     /// This replica has failed or was closed.
     #[error("replica is gone: {why}")]
     Gone {
-        /// What happened.
+        /// The cause.
         why: String,
     },
 }
@@ -58,31 +58,31 @@ pub enum BarrierError {
 /// Why the membership did not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// Ask there.
+    /// This replica is not the leader; ask the one in `hint`.
     #[error("this replica does not lead (leader: {hint:?})")]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
     /// Another change is not committed yet.
     #[error("another change of this group is under way")]
     InProgress,
-    /// What was asked for cannot be.
+    /// The requested change is invalid.
     #[error("{why}")]
     Impossible {
-        /// What is wrong with it.
+        /// Description of the problem.
         why: String,
     },
     /// It was proposed, but not seen applied in time: it may or may not happen.
     #[error("not applied after {after:?}")]
     TimedOut {
-        /// How long it was waited for.
+        /// The time waited.
         after: Duration,
     },
     /// This replica has failed or was closed.
     #[error("replica is gone: {why}")]
     Gone {
-        /// What happened.
+        /// The cause.
         why: String,
     },
 }
@@ -90,38 +90,38 @@ pub enum ChangeError {
 /// Why leadership was not handed over.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// Ask there.
+    /// This replica is not the leader; ask the one in `hint`.
     #[error("this replica does not lead (leader: {hint:?})")]
     NotLeader {
-        /// Who leads, if known.
+        /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
     /// Not a voter of this group.
     #[error("replica {to} is not a voter")]
     NotVoter {
-        /// To whom.
+        /// The target of the transfer.
         to: ReplicaId,
     },
     /// Its node is suspected, or its log does not reach the tail of ours.
     #[error("replica {to} is not ready to lead: {why}")]
     NotReady {
-        /// To whom.
+        /// The target of the transfer.
         to: ReplicaId,
-        /// What it lacks.
+        /// The reason.
         why: String,
     },
     /// The target did not take over; the other voters were asked to elect.
     #[error("replica {to} did not take over within {after:?}; the others elect")]
     TimedOut {
-        /// To whom.
+        /// The target of the transfer.
         to: ReplicaId,
-        /// How long it was waited for.
+        /// The time waited.
         after: Duration,
     },
     /// This replica has failed or was closed.
     #[error("replica is gone: {why}")]
     Gone {
-        /// What happened.
+        /// The cause.
         why: String,
     },
 }
@@ -132,23 +132,23 @@ pub enum RequestError {
     /// It was not sent.
     #[error("node {node} is unreachable")]
     Unreachable {
-        /// Which node.
+        /// The node.
         node: NodeId,
     },
     /// It may have been served.
     #[error("node {node} did not answer within {after:?}")]
     TimedOut {
-        /// Which node.
+        /// The node.
         node: NodeId,
-        /// How long it was waited for.
+        /// The time waited.
         after: Duration,
     },
     /// The connection broke, or the other side dropped the request: it may have been served.
     #[error("node {node} gave no answer: {why}")]
     Lost {
-        /// Which node.
+        /// The node.
         node: NodeId,
-        /// What happened.
+        /// The cause.
         why: String,
     },
 }

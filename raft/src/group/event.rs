@@ -1,4 +1,4 @@
-//! What a group tells its owner.
+//! Events that a Raft group sends to the owner of its state machine.
 
 use crate::{
     NodeId, Payload, ReplicaId,
@@ -9,28 +9,27 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// Who owns a group's machine. Called on the group's own thread, from Raft's tasks: an implementation only enqueues and
-/// wakes.
+/// The owner of a group's state machine. Called on the group's thread, from Raft's tasks: an implementation only enqueues and wakes.
 pub trait Owner: Send + Sync + 'static {
     /// Takes one event.
     fn event(&self, event: Event);
 }
 
-/// What happened to a group.
+/// An event of a Raft group.
 #[derive(Debug)]
 pub enum Event {
     /// Apply these in order and answer with one stamp per entry. Dropping `done` fails this replica.
     Committed {
         /// Consecutive entries, bounded in bytes.
         entries: Vec<Committed>,
-        /// A segment ends behind the last of them: answer the machine's state there too.
+        /// A segment ends after the last entry: include the machine's state there in the answer.
         checkpoint_after: bool,
-        /// Where the answer goes.
+        /// Channel for the answer.
         done: oneshot::Sender<AppliedAnswer>,
     },
-    /// Answer the machine's state at what is applied now.
+    /// Reply with the machine's state at the last applied entry.
     Checkpoint {
-        /// Where the answer goes; dropping it only skips this checkpoint.
+        /// Channel for the answer; dropping it only skips this checkpoint.
         reply: oneshot::Sender<MachineState>,
     },
     /// Replace the machine.
@@ -41,7 +40,7 @@ pub enum Event {
         offset: u64,
         /// Last entry that is in it.
         last: LogId,
-        /// Where the answer goes; an error or a drop fails this replica.
+        /// Channel for the answer; an error or a drop fails this replica.
         done: oneshot::Sender<Result<(), Damaged>>,
     },
     /// A proposal got its index and went to the log's writer.
@@ -53,21 +52,21 @@ pub enum Event {
     },
     /// All entries up to `index` are on this replica's disk.
     Flushed {
-        /// The last of them.
+        /// Index of the last durable entry.
         index: u64,
     },
-    /// A proposal will not be applied, or nobody here knows.
+    /// A proposal will not be applied, or its outcome is unknown.
     Refused {
         /// The number that the proposer gave.
         proposal: u64,
-        /// Why.
+        /// The reason.
         why: Refusal,
     },
     /// Role, term, leader, readiness or membership changed.
     Role(Role),
     /// This replica has left Raft: no vote, no ack, no apply.
     Failed {
-        /// What happened.
+        /// The cause.
         why: String,
     },
 }
@@ -79,20 +78,20 @@ pub struct Committed {
     pub index: u64,
     /// Its term.
     pub term: u64,
-    /// What was proposed; empty for Raft's own entries (blank, membership).
+    /// The proposed bytes; empty for Raft's own entries (blank, membership).
     pub payload: Payload,
 }
 
 /// The answer to [`Event::Committed`].
 #[derive(Clone, Debug, Default)]
 pub struct AppliedAnswer {
-    /// One per entry, in order.
+    /// A stamp for each entry, in order.
     pub stamps: Vec<Stamp>,
-    /// The machine behind the last entry, if `checkpoint_after` asked for it.
+    /// The machine's state after the last entry, if `checkpoint_after` asked for it.
     pub machine: Option<MachineState>,
 }
 
-/// A machine at some index.
+/// The serialized state of a machine at some index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineState {
     /// Its bytes.
@@ -106,7 +105,7 @@ pub struct MachineState {
 pub enum Refusal {
     /// Surely not in any log: this replica does not lead, or not in the proposal's term.
     NotLeader {
-        /// Who leads, if known.
+        /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
     /// Surely not in any log: this replica leads but cannot show that it still does (its lease ran out), or is handing
@@ -118,28 +117,28 @@ pub enum Refusal {
     Fatal,
 }
 
-/// What a replica is in its group.
+/// A replica's view of its group: term, leader and members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Role {
     /// Highest term seen.
     pub term: u64,
-    /// Who leads that term, if known.
+    /// The leader of that term, if known.
     pub leader: Option<(ReplicaId, NodeId)>,
-    /// It is this replica.
+    /// Whether this replica leads.
     pub leading: bool,
-    /// It is this replica, and the first entry of its term is applied here.
+    /// Whether this replica leads and has applied the first entry of its term.
     pub ready: bool,
-    /// All members, those too of a change that is not decided yet.
+    /// All members, including those of an uncommitted change.
     pub members: BTreeMap<ReplicaId, Member>,
-    /// The entry that named them.
+    /// Index of the entry that set the membership.
     pub members_at: u64,
 }
 
 /// A member of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Where it lives.
+    /// The node that hosts it.
     pub node: NodeId,
-    /// It votes; else it only learns.
+    /// Whether it is a voter rather than a learner.
     pub voter: bool,
 }

@@ -1,4 +1,4 @@
-//! One replica of a group.
+//! The handle of a local replica of a Raft group.
 
 use super::{BarrierError, ChangeError, Role, TransferError};
 use crate::{
@@ -21,12 +21,12 @@ pub struct Group {
 }
 
 impl Group {
-    /// Which group.
+    /// Returns the group's id.
     pub fn id(&self) -> GroupId {
         self.replica.shared.group
     }
 
-    /// As which replica.
+    /// Returns this replica's id.
     pub fn replica(&self) -> ReplicaId {
         self.replica.shared.replica
     }
@@ -36,7 +36,7 @@ impl Group {
         self.replica.propose(Proposed { proposal, term, payload });
     }
 
-    /// What this replica is now.
+    /// Subscribes to this replica's role.
     pub fn role(&self) -> watch::Receiver<Role> {
         self.replica.role.subscribe()
     }
@@ -47,8 +47,8 @@ impl Group {
         self.replica.barrier().await
     }
 
-    /// Stands in the first election of this life before the others do, who wait for a lease: in a group that was
-    /// [founded](super::Host::found) just now, where nobody can have given one.
+    /// Makes this replica campaign first, while the others wait out a lease. For a group that was just [founded](super::Host::found), where
+    /// no lease can exist.
     pub fn stand_first(&self) {
         self.replica.stand_first();
     }
@@ -69,12 +69,12 @@ impl Group {
         self.replica.transfer(to).await
     }
 
-    /// Leader only: up to where each replica's log is known to equal ours.
+    /// Leader only: returns the last matching log entry of each replica.
     pub fn progress(&self) -> Option<BTreeMap<ReplicaId, Option<LogId>>> {
         self.replica.progress()
     }
 
-    /// Drops whole segments below `start_offset` and moves Raft's start behind them.
+    /// Drops whole segments below `start_offset` and moves the start of Raft's log past them.
     pub async fn compact(&self, start_offset: u64) -> io::Result<()> {
         self.replica.compact(start_offset).await
     }

@@ -25,12 +25,12 @@ use tokio::sync::watch;
 /// Time since each arbiter's last progress; asked on the detector's thread, must not wait.
 pub type Arbiters = Arc<dyn Fn() -> Vec<Duration> + Send + Sync>;
 
-/// Who this node is and how fast its groups react.
+/// A node's identity, and the timing and limits of its Raft groups.
 #[derive(Clone)]
 pub struct HostOptions {
     /// This node.
     pub node: NodeId,
-    /// This life of it.
+    /// This boot of the node.
     pub boot: BootId,
     /// Heartbeats, elections, suspicion.
     pub timing: Timing,
@@ -38,22 +38,21 @@ pub struct HostOptions {
     pub append_window: usize,
     /// Bytes of one append stream that may be unanswered.
     pub append_window_bytes: usize,
-    /// How long a follower may wait for the news of a commit, if no entry carries it. Zero: not at all. A lone entry would cost a
-    /// second round for it; with 3 ms one append in a hundred carries nothing else under load, with 1 ms one in twelve.
+    /// Maximum delay of a commit notification that no entry carries; zero sends it at once, which costs a lone entry a second round trip.
+    /// Under load one append in a hundred carries nothing else with 3 ms, one in twelve with 1 ms.
     pub commit_hold: Duration,
     /// Entry bytes of one append request.
     pub append_bytes: usize,
-    /// Bytes per second that this node sends to followers that are so far behind that their entries left its memory, and
-    /// in checkpoints: over connections of their own.
+    /// This node's rate limit for checkpoints and for entries that are no longer in memory. Both use separate connections.
     pub catch_up_bytes_per_s: u64,
     /// Payload bytes of one [`super::Event::Committed`].
     pub apply_bytes: usize,
-    /// What this node's heartbeats vouch for besides its disk.
+    /// Source of the arbiter progress that this node's heartbeats report, besides its disk's.
     pub arbiters: Option<Arbiters>,
 }
 
 impl HostOptions {
-    /// The defaults for this life of this node.
+    /// Returns the defaults for this node and boot.
     pub fn new(node: NodeId, boot: BootId) -> Self {
         Self {
             node,
@@ -73,31 +72,30 @@ impl HostOptions {
 /// Periods and deadlines of Raft and of the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between heartbeats of an active group; also the deadline of small requests.
+    /// Heartbeat interval of an active group; also the deadline of small requests.
     pub heartbeat: Duration,
     /// No heartbeat to a follower that answered within this time.
     pub heartbeat_min: Duration,
     /// Least random part of an election timeout.
     pub election_min: Duration,
-    /// Greatest random part, and the lease.
+    /// Greatest random part of an election timeout; also the length of the leader lease.
     pub election_max: Duration,
     /// Silence after which a node is suspected.
     pub suspicion: Duration,
-    /// How much later than the one before it each live voter tries.
+    /// Delay between the election attempts of successive live voters.
     pub rank_step: Duration,
-    /// Between tries while no leader is known.
+    /// Pause between election attempts while no leader is known.
     pub retry: Duration,
-    /// After so long without a leader Raft's own timer is switched on for the group.
+    /// Time without a leader after which Raft's own election timer is switched on for the group.
     pub backstop: Duration,
-    /// A group without appends for so long gets no more heartbeats.
+    /// Time without appends after which a group's heartbeats stop.
     pub idle: Duration,
-    /// A transfer of leadership that takes longer has failed.
+    /// Deadline of a leadership transfer.
     pub transfer: Duration,
 }
 
 impl Timing {
-    /// A node whose arbiter made no progress for so long is not vouched for. One that is overloaded is late; one that is stuck
-    /// is later still.
+    /// Returns how long an arbiter may make no progress before its node is suspected: long enough to tell stuck from overloaded.
     pub fn arbiter_age_max(&self) -> Duration {
         self.suspicion * 4
     }
@@ -145,9 +143,8 @@ impl Host {
         Ok(Host { node: Node::start(options, directory, network, env)?, server: Arc::default() })
     }
 
-    /// Writes the first membership of a group into the log of a replica of it that is not open, and that has no entries: it is
-    /// on disk when this returns. Each of the voters does so before it opens, all with the same one: then the group needs
-    /// no more than a majority of them from the first moment on. Gives whether it was written.
+    /// Durably writes a group's initial membership into the empty log of a replica that is not open; returns whether it was written. Each
+    /// voter writes the same membership before it opens, so the group needs only a majority of them from the start.
     pub async fn found(
         &self,
         group: GroupId,
@@ -174,7 +171,7 @@ impl Host {
         self.node.replica(group).map(|replica| Group { replica, node: self.node.clone() })
     }
 
-    /// Where the other nodes are.
+    /// Sets the addresses of the other nodes.
     pub fn set_peers(&self, peers: Vec<Peer>) {
         self.node.set_peers(peers);
     }
@@ -185,24 +182,24 @@ impl Host {
         self.node.net.pace.taken()
     }
 
-    /// Heartbeats of its groups leave together, each so many periods after this.
+    /// Returns the instant from which all groups count heartbeat periods, so that their heartbeats leave together.
     #[cfg(test)]
     pub(super) fn beats_from(&self) -> tokio::time::Instant {
         self.node.net.epoch
     }
 
-    /// Which nodes are alive, as this node sees it.
+    /// Subscribes to this node's view of which nodes are alive.
     pub fn liveness(&self) -> watch::Receiver<BTreeMap<NodeId, Life>> {
         self.node.liveness()
     }
 
-    /// Registers who answers [`Host::request`]s, of other nodes and of this one; called once.
+    /// Registers the handler of [`Host::request`]s from other nodes and from this one; called once.
     pub fn serve(&self, server: Arc<dyn Server>) {
         self.server.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| server.clone());
         self.node.net.rpc.serve(BROKER, Arc::new(Requests { server, env: self.node.env.clone() }));
     }
 
-    /// Lets go of the server, which may hold this host: of a node that ended without a shutdown nothing stays in memory.
+    /// Drops the server, which may hold this host, so that a node that ended without a shutdown does not leak.
     pub fn let_go(&self) {
         self.server.lock().unwrap_or_else(PoisonError::into_inner).take();
         self.node.net.rpc.close();
@@ -232,7 +229,7 @@ impl Host {
     }
 }
 
-/// The stream of requests on the data lane: not that of a group.
+/// Stream key of broker requests on the data lane; no group uses it.
 const REQUESTS: u64 = u64::MAX;
 
 struct Requests {

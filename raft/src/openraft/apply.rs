@@ -65,7 +65,7 @@ impl Applier {
         Ok(())
     }
 
-    /// The state at what is applied now; `None` when nothing is, or when the owner does not answer.
+    /// Takes a checkpoint at the last applied entry; `None` when there is none, or the owner does not answer.
     pub(super) async fn checkpoint(&self) -> Option<log::Checkpoint> {
         let last = own_id(self.applied.as_ref()?);
         let (reply, state) = oneshot::channel();
@@ -97,7 +97,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes entries up to and with the next boundary; updates what lies beside the machine.
+    /// Takes entries up to and including the next segment boundary, and updates `beside`.
     fn chunk(&mut self, entries: &mut impl Iterator<Item = log::Entry>) -> io::Result<(Vec<Committed>, bool)> {
         let limit = self.shared.log.boundary_bytes();
         let mut chunk = Vec::new();
@@ -203,7 +203,7 @@ impl RaftStateMachine<Types> for Applier {
     }
 }
 
-/// Gives the base checkpoint of the first segment that is kept: nothing is built.
+/// A snapshot builder that builds nothing: it returns the base checkpoint of the first retained segment.
 pub(crate) struct Builder(Arc<Shared>);
 
 impl RaftSnapshotBuilder<Types> for Builder {

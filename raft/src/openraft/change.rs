@@ -1,4 +1,4 @@
-//! What a replica is asked to do besides proposals: barriers, membership, transfer, compaction.
+//! Replica operations other than proposals: barriers, membership, transfer, compaction.
 
 use super::{
     driver::{self, Command},
@@ -22,11 +22,11 @@ use std::{
     time::Duration,
 };
 
-/// Entries that may be under way to the one who is to lead: it takes over when it has them.
+/// Entries by which the target of a transfer may lag: it takes over once it has them.
 const TRANSFER_BEHIND_MAX: u64 = 1_024;
 /// How long a change of membership may take; a joint change is two entries.
 const CHANGE: Duration = Duration::from_secs(10);
-/// How long a checkpoint of what is there already may take.
+/// Deadline for the snapshot during compaction, which reuses an existing checkpoint.
 const COMPACT: Duration = Duration::from_secs(10);
 
 impl Replica {
@@ -166,8 +166,8 @@ impl Replica {
     }
 }
 
-/// A transfer that openraft was told of. It never takes one back: a leader whose transfer came to nothing, or that nobody
-/// waits for any more, accepts no write and answers no barrier in its term.
+/// Guard of a leadership transfer in progress. openraft never cancels one: after a failed or abandoned transfer the leader accepts no write
+/// and answers no barrier in its term.
 struct Begun<'r> {
     replica: &'r Replica,
     term: u64,

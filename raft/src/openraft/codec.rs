@@ -1,4 +1,4 @@
-//! How votes, memberships, entries and messages look on disk and between nodes. Little-endian.
+//! Disk and wire encoding of votes, memberships, entries and messages. Little-endian.
 //!
 //! ```text
 //! message:  version u8 │ kind u8 │ group u64 │ from u64 │ to u64 │ body (see Request)
@@ -21,9 +21,9 @@ pub(super) const MEMBERSHIP: u8 = 2;
 
 const VERSION: u8 = 1;
 
-/// Terms are leader epochs of clients: positive in 32 bits.
+/// Highest valid term: clients see terms as leader epochs, which are positive in 32 bits.
 const TERM_MAX: u64 = i32::MAX as u64;
-/// Indexes are counted up from: a message has far fewer entries than there are numbers left.
+/// Highest valid index: low enough that adding a message's entries cannot overflow.
 const INDEX_MAX: u64 = 1 << 62;
 
 /// Bytes that do not decode.
@@ -41,7 +41,7 @@ fn malformed<T>(what: impl Into<String>) -> Result<T, Malformed> {
     Err(Malformed(what.into()))
 }
 
-/// To whom a message goes and from whom it comes.
+/// The group, sender and recipient of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) group: GroupId,
@@ -52,7 +52,7 @@ pub(super) struct Route {
 /// Bytes of a route with version and kind.
 const ROUTE_BYTES: usize = 26;
 
-/// What replicas ask each other.
+/// A request between replicas.
 #[derive(Debug)]
 pub(super) enum Request {
     /// One append of the stream with this number; later streams of a sender have higher numbers.
@@ -76,12 +76,12 @@ pub(super) enum Request {
     Greet,
 }
 
-/// What they answer.
+/// A reply to a `Request`.
 #[derive(Debug)]
 pub(super) enum Reply {
     /// The target replica is not hosted here.
     UnknownReplica,
-    /// It is, but has failed or stopped.
+    /// The target replica has failed or stopped.
     Stopped,
     /// The stream ended before this request: begin another.
     StreamEnded,
@@ -143,7 +143,7 @@ impl Request {
         head.freeze().into()
     }
 
-    /// The route alone: enough to find the replica.
+    /// Decodes only the route, which is enough to find the replica.
     pub(super) fn route(message: &Payload) -> Result<Route, Malformed> {
         let Some(mut head) = message.slice(0..ROUTE_BYTES) else { return malformed("shorter than its route") };
         let version = head.try_get_u8()?;
@@ -250,7 +250,7 @@ impl Reply {
     }
 }
 
-/// A vote as it is saved.
+/// Encodes a vote for storage.
 pub(super) fn encode_vote(vote: &Vote) -> Bytes {
     let mut out = BytesMut::with_capacity(17);
     put_vote(&mut out, vote);
@@ -261,12 +261,12 @@ pub(super) fn decode_vote(mut bytes: Bytes) -> Result<Vote, Malformed> {
     take_vote(&mut bytes)
 }
 
-/// What a checkpoint keeps beside the machine.
+/// Raft's metadata in a checkpoint, stored beside the machine's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Beside {
     /// Payload bytes applied since the last segment boundary.
     pub(super) since_boundary: u64,
-    /// Effective at the checkpoint.
+    /// The membership in effect at the checkpoint.
     pub(super) membership: StoredMembership,
 }
 
@@ -291,7 +291,7 @@ impl Beside {
     }
 }
 
-/// An entry as the log keeps it.
+/// Converts an openraft entry to a log entry.
 pub(super) fn to_log(entry: Entry) -> log::Entry {
     let (kind, payload) = to_content(&entry.payload);
     log::Entry { index: entry.log_id.index, term: entry.log_id.leader_id.term, kind, payload }
@@ -309,7 +309,7 @@ fn to_content(content: &Content) -> (u8, Payload) {
     }
 }
 
-/// An entry as openraft wants it.
+/// Converts a log entry to an openraft entry.
 pub(super) fn from_log(entry: log::Entry) -> Result<Entry, Malformed> {
     let payload = from_content(entry.kind, entry.payload)?;
     Ok(Entry { log_id: LogId::new_term_index(entry.term, entry.index), payload })

@@ -1,7 +1,7 @@
-//! The way back from the log's threads to the runtimes that groups run on.
+//! Delivery of I/O completions from the log's threads to the runtimes that groups run on.
 //!
-//! **Invariant:** what one thread of the log sends is taken in that order. All that a flush completes is one wake-up of a
-//! runtime, not one for each task that waits for it.
+//! **Invariant:** completions from one thread of the log run in order. All completions of a flush cost a runtime one wake-up, not one per
+//! waiting task.
 
 use crate::{env::Env, log::Done};
 use std::{
@@ -12,21 +12,21 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// What one wake-up takes at most before others have their turn.
+/// Completions handled per wake-up before other tasks get to run.
 const AT_ONCE: usize = 1024;
 
 type Completed = (Done, io::Result<()>);
 
-/// One way per runtime of a node.
+/// A node's completion channels, one per runtime.
 #[derive(Default)]
 pub(super) struct Completions(Mutex<HashMap<ThreadId, mpsc::WeakUnboundedSender<Completed>>>);
 
-/// Leads to the runtime of the thread that asked for it. Clones share; with the last one it ends.
+/// The completion channel to one runtime. Clones share it; it closes with the last one.
 #[derive(Clone)]
 pub(super) struct Way(mpsc::UnboundedSender<Completed>);
 
 impl Completions {
-    /// To the current runtime, which has one thread.
+    /// Returns the channel to the current runtime, which is single-threaded.
     pub(super) fn here(&self, env: &Env) -> Way {
         let mut ways = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let way = ways.entry(thread::current().id());
@@ -53,7 +53,7 @@ impl Completions {
 }
 
 impl Way {
-    /// Calls `done` there.
+    /// Wraps `done` so that it runs on this channel's runtime.
     pub(super) fn back(&self, done: impl FnOnce(io::Result<()>) + Send + 'static) -> Done {
         let way = self.clone();
         Box::new(move |result| {

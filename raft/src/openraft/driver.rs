@@ -1,4 +1,4 @@
-//! Who leads, when openraft's ticks are off: heartbeats of a leader, elections of a follower.
+//! The election driver, which replaces openraft's ticks: heartbeats of a leader, elections of a follower.
 //!
 //! A leader's group is heartbeaten while it took a proposal lately or has uncommitted entries; else it is left alone and
 //! its lease lapses. A follower starts elections when its leader's node is suspected or was started anew, when its
@@ -35,30 +35,30 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// What a driver is told.
+/// A command to the driver.
 pub(super) enum Command {
     /// The leader of this term cannot go on.
     Elect {
-        /// Whose.
+        /// The leader's term.
         term: u64,
     },
     /// A replica has just started and does not know who leads.
     Greet {
-        /// Which one.
+        /// The replica that asks.
         from: ReplicaId,
     },
     /// This replica leads that term and cannot go on: a transfer failed.
     Abandoned {
-        /// Which term.
+        /// The term.
         term: u64,
     },
-    /// Nobody can have led the group yet, and this replica is to.
+    /// The group has never had a leader, and this replica should campaign first.
     StandFirst,
 }
 
-/// From this try on pauses are drawn.
+/// Election attempts after which pauses get random jitter.
 const TRIES_APART: u32 = 4;
-/// How long others are told that the replica that led them has ended. Who is away for longer has lost its leader otherwise.
+/// Time for which a stopped leader keeps asking voters to elect. A voter unreachable for longer notices the loss in other ways.
 const ASKED_AT_MOST: Duration = Duration::from_secs(60);
 
 /// Simulation: the detector's thread wakes the drivers of all groups at once, and on a busy node so many run before this one.
@@ -71,42 +71,42 @@ struct Driver {
     opened: Instant,
     /// Leaders of terms up to this one are as good as dead.
     deposed: Option<u64>,
-    /// This replica leads that term in vain.
+    /// The term that this replica leads but has given up, after a failed transfer.
     abandoned: Option<u64>,
-    /// Nobody led when this replica was opened.
+    /// Whether this replica campaigns first, in a group that never had a leader.
     first: bool,
     leaderless: Option<Leaderless>,
     patience: Patience,
-    /// The term at the last look.
+    /// The term at the previous step.
     seen_term: Option<u64>,
     ticking: bool,
     /// Term in which this replica already acts as leader.
     leads: Option<u64>,
     /// When the present run of heartbeats began.
     active_since: Option<Instant>,
-    /// The beat at which one was sent last.
+    /// Number of the period in which the last heartbeat was sent.
     sent: Option<u32>,
-    /// When the last heartbeats were sent, as many as a lease has.
+    /// Send times of the latest heartbeats, as many as fit in a lease.
     beats_sent: VecDeque<Instant>,
     greeted: Lives,
     /// Replicas that asked who leads.
     newcomers: Vec<ReplicaId>,
-    /// When this replica last asked.
+    /// When this replica last asked who leads.
     asked: Option<Instant>,
 }
 
-/// A time without a leader.
+/// Election state while the group has no leader.
 #[derive(Clone, Copy)]
 struct Leaderless {
     since: Instant,
-    /// Where ranks count from: later when another's attempt was seen.
+    /// Start of the delay by rank; moved forward when another replica's campaign is seen.
     base: Instant,
     term: u64,
-    /// Behind a try: not before then.
+    /// Earliest time of the next attempt.
     next: Option<Instant>,
     /// The term before the last try.
     before: Option<u64>,
-    /// How often: the pause doubles, so that the tries of many groups never take the place of the votes.
+    /// Attempts so far. The pause doubles with each, so that the attempts of many groups never crowd out the votes.
     tries: u32,
 }
 
@@ -174,7 +174,7 @@ impl Driver {
         }
     }
 
-    /// Does what is due; says when there is something to do next.
+    /// Sends due heartbeats or starts a due election; returns when to run next.
     async fn step(&mut self, now: Instant, role: &Role, lives: Lives) -> Option<Instant> {
         let applied = self.replica.shared.applied.borrow().map(|applied| applied.term);
         self.patience.look(now, role.term, applied);
@@ -248,8 +248,8 @@ impl Driver {
         active.then(|| self.next_beat(now))
     }
 
-    /// A leader that no quorum answers leaves the group to the others: those who still hear it would refuse them their
-    /// votes for ever. It is silent for two leases, then probes for one.
+    /// Silences a leader that no quorum answers, and returns until when: followers that still hear it would refuse other candidates for
+    /// ever. It is silent for two leases, then probes for one.
     fn silence(&mut self, now: Instant, role: &Role) -> Option<Instant> {
         let lease = self.timing().election_max;
         let patience = self.patience.stretch(lease);
@@ -309,7 +309,7 @@ impl Driver {
         u32::try_from(beats).unwrap_or(u32::MAX)
     }
 
-    /// Whether this instant is within a timer's slack of a common beat: what a planted bug goes by.
+    /// Whether `now` is within a timer's slack of a common heartbeat instant. Used only by a planted bug.
     fn on_beat(&self, now: Instant) -> bool {
         let beat = self.replica.shared.net.epoch + self.timing().heartbeat * self.beats(now);
         now - beat < self.timing().heartbeat / 8
@@ -400,8 +400,8 @@ impl Driver {
         Some(if self.ticking { due } else { due.min(backstop) })
     }
 
-    /// Whether it votes, by the newest membership or by the last that is decided: a leader that took itself out may be the
-    /// only one left with the entry that says so, and nobody is elected who lacks it.
+    /// Whether this replica votes in the newest or the last committed membership. A leader that removed itself may be the only replica left
+    /// with that entry, and no candidate without it can win.
     fn may_stand(&self, role: &Role) -> bool {
         let me = self.replica.shared.replica;
         let metrics = self.replica.raft.server_metrics();
@@ -473,21 +473,21 @@ fn rank(
     u32::try_from(before.count()).unwrap_or(u32::MAX)
 }
 
-/// What is known of the leader.
+/// A follower's view of the leader.
 enum Leader {
     Alive,
-    /// It is no member any more: it hands over and stops leading, whoever takes over or not.
+    /// The leader is no longer a member: it hands over and steps down, with or without a successor.
     Leaving {
         until: Instant,
     },
-    /// None was heard in this life yet, which is young.
+    /// This replica has just started and has not heard from a leader yet.
     Unheard {
         until: Instant,
     },
     Dead,
 }
 
-/// Whether a node lives that did not, or not in this life, since the last look: also when that was over before this one.
+/// Whether a node has restarted or recovered since the last check, even from a suspicion that began and ended in between.
 fn is_back(before: Option<&Life>, now: Option<&Life>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) if now.state == State::Alive => {
@@ -509,7 +509,8 @@ pub(super) fn ask_to_elect(replica: &Replica) {
     tell_voters(replica, &role, &Request::Elect { term: role.term });
 }
 
-/// The same, of a replica that ends, until each of them has heard it: its node lives on and nothing else would tell them.
+/// Asks the other voters to elect, retrying until each has heard. For a replica that stops: its node lives on, so nothing else would tell
+/// them.
 pub(super) fn ask_until_heard(replica: &Replica) {
     let role = replica.role.borrow().clone();
     let timing = &replica.shared.options.timing;
@@ -526,7 +527,7 @@ pub(super) fn ask_until_heard(replica: &Replica) {
     }
 }
 
-/// Asks whoever leads to say so.
+/// Asks the leader, if there is one, to announce itself.
 fn greet(replica: &Replica, role: &Role) {
     tell_voters(replica, role, &Request::Greet);
 }

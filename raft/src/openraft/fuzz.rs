@@ -1,4 +1,4 @@
-//! Messages of replicas and what they keep, from any bytes.
+//! Fuzzing of the decoders of Raft messages and stored Raft state.
 
 use super::{
     codec::{self, BLANK, Beside, COMMAND, MEMBERSHIP, Reply, Request, Route},
@@ -9,7 +9,7 @@ use ::openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRe
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Promises: what decodes encodes to bytes that decode to the same (a second encoding is equal to the first).
+/// Checks that any decoded value round-trips: a second encoding equals the first.
 pub(crate) fn message(what: u8, data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let payload = Payload::from(bytes.clone());
@@ -46,10 +46,10 @@ pub(crate) fn message(what: u8, data: &[u8]) {
     }
 }
 
-/// From whom to whom the samples go.
+/// The route of the sample messages.
 pub(super) const ROUTE: Route = Route { group: GroupId(1024), from: ReplicaId(7), to: ReplicaId(9) };
 
-/// A message of every kind, and what is saved.
+/// Samples of every kind of message and of stored state.
 pub(super) struct Samples {
     pub(super) requests: Vec<Request>,
     pub(super) replies: Vec<Reply>,

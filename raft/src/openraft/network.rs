@@ -1,4 +1,4 @@
-//! openraft's way to the other replicas of its group, over [`Rpc`](crate::transport::rpc::Rpc).
+//! openraft's network layer to the other replicas of its group, over [`Rpc`](crate::transport::rpc::Rpc).
 //!
 //! Votes, heartbeats and transfers are unary and take the control lane; appends are a pipelined
 //! [`Stream`](super::stream) on the data lane; checkpoints take the bulk lane. Which replica is meant is in each
@@ -29,18 +29,18 @@ use ::openraft::{
 use futures_util::{Stream, StreamExt};
 use std::{future::Future, io, pin::Pin, sync::Arc, time::Duration};
 
-/// How long a checkpoint of no size may take to be sent and installed.
+/// Base deadline for sending and installing a checkpoint, before its size is counted.
 const CHECKPOINT: Duration = Duration::from_secs(60);
-/// What a way to a follower carries at least of a checkpoint: one that takes longer would begin anew, for ever.
+/// Lowest transfer rate that a checkpoint's deadline allows for: a slower transfer would restart for ever.
 const CHECKPOINT_BYTES_PER_S: usize = 64 << 10;
 
-/// The checkpoint may be smaller then.
+/// Pause before retrying a checkpoint that was too large to send; it may be smaller by then.
 const TOO_LARGE_AGAIN: Duration = Duration::from_secs(30);
 
 /// Makes the clients of one replica.
 pub(super) struct Factory(pub(super) Arc<Shared>);
 
-/// One replica's way to one other.
+/// A replica's RPC client for one other replica.
 pub(super) struct Client {
     pub(super) shared: Arc<Shared>,
     pub(super) target: ReplicaId,
@@ -124,7 +124,7 @@ impl Client {
         }
     }
 
-    /// openraft would send the same entries again and again to a replica whose log went back, and panics in debug builds.
+    /// Rejects the answer of a follower whose log went back: openraft would resend the same entries for ever, and panic in debug builds.
     pub(super) fn check(
         &self,
         term: u64,
@@ -271,7 +271,7 @@ impl RaftNetworkV2<Types> for Client {
     }
 }
 
-/// A node that is away ends the call long before.
+/// Returns the deadline for sending a checkpoint. A call to an unreachable node fails long before.
 fn time_for_checkpoint(bytes: usize) -> Duration {
     CHECKPOINT + Duration::from_secs(u64::try_from(bytes / CHECKPOINT_BYTES_PER_S).unwrap_or(u64::MAX))
 }

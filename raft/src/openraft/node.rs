@@ -1,4 +1,4 @@
-//! What the replicas of a node share.
+//! State shared by the replicas of a node.
 
 use super::{
     codec::to_log,
@@ -33,15 +33,15 @@ use tokio::{
     time::Instant,
 };
 
-/// The way to other nodes, and what is known of their lives.
+/// RPC access to the other nodes, and their liveness.
 pub(crate) struct Net {
     pub(crate) node: NodeId,
     pub(crate) rpc: Arc<Rpc>,
     pub(super) lives: watch::Receiver<BTreeMap<NodeId, Life>>,
     streams: AtomicU64,
-    /// Of what goes over bulk connections.
+    /// Rate limiter of the bulk connections.
     pub(crate) pace: Pace,
-    /// Timers of all groups beat together from here, so that their messages leave together.
+    /// Common origin of all groups' timers, so that their messages leave together.
     pub(crate) epoch: Instant,
 }
 
@@ -64,7 +64,7 @@ impl Net {
         let _ = self.lives.clone().wait_for(trusted).await;
     }
 
-    /// Whether the node's own heartbeats say that a flush of it does not end.
+    /// Whether the node's own heartbeats report a hung flush.
     pub(super) fn hangs(&self, node: NodeId) -> bool {
         self.lives.borrow().get(&node).is_some_and(|life| life.state == State::Suspected(Suspicion::Disk))
     }
@@ -80,9 +80,9 @@ pub(crate) struct Node {
     demux: Arc<Demux>,
     completions: Completions,
     replicas: Mutex<BTreeMap<GroupId, Slot>>,
-    /// A group that was about to be open is, or will not be.
+    /// Notified when the opening of a group succeeds or fails.
     settled: Notify,
-    /// Groups that were open before in this life: what they appended last may not be on disk yet.
+    /// Groups that were open earlier in this process: their last appends may not be on disk yet.
     left: Mutex<BTreeSet<GroupId>>,
 }
 
@@ -149,7 +149,7 @@ impl Node {
         self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the group's slot. Whatever ends the opening frees it, also when a future is dropped.
+    /// Reserves the group's slot. The guard releases it however the opening ends, also when a future is dropped.
     fn begin(&self, group: GroupId, replica: ReplicaId) -> Result<Opening<'_>, OpenError> {
         match self.lock().entry(group) {
             std::collections::btree_map::Entry::Occupied(slot) => {
@@ -215,7 +215,7 @@ impl Node {
         Ok(started)
     }
 
-    /// A replica that begins takes all of its log for flushed, and would acknowledge it: so it is.
+    /// Flushes the log of a reopened group: a starting replica assumes that its whole log is durable, and would acknowledge it.
     async fn settle(&self, group: GroupId, log: &log::Group) -> io::Result<()> {
         if self.left().contains(&group) {
             flushed(log, Vec::new()).await?;
@@ -288,7 +288,7 @@ async fn flushed(log: &log::Group, entries: Vec<log::Entry>) -> io::Result<()> {
     flushed.await.unwrap_or_else(|_| Err(io::Error::other("the log has stopped")))
 }
 
-/// The first entry of a group's log, of no leader's term: the same wherever it is written.
+/// Builds a group's initial membership entry, in term 0: identical on every replica.
 fn first_entry(voters: &BTreeMap<ReplicaId, NodeId>) -> log::Entry {
     let membership = Membership::from(voters.clone());
     to_log(Entry { log_id: log_id(log::LogId { term: 0, index: 0 }), payload: Content::Membership(membership) })

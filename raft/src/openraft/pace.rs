@@ -1,4 +1,4 @@
-//! How fast a node sends what followers missed: their normal appends and everybody's heartbeats go on beside it.
+//! Rate limiting of catch-up traffic to followers, which leaves room for normal appends and heartbeats.
 
 use crate::clock;
 #[cfg(test)]
@@ -28,7 +28,7 @@ impl Pace {
         }
     }
 
-    /// Books `bytes`; they may be sent after the time that it gives.
+    /// Reserves `bytes` and returns the delay before they may be sent.
     pub(super) fn book(&self, bytes: usize) -> Duration {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         #[cfg(test)]

@@ -1,27 +1,27 @@
-//! How much longer than usual a replica waits where a group gets no leader, or does not keep it.
+//! Back-off of election timeouts in a group that cannot elect a leader, or cannot keep one.
 //!
-//! On a machine that has too much to do answers come late, and each election is more to do. So waits double with each term that comes
-//! to nothing, until there is time for the answers; a leader that lasts brings the usual ones back.
+//! On an overloaded machine answers come late, and each election adds load. So timeouts double with each failed term until the answers
+//! arrive in time; a stable leader resets them.
 //!
 //! **Invariant:** a leader that was lost once is replaced as fast as ever.
-//! **Invariant:** nobody relies on the patience of another: it delays what a replica does, never what it grants or refuses.
+//! **Invariant:** no replica relies on another's back-off: it delays a replica's own actions, never what it grants or refuses.
 
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Terms in a row that may come to nothing before anybody waits longer: votes are split now and then.
+/// Consecutive failed terms before the back-off begins: votes are split now and then.
 const USUAL: u32 = 2;
-/// So often waits are doubled at most.
+/// Maximum number of doublings.
 const DOUBLED_MAX: u32 = 3;
-/// A leader that lasts for so long is kept.
+/// Time after which a leader counts as stable.
 const CALM: Duration = Duration::from_secs(10);
 
-/// See the module.
+/// The election back-off of one replica.
 #[derive(Default)]
 pub(super) struct Patience {
-    /// The term at the last look, and since when it has gone well.
+    /// The last observed term, and since when it has gone well.
     seen: Option<(u64, Instant)>,
-    /// Terms that came to nothing since the last calm.
+    /// Failed terms since the last stable leader.
     lost: u32,
 }
 
@@ -43,13 +43,13 @@ impl Patience {
         }
     }
 
-    /// The leader of the present term has no quorum any more.
+    /// Records that the leader of the current term lost its quorum.
     pub(super) fn lose(&mut self, now: Instant) {
         self.lost = self.lost.saturating_add(1);
         self.seen = self.seen.map(|(term, _)| (term, now));
     }
 
-    /// As long as it waits now for what usually takes so long.
+    /// Scales a timeout by the current back-off.
     pub(super) fn stretch(&self, usual: Duration) -> Duration {
         usual * (1 << self.lost.saturating_sub(USUAL).min(DOUBLED_MAX))
     }

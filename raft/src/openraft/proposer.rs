@@ -1,4 +1,4 @@
-//! Proposals of one group, in order, into Raft.
+//! The task that feeds a group's proposals to Raft, in order.
 //!
 //! **Invariant:** Raft gets proposals in the order of [`Replica::propose`]; each has exactly one outcome: it is applied,
 //! or refused.
@@ -14,11 +14,11 @@ use openraft_rt::{Instant as _, WatchReceiver};
 use std::sync::Arc;
 use tokio::{sync::mpsc, time::Instant};
 
-/// A proposal on its way.
+/// A queued proposal.
 pub(crate) struct Proposed {
-    /// The owner's number.
+    /// The number that the owner gave it.
     pub(crate) proposal: u64,
-    /// Only in this term.
+    /// The only term in which it may be appended.
     pub(crate) term: u64,
     /// The content of the entry.
     pub(crate) payload: Payload,

@@ -41,7 +41,7 @@ use tokio::{
     time::Instant,
 };
 
-/// What storage, machine, network and tasks of one replica share.
+/// State shared by the storage, state machine, network and tasks of one replica.
 pub(crate) struct Shared {
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
@@ -50,15 +50,15 @@ pub(crate) struct Shared {
     pub(super) options: Arc<HostOptions>,
     pub(super) net: Arc<Net>,
     pub(super) tail: Tail,
-    /// How the log tells this replica that something is on disk.
+    /// Channel for the log's flush completions.
     pub(super) way: Way,
     pub(super) applied: watch::Sender<Option<log::LogId>>,
     contact: Mutex<Option<Contact>>,
-    /// What followers have acknowledged to this replica as leader of a term.
+    /// Per follower, the term and the highest index that it acknowledged to this replica as leader.
     acked: Mutex<BTreeMap<ReplicaId, (u64, u64)>>,
 }
 
-/// When the leader was last heard.
+/// The last contact with the leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Contact {
     pub(super) term: u64,
@@ -69,7 +69,7 @@ pub(super) struct Contact {
 }
 
 impl Shared {
-    /// A leader of this term speaks; one of an earlier term than another's is not heard.
+    /// Records contact with a leader, unless one of a later term was heard.
     pub(super) fn heard(&self, contact: Contact) {
         let mut last = self.contact.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|last| last.term <= contact.term) {
@@ -83,8 +83,8 @@ impl Shared {
 }
 
 impl Shared {
-    /// Takes a follower's answer in our `term`. False when it denies what it acknowledged before: its log went back,
-    /// which no living replica's does.
+    /// Records a follower's answer in our `term`. Returns false if it contradicts an earlier acknowledgement: its log went back, which no
+    /// healthy replica's does.
     pub(super) fn plausible(&self, follower: ReplicaId, term: u64, answer: &StreamAppendResult<Types>) -> bool {
         let mut acked = self.acked.lock().unwrap_or_else(PoisonError::into_inner);
         let before = acked.get(&follower).filter(|(of, _)| *of == term).map(|(_, index)| *index);
@@ -108,7 +108,7 @@ pub(crate) struct Replica {
     proposals: mpsc::UnboundedSender<Proposed>,
     /// Time of the last proposal; the driver waits for it when the group is idle.
     pub(super) stirred: watch::Sender<Instant>,
-    /// A leader without a quorum says nothing until then, so that the leases of those who hear it run out.
+    /// End of the silence that a leader without a quorum keeps, so that its followers' leases expire.
     pub(super) silent_until: Mutex<Option<Instant>>,
     stop: watch::Sender<bool>,
     /// Its owner was told that it failed.
@@ -227,7 +227,7 @@ impl Replica {
         until.is_some_and(|until| clock::now() < until)
     }
 
-    /// The term in which it led without a quorum is over.
+    /// Ends the silence, once the term in which this replica led without a quorum is over.
     pub(super) fn end_silence(&self) {
         *self.silent_until.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -237,7 +237,7 @@ impl Replica {
         self.shared.owner.event(Event::Refused { proposal: proposed.proposal, why });
     }
 
-    /// Leaves Raft. Its leader's followers are told to elect.
+    /// Shuts Raft down. A leader first tells its followers to elect.
     pub(crate) async fn stop(&self) {
         if self.role.borrow().leading {
             driver::ask_until_heard(self);
@@ -291,18 +291,18 @@ impl Replica {
     }
 }
 
-/// Commits that may wait for the machine. Then the core waits too: who applies nothing for minutes takes no more appends.
+/// Capacity of the state machine's queue. When it is full the core waits: a replica that applies nothing for minutes takes no appends.
 const COMMITS_MAX: u64 = 1 << 16;
-/// What the machine and those who replicate may have told the core before it looks. The machine waits for room here while the
-/// core waits for the machine: full both at once, they would stand still for ever. So this is more than followers can answer while
-/// the core waits: they are sent only what it had appended before. Room that nobody uses costs nothing.
+/// Capacity of the core's queue of notifications from the state machine and replication. If this and the machine's queue were both full,
+/// the two would deadlock. So it exceeds what followers can answer while the core waits: they are sent only entries that it had appended
+/// before. Unused capacity costs nothing.
 const TOLD_MAX: u64 = 1 << 20;
 
-/// How long Raft has to end.
+/// Deadline for Raft's shutdown.
 const LEAVE: Duration = Duration::from_secs(5);
 
-/// How late answers to heartbeats and to requests for votes may be. openraft drops what comes later than the periods of its timers, and
-/// a leader whose followers are slow, but not slower than its lease, would never hear that a quorum follows it.
+/// Returns the deadlines for answers to heartbeats and to vote requests. openraft drops answers later than its timer periods, so a leader
+/// whose followers are slow, but within its lease, would otherwise never hear from a quorum.
 fn answered_within(timing: &Timing) -> (Duration, Duration) {
     let vote = timing.election_min.max(timing.election_max * 7 / 8);
     // openraft wants room for a pause and a tick, which is a fifth of the period.
@@ -340,7 +340,7 @@ fn config(options: &HostOptions) -> Config {
     }
 }
 
-/// Tells of role changes, and of Raft's end.
+/// Reports role changes, and the end of Raft, to the owner.
 async fn watch_raft(replica: Arc<Replica>, mut fallen: watch::Receiver<Option<String>>) {
     let mut metrics: alias::WatchReceiverOf<Types, RaftServerMetrics<Types>> = replica.raft.server_metrics();
     let mut applied = replica.shared.applied.subscribe();

@@ -1,5 +1,5 @@
 //! tokio as openraft's runtime, with four changes: tasks that openraft spawns join the task set of the task that spawns
-//! them, so that a simulated crash takes them too; a panic in one of them is told, which else nobody would see who waits for it
+//! them, so that a simulated crash takes them too; a panic in one of them is reported, since its waiters would not notice
 //! ([`watched`]); random numbers come from a seed of ours; and watch channels are ours, which cost less (`watch`).
 
 use crate::env::{Env, TaskSet, vital};
@@ -22,7 +22,7 @@ tokio::task_local! {
     static FALLEN: Fallen;
 }
 
-/// All that `start` lets openraft spawn, and what those tasks spawn, tells `fallen` of a panic.
+/// Runs `start` so that all tasks that openraft spawns from it, directly or not, report a panic to `fallen`.
 pub(super) async fn watched<T>(fallen: Fallen, start: impl Future<Output = T>) -> T {
     FALLEN.scope(fallen, start).await
 }
@@ -32,7 +32,7 @@ pub(super) fn seed(env: &Env) {
     SEED.set(env.random_u64());
 }
 
-/// See the module.
+/// openraft's async runtime: tokio, with the changes that the module describes.
 pub(crate) struct Runtime(TokioRuntime);
 
 impl std::fmt::Debug for Runtime {

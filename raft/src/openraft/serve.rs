@@ -1,12 +1,12 @@
-//! What other replicas ask of ours.
+//! The server side of requests between replicas.
 //!
 //! [`Demux`] runs on the network's thread: it reads the route of a message, finds the replica and hands over; it never
 //! waits and never creates anything. The rest runs on the group's runtime.
 //!
 //! **Invariant:** appends of one sender are given to Raft in the order in which they came, and answered in that order.
-//! **Invariant:** what waits here is bounded by the windows of those who send.
-//! **Invariant:** a node that says itself that its disk hangs is not heard as a leader: a majority without it would acknowledge
-//! for ever what it queues, and its appends would keep the leases alive that stand in the way of the next one.
+//! **Invariant:** the queues here are bounded by the senders' windows.
+//! **Invariant:** a leader whose node reports a hung disk is ignored. Otherwise a majority without it would acknowledge for ever what it
+//! queues, and its appends would renew the leases that block the next election.
 
 use super::{
     codec::{Reply, Request},
@@ -30,7 +30,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Which replicas are hosted here.
+/// The router of incoming messages to the replicas hosted here.
 #[derive(Default)]
 pub(super) struct Demux(Mutex<BTreeMap<GroupId, Hosted>>);
 

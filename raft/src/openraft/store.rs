@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** what openraft reads for apply and at start has no content but memberships: payloads are read once, by
 //! the [`Applier`](super::apply::Applier), and by replication.
-//! **Invariant:** `tail` holds the content of all entries behind the applied one that are not commands.
+//! **Invariant:** `tail` holds the content of all unapplied entries that are not commands.
 
 use super::{
     codec::{self, from_log, to_log},
@@ -28,16 +28,16 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Reads of the same entries for a follower.
+/// Attempts to read the same entries for a follower.
 const READ_TRIES: u32 = 10;
-/// Between two of them: the system may be out of files or memory.
+/// Pause between read attempts: the system may be out of files or memory.
 const READ_AGAIN: Duration = Duration::from_millis(200);
 
 /// The log of one replica as openraft sees it. Clones share.
 #[derive(Clone)]
 pub(super) struct Store(pub(super) Arc<Shared>);
 
-/// Content of entries behind the applied one that are no commands, by index.
+/// Content of the unapplied entries that are not commands, by index.
 #[derive(Default)]
 pub(super) struct Tail(Mutex<BTreeMap<u64, Content>>);
 
@@ -46,7 +46,7 @@ impl Tail {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Entries up to `index` are applied.
+    /// Drops the entries up to `index`, which are applied.
     pub(super) fn applied(&self, index: u64) {
         let mut tail = self.lock();
         while tail.first_key_value().is_some_and(|(first, _)| *first <= index) {
@@ -68,7 +68,7 @@ impl Tail {
         self.lock().get(&index).cloned().unwrap_or_else(|| Content::Normal(Proposal::default()))
     }
 
-    /// Learns the entries behind `applied` after a restart.
+    /// Loads the entries after `applied` on a restart.
     pub(super) async fn load(&self, log: &log::Group, applied: Option<u64>) -> io::Result<()> {
         let Some(last) = log.last() else { return Ok(()) };
         let mut from = applied.map_or(0, |index| index + 1).max(log.purged().map_or(0, |purged| purged.index + 1));
@@ -87,7 +87,7 @@ impl Tail {
 }
 
 impl Store {
-    /// Entries of `range` that the log has.
+    /// Clips `range` to the entries that the log has.
     fn clip(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
         let log = &self.0.log;
         let start = match range.start_bound() {
@@ -105,7 +105,7 @@ impl Store {
         start.max(first)..end.min(behind)
     }
 
-    /// What is reported as flushed is there after a restart, unless it was taken back before.
+    /// Tells observers that entries up to `upto` are flushed: they must survive a restart, unless truncated first.
     fn note_kept(&self, upto: log::LogId) {
         let shared = &self.0;
         if !observe::is_on() || shared.log.last().is_none_or(|last| last.index < upto.index) {

@@ -4,8 +4,8 @@
 //! flight is forgotten. openraft then begins another from what it knows to match.
 //! **Invariant:** an append with entries never waits; one that only tells of a commit is kept back for a moment, and the
 //! next one, which tells the same and more, goes in its place. Else each lone entry would cost two round trips.
-//! **Invariant:** what a follower needs that is no longer in memory goes over the bulk connection, at the node's pace, so
-//! that it stands in nobody's way. The stream changes its connection only with nothing in flight: order stays.
+//! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no other traffic. The
+//! stream switches connections only with nothing in flight, which preserves order.
 //!
 //! There is no deadline that matters on an append (openraft takes an error as a reason to begin again from an earlier
 //! entry): the failure detector ends the calls to a node that it suspects.
@@ -37,12 +37,12 @@ use std::{
 };
 use tokio::time::Sleep;
 
-/// Far above any suspicion, and above what a full connection takes to empty itself over a slow line.
+/// Deadline of an append: far above the suspicion timeout, and above the time a full connection takes to drain over a slow link.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Between two tries while a connection has no room. It empties itself, or it ends and this stream with it.
+/// Pause between retries while a connection is full. It drains, or it ends and this stream with it.
 const ROOM: Duration = Duration::from_millis(2);
 
-/// The answers to the appends of `input`.
+/// A stream that sends the appends of `input` and yields their answers.
 pub(super) struct Pipeline<'c, S> {
     client: &'c Client,
     number: u64,
@@ -50,14 +50,14 @@ pub(super) struct Pipeline<'c, S> {
     in_flight: VecDeque<InFlight>,
     bytes: usize,
     term: u64,
-    /// The last append, if it has no entries, until `hold` ends.
+    /// The last append, held back until `hold` ends because it has no entries.
     held: Option<AppendEntriesRequest<Types>>,
     hold: Pin<Box<Sleep>>,
     begun: bool,
     lane: Lane,
     /// The next append, which needs the other connection: it goes when all before it are answered.
     turning: Option<AppendEntriesRequest<Types>>,
-    /// Until then nothing more is sent: over the bulk connection, or while there is no room.
+    /// Pause before the next send: for the bulk rate limit, or while the connection is full.
     paced: Option<Pin<Box<Sleep>>>,
     /// The next append, for which the connection had no room: other groups fill it.
     refused: Option<AppendEntriesRequest<Types>>,
@@ -98,7 +98,7 @@ impl<'c, S> Pipeline<'c, S> {
             && self.bytes < options.append_window_bytes
     }
 
-    /// Over which connection an append goes; without entries, over the one in use.
+    /// Chooses the lane for an append; one without entries stays on the current lane.
     fn lane_of(&self, append: &AppendEntriesRequest<Types>) -> Lane {
         match append.entries.first() {
             None => self.lane,
@@ -130,7 +130,7 @@ impl<'c, S> Pipeline<'c, S> {
         self.bytes += bytes;
     }
 
-    /// Sends, or keeps it back if it has no entries; either way what was kept back is superseded.
+    /// Sends an append, or holds it back if it has no entries; either way it supersedes the one held before.
     fn take(&mut self, append: AppendEntriesRequest<Types>) {
         let before = self.held.take();
         let hold = self.client.shared.options.commit_hold;

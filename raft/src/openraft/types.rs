@@ -1,4 +1,4 @@
-//! The types with which openraft is instantiated, and what ours are in its terms.
+//! The types with which openraft is instantiated, and conversions to and from ours.
 
 use super::{apply::Applier, replica::Shared, runtime::Runtime};
 use crate::{
@@ -58,10 +58,10 @@ pub(super) fn own_id(id: &LogId) -> log::LogId {
     log::LogId { term: id.leader_id.term, index: id.index }
 }
 
-/// What openraft carries as an entry's data. Headers read back from the log carry none.
+/// The application data of an openraft entry. Headers read back from the log carry none.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Proposal {
-    /// What was proposed.
+    /// The proposed bytes.
     pub(super) payload: Payload,
     /// The proposer's number, on the replica that proposed.
     pub(super) id: Option<u64>,
@@ -128,7 +128,7 @@ fn refusal(error: &ClientWriteError<Types>) -> Refusal {
     }
 }
 
-/// Whom an error of openraft points to.
+/// Extracts the leader hint from an openraft error.
 pub(super) fn hint(forward: &ForwardToLeader<Types>) -> Option<(ReplicaId, NodeId)> {
     Some((forward.leader_id?, forward.leader_node?))
 }

@@ -1,5 +1,5 @@
 //! Watch channels for openraft, which sends on several of them for each entry, often while nobody waits: such a send
-//! takes the value's lock and no other. What they do is what tokio's do.
+//! takes the value's lock and no other. They behave like tokio's.
 //!
 //! **Invariant:** the version counts the values; it changes only under the value's write lock, so that whoever holds
 //! the value's lock knows the version of what it reads.
@@ -33,18 +33,18 @@ use std::{
 };
 use tokio::task::coop;
 
-/// See the module.
+/// The watch channel implementation given to openraft.
 pub(crate) struct Watch;
 
-/// Sends values. With the last clone `changed` ends.
+/// The sending half. Dropping the last clone ends `changed`.
 pub(crate) struct Sender<T>(Arc<Shared<T>>);
 
-/// Sees the newest value. A clone has seen what the original has.
+/// The receiving half, which sees the newest value. A clone has seen what the original has.
 pub(crate) struct Receiver<T> {
     shared: Arc<Shared<T>>,
     /// The version that it saw last.
     seen: u64,
-    /// What its waker is known by, once it has waited.
+    /// Key of its waker in the list, once it has waited.
     waiter: Option<u64>,
 }
 
@@ -56,10 +56,10 @@ struct Shared<T> {
     waiting: Waiting,
 }
 
-/// Who waits.
+/// The wakers of waiting receivers.
 #[derive(Default)]
 struct Waiting {
-    /// As many as are in the list; written under its lock.
+    /// Length of the list; written under its lock.
     count: AtomicUsize,
     list: Mutex<List>,
 }
@@ -67,7 +67,7 @@ struct Waiting {
 #[derive(Default)]
 struct List {
     waiters: u64,
-    /// In the order in which they came.
+    /// Wakers in order of registration.
     wakers: SmallVec<[(u64, Waker); 4]>,
 }
 
@@ -209,7 +209,7 @@ impl Waiting {
         self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enters a waker, in the place of the waiter's former one.
+    /// Registers a waker, replacing the waiter's previous one.
     fn enter(&self, waiter: &mut Option<u64>, waker: &Waker) {
         let mut list = self.lock();
         let waiter = *waiter.get_or_insert_with(|| {

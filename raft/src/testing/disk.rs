@@ -26,12 +26,12 @@ use std::{
     time::Duration,
 };
 
-/// What a device writes or does not write as a whole.
+/// Bytes that a device writes atomically.
 const SECTOR: usize = 512;
-/// What Linux says to a process that has as many files open as it may.
+/// Linux's error code for too many open files in a process.
 const EMFILE: i32 = 24;
 
-/// How large and how slow.
+/// Size and latencies of a simulated disk.
 #[derive(Clone, Debug)]
 pub struct SimLimits {
     /// Size of the disk.
@@ -43,7 +43,7 @@ pub struct SimLimits {
 }
 
 impl SimLimits {
-    /// Large enough, and nothing takes time.
+    /// Returns limits with the default size and no latency.
     pub fn instant() -> Self {
         Self { sync_max: Duration::ZERO, access_max: Duration::ZERO, ..Self::default() }
     }
@@ -55,7 +55,7 @@ impl Default for SimLimits {
     }
 }
 
-/// A simulated disk in one life of its node. Clones share.
+/// A simulated disk during one boot of its node. Clones share state.
 #[derive(Clone)]
 pub struct SimDisk {
     env: Env,
@@ -64,16 +64,16 @@ pub struct SimDisk {
     life: u64,
 }
 
-/// Something that happened to a disk, at the moment it took effect.
+/// A journal entry: a disk operation, recorded when it took effect.
 #[derive(Clone, Debug)]
 pub enum Step {
     /// Bytes came into the page cache.
     Wrote {
         /// The file.
         inode: u64,
-        /// Where.
+        /// The position in the file.
         position: u64,
-        /// What.
+        /// The bytes written.
         bytes: Bytes,
     },
     /// A file was cut or extended, in the page cache.
@@ -87,7 +87,7 @@ pub enum Step {
     Synced {
         /// The file.
         inode: u64,
-        /// How many.
+        /// Number of changes synced.
         changes: usize,
     },
     /// A name was given, taken or changed, in memory.
@@ -104,7 +104,7 @@ struct World {
     inodes: BTreeMap<u64, Inode>,
     inode_next: u64,
     names: Names,
-    /// What is on the medium, also below folders that are not.
+    /// Names on the medium, including those below folders that are not durable.
     durable: Names,
     pending_names: Vec<NameChange>,
     syncs_to_fail: u32,
@@ -119,7 +119,7 @@ struct World {
     failures: Failures,
 }
 
-/// How often a disk did what it was told to do wrong, in all lives.
+/// Counts of injected failures, over all boots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Failures {
     /// Syncs that failed.
@@ -128,13 +128,13 @@ pub struct Failures {
     pub writes: u64,
     /// Reads that failed.
     pub reads: u64,
-    /// Times that somebody was told that it is full.
+    /// Times that the disk was reported full.
     pub full: u64,
     /// Times that there was no file descriptor.
     pub files: u64,
 }
 
-/// What was on a disk at some moment, as a snapshot of the volume has it.
+/// A snapshot of a disk's content.
 #[derive(Clone, Debug)]
 pub struct OldCopy {
     names: Names,
@@ -189,7 +189,7 @@ impl SimDisk {
         Arc::new(Self { env, limits, world: Arc::default(), life: 0 })
     }
 
-    /// A disk on which these files are, synced.
+    /// Creates a disk that holds these files, synced.
     pub fn holding(env: Env, limits: SimLimits, files: BTreeMap<String, Vec<u8>>) -> Arc<Self> {
         let disk = Self::new(env, limits);
         let mut guard = disk.world();
@@ -211,32 +211,32 @@ impl SimDisk {
         self.world.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on all that happens is noted.
+    /// Starts recording all operations in a journal.
     pub fn keep_journal(&self) {
         self.world().journal = Some(Vec::new());
     }
 
-    /// How much was noted.
+    /// Returns the number of recorded steps.
     pub fn journal_len(&self) -> usize {
         self.world().journal.as_ref().map_or(0, Vec::len)
     }
 
-    /// All that was noted.
+    /// Returns the recorded steps.
     pub fn journal(&self) -> Vec<Step> {
         self.world().journal.clone().unwrap_or_default()
     }
 
-    /// Freezes: nothing asked of this life completes from now on, and nothing more becomes durable.
+    /// Freezes the disk: no call of this boot completes from now on, and nothing more becomes durable.
     pub fn crash(&self) {
         self.world().frozen = true;
     }
 
-    /// The disk as the next life finds it after a loss of power. Implies [`SimDisk::crash`].
+    /// Returns the disk as the next boot finds it after a power loss. Implies [`SimDisk::crash`].
     pub fn restart_losing_unsynced(&self, env: Env) -> Arc<SimDisk> {
         self.restart(env, true)
     }
 
-    /// The disk as the next life finds it when only the process died: all that was written is there, synced or not.
+    /// Returns the disk as the next boot finds it when only the process died: all writes survive, synced or not.
     pub fn restart_keeping_unsynced(&self, env: Env) -> Arc<SimDisk> {
         self.restart(env, false)
     }
@@ -267,14 +267,14 @@ impl SimDisk {
         Arc::new(SimDisk { env, limits: self.limits.clone(), world: self.world.clone(), life })
     }
 
-    /// What is on it now, to be put back later with [`SimDisk::restart_from`].
+    /// Takes a snapshot, to be restored with [`SimDisk::restart_from`].
     pub fn copy(&self) -> OldCopy {
         let world = self.world();
         let content = |id: &u64| (*id, world.inodes[id].current.clone());
         OldCopy { names: world.names.clone(), content: world.names.files.values().map(content).collect() }
     }
 
-    /// The disk as the next life finds it when somebody put an older copy in its place. Implies [`SimDisk::crash`].
+    /// Returns the disk as the next boot finds it after an older snapshot was restored. Implies [`SimDisk::crash`].
     pub fn restart_from(&self, copy: &OldCopy, env: Env) -> Arc<SimDisk> {
         let next = self.restart(env, false);
         let mut world = next.world();
@@ -288,7 +288,7 @@ impl SimDisk {
         next
     }
 
-    /// Flips one bit of a file in what is read, not on the medium: as a page cache that is not coherent with writes past it.
+    /// Flips one bit of a file in the page cache only, as when the cache is not coherent with direct writes.
     pub fn flip_cached_bit(&self, path: &str, byte: u64, bit: u8) {
         let mut world = self.world();
         let id = *world.names.files.get(path).unwrap_or_else(|| panic!("no file {path}"));
@@ -324,14 +324,14 @@ impl SimDisk {
         self.world().reads_to_fail += 1;
     }
 
-    /// What was to fail and was not asked for does not fail any more.
+    /// Cancels injected failures that have not happened yet.
     pub fn fail_nothing(&self) {
         let mut world = self.world();
         (world.syncs_to_fail, world.writes_to_fail, world.reads_to_fail) = (0, 0, 0);
         world.no_files_until = None;
     }
 
-    /// For so long whatever needs a file descriptor fails for want of one (EMFILE). Nothing is wrong with the disk: it passes.
+    /// Makes calls that need a file descriptor fail with EMFILE for `time`. The disk itself stays healthy.
     pub fn run_out_of_files(&self, time: Duration) {
         self.world().no_files_until = Some(tokio::time::Instant::now() + time);
     }
@@ -346,7 +346,7 @@ impl SimDisk {
         self.world().stall_until = Some(tokio::time::Instant::now() + time);
     }
 
-    /// From now on, in later lives too, syncs of files whose path contains `within` take so many times as long.
+    /// Slows syncs of files whose path contains `within` by the factor `times`, also in later boots.
     pub fn drag(&self, within: &str, times: u32) {
         self.world().drag = (times > 1).then(|| (within.to_owned(), times));
     }
@@ -358,17 +358,17 @@ impl SimDisk {
         pending.map(|c| if let Change::Write(_, b) = c { b.len() as u64 } else { 0 }).sum()
     }
 
-    /// Bytes that losses of power took so far, in all lives.
+    /// Bytes lost to power losses, over all boots.
     pub fn lost_bytes(&self) -> u64 {
         self.world().lost
     }
 
-    /// Writes of which losses of power left a part, in all lives.
+    /// Writes torn by power losses, over all boots.
     pub fn torn_writes(&self) -> u64 {
         self.world().torn
     }
 
-    /// What it did wrong so far.
+    /// Returns the counts of injected failures so far.
     pub fn failures(&self) -> Failures {
         self.world().failures
     }
@@ -385,7 +385,7 @@ impl SimDisk {
         world.names.files.get(path).map(|id| world.inodes[id].current.clone())
     }
 
-    /// Waits as a device would; a future of a life that is over never ends.
+    /// Simulates device latency; never completes once this boot has ended.
     async fn wait(&self, most: Duration) {
         if self.limits.sync_max.is_zero() {
             return self.unless_over().await;
@@ -414,7 +414,7 @@ impl SimDisk {
         self.wait(self.limits.sync_max * rare * drag).await;
     }
 
-    /// Something takes a file descriptor, if there is one.
+    /// Fails with EMFILE while file descriptors are exhausted.
     fn take_file(&self) -> io::Result<()> {
         let mut world = self.world();
         if world.no_files_until.is_some_and(|until| tokio::time::Instant::now() < until) {
@@ -432,8 +432,8 @@ impl SimDisk {
     }
 }
 
-/// What power loss leaves of the writes since the last sync: each is lost, whole, or a subset of its sectors.
-/// Decides what of the unsynced writes reached the medium; gives the bytes that did not, and of how many writes a part did.
+/// Applies a power loss to the unsynced writes: each is lost, kept whole, or kept in some of its sectors. Returns the bytes lost and the
+/// number of torn writes.
 fn tear(inode: &mut Inode, env: &Env) -> (u64, u64) {
     let (mut lost, mut torn) = (0, 0);
     for change in inode.pending.drain(..) {
@@ -451,7 +451,7 @@ fn tear(inode: &mut Inode, env: &Env) -> (u64, u64) {
     (lost, torn)
 }
 
-/// Puts nothing, all, the first sectors or any sectors of a write; gives the bytes put.
+/// Keeps none, all, a prefix or a random subset of a write's sectors; returns the bytes kept.
 fn keep(into: &mut Vec<u8>, position: u64, bytes: &[u8], env: &Env) -> u64 {
     let mut kept = 0;
     match env.random_below(4) {

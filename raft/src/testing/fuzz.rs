@@ -1,22 +1,22 @@
 //! Bodies of the fuzz targets: every decoder of bytes from outside, as a function of arbitrary bytes.
 //!
-//! A body panics when a promise is broken, and only then. What each promises stands at the body; all of them promise to
+//! A body panics when a property is violated, and only then. Each documents its own properties; all of them must
 //! end, and to allocate no more than [`Target::allocates_max`]. libFuzzer calls them through thin shells (`chaos/fuzz`);
 //! a plain test replays the inputs that were kept (`chaos/tests/corpora.rs`).
 //!
-//! Checksums would keep a fuzzer out of all that lies behind them: where the first byte of an input says so, a body puts
-//! them right, as whoever damages a program's memory and not its disk would.
+//! Checksums would keep a fuzzer out of the code behind them. So, if an input's first byte says so, the body corrects them, as if the
+//! damage had happened in memory rather than on disk.
 
 use crate::{log, transport};
 
-/// One body.
+/// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// The name of its shell and of its corpus.
+    /// The name of its libFuzzer wrapper and of its corpus.
     pub name: &'static str,
-    /// Takes any bytes.
+    /// The body, which accepts any bytes.
     pub run: fn(&[u8]),
-    /// Inputs to begin with, made by the encoders of this release.
+    /// Seed inputs, made by the encoders of this release.
     pub seeds: fn() -> Vec<Vec<u8>>,
     /// Bytes that may be allocated at a time beyond 64 times the input.
     pub allocates_max: usize,
@@ -62,12 +62,12 @@ pub const TARGETS: &[Target] = &[
     Target { name: "entry", run: entry, seeds: entry_seeds, allocates_max: 256 * KIB },
 ];
 
-/// Takes bytes apart as a program of choices; zeros when they end.
+/// A reader that turns fuzz input into choices; yields zeros after its end.
 #[derive(Clone, Debug)]
 pub struct Input<'a>(&'a [u8]);
 
 impl<'a> Input<'a> {
-    /// All of it.
+    /// Starts reading at the first byte.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -81,7 +81,7 @@ impl<'a> Input<'a> {
         self.0 = rest;
         *first
     }
-    /// The next two, little-endian.
+    /// The next two bytes, little-endian.
     pub fn u16(&mut self) -> u16 {
         u16::from_le_bytes([self.u8(), self.u8()])
     }
@@ -105,22 +105,22 @@ impl<'a> Input<'a> {
         self.0 = rest;
         taken
     }
-    /// What is left.
+    /// Returns the remaining bytes.
     pub fn rest(self) -> &'a [u8] {
         self.0
     }
 }
 
-/// What a peer gave for a damaged segment from entry 5 and offset 40 on; whether it takes the segment's place. Promises: then it
-/// is read as it was given, and nothing overlaps.
+/// Offers a peer's entries (from index 5, offset 40) in place of a damaged segment; returns whether they are accepted. Checks that they
+/// then read back unchanged and that nothing overlaps.
 pub fn replacement(entries: &[log::Applied]) -> bool {
     log::fuzz::replacement(entries)
 }
 
-/// The choice of a heartbeat: one byte, so that inputs which chose by their remainder keep what they choose.
+/// First input byte that selects the heartbeat decoder; all other values select by their remainder.
 pub(crate) const HEARTBEAT: u8 = 8;
 
-/// Promises: what decodes encodes to bytes that decode to the same.
+/// Checks that any peer message that decodes survives a round trip.
 fn peer_message(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();
@@ -132,7 +132,7 @@ fn peer_message(data: &[u8]) {
     }
 }
 
-/// Promises: what decodes encodes to the same bytes, and its commands are slices of them.
+/// Checks that an entry that decodes encodes to the same bytes, and that its commands are slices of them.
 fn entry(data: &[u8]) {
     let payload = crate::Payload::from(bytes::Bytes::copy_from_slice(data));
     let Ok((head, commands)) = crate::machine::decode(&payload) else { return };

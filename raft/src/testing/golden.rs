@@ -1,8 +1,8 @@
-//! Bytes as they are on disks and wires out there.
+//! Golden files, which pin the disk and wire formats.
 
 use std::{env, fmt::Write as _, fs, path::Path};
 
-/// Holds `bytes` against `tests/golden/<name>`, see [`golden_text`].
+/// Compares `bytes` with `tests/golden/<name>`, see [`golden_text`].
 ///
 /// # Panics
 /// When they differ, or the file is not there.
@@ -10,7 +10,7 @@ pub fn golden(name: &str, bytes: &[u8]) {
     golden_text(name, &hex(bytes));
 }
 
-/// Holds `text` against `tests/golden/<name>`: a difference is a new format, which needs a new version and so a file of
+/// Compares `text` with `tests/golden/<name>`: a difference is a new format, which needs a new version and so a file of
 /// another name. `HIGHWATER_GOLDEN=write` writes files that are missing and leaves those that are there.
 ///
 /// # Panics
@@ -25,10 +25,10 @@ pub fn golden_text(name: &str, text: &str) {
     assert_eq!(text, stored, "{name}: the format changed; it needs a new version");
 }
 
-/// What a golden file of bytes holds: for formats that are read and not written any more.
+/// Reads the bytes of a golden file: for formats that are only read.
 ///
 /// # Panics
-/// When it is not there, or is no such file.
+/// When the file is missing or is not hex.
 pub fn golden_bytes(name: &str) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/golden").join(name);
     let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
@@ -37,7 +37,7 @@ pub fn golden_bytes(name: &str) -> Vec<u8> {
     digits.chunks(2).map(byte).collect()
 }
 
-/// Bytes as golden files have them: 32 to a line.
+/// Formats bytes as hex for golden files, 32 to a line.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.chunks(32).fold(String::new(), |mut text, line| {
         line.iter().for_each(|byte| write!(text, "{byte:02x}").expect("a string takes all"));

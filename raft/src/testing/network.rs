@@ -1,13 +1,13 @@
-//! A network in virtual time: one [`Hub`] per world, one [`SimNetwork`] per life of a node.
+//! A network in virtual time: one [`Hub`] per world, one [`SimNetwork`] per boot of a node.
 //!
 //! Models what QUIC shows to us: each node dials each peer once per lane; a connection carries four ordered streams;
 //! a message is late, or it and all behind it are lost with the connection, and then both ends hear `down`: at once, or one of them
 //! up to [`Timing::apart`] later, and what that one sends meanwhile vanishes.
 //! While a link is blocked, messages are held as by retransmission: they arrive after healing, unless the connection
-//! was given up ([`Timing::notice`]) before. What arrives is one fresh `Bytes`, as from a wire.
+//! was given up ([`Timing::notice`]) before. Each message arrives as one fresh `Bytes`, as from a wire.
 //!
 //! **Invariant:** same seed and same calls, same history ([`Hub::fingerprint`]).
-//! **Invariant:** nothing that a life sends after it was cut is delivered (asserted).
+//! **Invariant:** nothing that a boot sends after it was cut is delivered (asserted).
 //! **Invariant:** the inbox is called without any lock held, in a task of the receiving node.
 
 mod hub;
@@ -17,7 +17,7 @@ pub use hub::{Hub, SimNetwork};
 
 use std::time::Duration;
 
-/// How the simulated network behaves. Virtual time moves in steps of 1 ms.
+/// Delays and limits of the simulated network. Virtual time moves in steps of 1 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Least time from send to delivery.
@@ -26,7 +26,7 @@ pub struct Timing {
     pub jitter: Duration,
     /// When a connection to a dead or unreachable node is given up (QUIC's idle timeout).
     pub notice: Duration,
-    /// By how much one end may hear later than the other that a connection broke.
+    /// Maximum delay between the two ends noticing that a connection broke.
     pub apart: Duration,
     /// First wait before a connection is dialled again; doubles up to `redial_max`.
     pub redial_min: Duration,

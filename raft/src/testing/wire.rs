@@ -1,11 +1,11 @@
-//! UDP in virtual time: one [`Wire`] per world, one [`Host`] per life of a node or client, sockets for quinn.
+//! UDP in virtual time: one [`Wire`] per world, one [`Host`] per boot of a node or client, sockets for quinn.
 //!
-//! What a real network does to datagrams happens here: they are late, unevenly, so that they overtake each other, get lost,
-//! come twice, or stay away in one direction. Each directed link has its own [`LinkQuality`] while one is set for it.
+//! As on a real network, datagrams are delayed unevenly and so reordered, lost, duplicated, or blocked in one direction. Each directed link
+//! can have its own [`LinkQuality`].
 //!
 //! **Invariant:** same seed and same calls, same history ([`Wire::fingerprint`]).
-//! **Invariant:** nothing that a host sends after it was cut is delivered (asserted). What it sent before is, also to the next
-//! life at the same address.
+//! **Invariant:** nothing that a host sends after it was cut is delivered (asserted). Earlier datagrams are, also to the next boot at the
+//! same address.
 //! Not here: what the datagrams say.
 
 mod socket;
@@ -22,31 +22,31 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Datagrams that wait at an address; what comes on top is lost, as from a socket's buffer that is full.
+/// Datagrams that may queue at an address; more are dropped, as by a full socket buffer.
 const WAITING_MAX: usize = 16 << 10;
-/// The first port that is given to who asks for any.
+/// The first ephemeral port.
 const PORT_ANY: u16 = 40_000;
 
-/// What becomes of datagrams. Virtual time moves in steps of 1 ms.
+/// Delay, loss and duplication on a link. Virtual time moves in steps of 1 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkQuality {
     /// Least time from one end to the other.
     pub delay: Duration,
-    /// Random time on top, for each datagram its own: they overtake each other.
+    /// Random extra delay per datagram, which reorders them.
     pub jitter: Duration,
-    /// So many of a thousand get lost.
+    /// Datagrams lost, per thousand.
     pub lost: u16,
-    /// So many of a thousand come twice.
+    /// Datagrams duplicated, per thousand.
     pub twice: u16,
-    /// So many of a thousand take [`LinkQuality::LATE`] longer.
+    /// Datagrams delayed by up to [`LinkQuality::LATE`], per thousand.
     pub late: u16,
 }
 
 impl LinkQuality {
-    /// How late the late ones are at most: longer than any timer of loss detection waits.
+    /// Maximum extra delay of a late datagram: longer than any loss detection timer.
     pub const LATE: Duration = Duration::from_millis(300);
 
-    /// A network on a good day.
+    /// A healthy network.
     pub const CALM: LinkQuality =
         LinkQuality { delay: Duration::from_micros(300), jitter: Duration::from_millis(2), lost: 1, twice: 1, late: 0 };
 }
@@ -55,7 +55,7 @@ impl LinkQuality {
 #[derive(Clone)]
 pub struct Wire(Arc<Mutex<State>>);
 
-/// Number of a host's life: never used twice.
+/// Number of a host's boot (a "life"); never reused.
 type LifeNumber = u64;
 
 struct State {
@@ -66,27 +66,27 @@ struct State {
     names: BTreeMap<String, Vec<SocketAddr>>,
     hosts: BTreeMap<IpAddr, LifeNumber>,
     bound: BTreeMap<SocketAddr, Bound>,
-    /// What is under way, by where it goes and when it arrives.
+    /// Datagrams in flight, by destination and arrival time.
     mail: BTreeMap<SocketAddr, BTreeMap<(Instant, u64), Datagram>>,
-    /// At which number a life was cut.
+    /// The sequence number at which each boot was cut.
     cuts: BTreeMap<LifeNumber, u64>,
     counts: Counts,
     fingerprint: u64,
     next: u64,
 }
 
-/// What became of datagrams so far.
+/// Counts of datagrams by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Given to a socket.
     pub delivered: u64,
-    /// Lost as the quality of their link has it.
+    /// Dropped by their link's loss rate.
     pub lost: u64,
     /// Came twice.
     pub twice: u64,
     /// Were much later than others that were sent after them.
     pub late: u64,
-    /// Stayed away since the way was blocked.
+    /// Dropped because the link was blocked.
     pub blocked: u64,
 }
 
@@ -127,7 +127,7 @@ impl Wire {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A new life of a host; the one before is cut. Its sockets work until it is cut or the last of them is dropped.
+    /// Attaches a new boot of a host and cuts the previous one. Its sockets work until it is cut or the last of them is dropped.
     pub fn join(&self, host: IpAddr) -> Arc<Host> {
         let mut state = self.state();
         state.cut(host);
@@ -141,7 +141,7 @@ impl Wire {
         self.state().cut(host);
     }
 
-    /// From now on `host:port` has these addresses, in their order.
+    /// Makes `host:port` resolve to these addresses, in order.
     pub fn name(&self, address: &str, at: Vec<SocketAddr>) {
         self.state().names.insert(address.to_owned(), at);
     }
@@ -182,7 +182,7 @@ impl Wire {
         self.state().links.insert((from, to), quality);
     }
 
-    /// What became of datagrams so far.
+    /// Returns the counts of datagrams so far.
     pub fn counts(&self) -> Counts {
         self.state().counts
     }
@@ -220,7 +220,7 @@ impl State {
         put(late);
     }
 
-    /// One datagram leaves.
+    /// Sends one datagram.
     fn send(
         &mut self,
         now: Instant,
@@ -274,7 +274,7 @@ impl State {
         quality.delay + jitter
     }
 
-    /// What has arrived at an address by now, oldest first.
+    /// Takes the oldest datagram that has arrived at an address by `now`.
     fn arrived(&mut self, now: Instant, at: SocketAddr) -> Option<Datagram> {
         let waiting = self.mail.get_mut(&at)?;
         let first = waiting.first_entry()?;
@@ -293,7 +293,7 @@ impl State {
     }
 }
 
-/// One life of a host.
+/// A simulated host during one boot.
 pub struct Host {
     wire: Wire,
     address: IpAddr,

@@ -1,8 +1,7 @@
-//! Which nodes live.
+//! The failure detector.
 //!
-//! A pure machine (time is an argument) and the task around it. Each node tells each peer every 100 ms that it lives, in
-//! which life ([`BootId`]), and vouches for its arbiters and its disk: a node whose network answers while an arbiter is
-//! wedged or a flush hangs is as good as dead.
+//! A pure machine (time is an argument) and the task around it. Every 100 ms each node sends each peer a heartbeat with its [`BootId`] and
+//! the health of its arbiters and disk: a node whose network answers while an arbiter is wedged or a flush hangs is as good as dead.
 //!
 //! **Invariant:** late heartbeats of a boot id that was replaced by another change nothing. It is taken back only when it goes on
 //! while the other is silent: then that was a second process with this node's id.
@@ -29,24 +28,24 @@ use tokio::{
     time::{Instant, MissedTickBehavior},
 };
 
-/// How a peer is seen.
+/// The liveness of a peer, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Life {
-    /// The life it said it is in; `None` before its first heartbeat. A changed boot id means that the former life is dead, also
-    /// when the state is `Alive` before and after.
+    /// The peer's boot id; `None` before its first heartbeat. A change means that the former process is dead, even when the state is
+    /// `Alive` before and after.
     pub boot: Option<BootId>,
     /// Whether it can be counted on.
     pub state: State,
-    /// How often it was suspected so far: so a suspicion is seen also by who looks when it is over.
+    /// Number of suspicions so far, so that an observer also notices one that is already over.
     pub suspicions: u32,
 }
 
 /// Whether a peer can be counted on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Not heard of yet, and not for long.
+    /// No heartbeat yet, and the timeout has not passed.
     Unknown,
-    /// Heard of, and vouched for in full.
+    /// Heartbeats arrive and report healthy arbiters and disk.
     Alive,
     /// To be treated as dead.
     Suspected(Suspicion),
@@ -57,7 +56,7 @@ pub enum State {
 pub enum Suspicion {
     /// No heartbeat in time.
     Silent,
-    /// One of its arbiters made no progress.
+    /// The arbiter with this number made no progress.
     Arbiter(u16),
     /// Its oldest flush takes too long.
     Disk,
@@ -73,16 +72,16 @@ impl fmt::Display for Suspicion {
     }
 }
 
-/// When a peer is suspected.
+/// The heartbeat interval and the thresholds for suspicion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two heartbeats to each peer.
+    /// Interval between heartbeats to each peer.
     pub heartbeat: Duration,
-    /// Silence that makes suspect.
+    /// Silence after which a peer is suspected.
     pub suspicion: Duration,
-    /// Age of an arbiter's last progress that makes suspect.
+    /// Time without arbiter progress after which a peer is suspected.
     pub arbiter_age_max: Duration,
-    /// Age of an unfinished flush that makes suspect.
+    /// Age of an unfinished flush at which a peer is suspected.
     pub flush_age_max: Duration,
 }
 
@@ -93,7 +92,7 @@ impl Default for Timing {
     }
 }
 
-/// What a node says of its own parts.
+/// A node's health report on its arbiters and disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vouched {
     /// For each arbiter, the time since it last made progress.
@@ -102,15 +101,15 @@ pub struct Vouched {
     pub flush: Option<Duration>,
 }
 
-/// Asked before each heartbeat, on the detector's thread; must not wait.
+/// Source of the health report. Called before each heartbeat, on the detector's thread; must not block.
 pub type Vouch = Arc<dyn Fn() -> Vouched + Send + Sync>;
 
 /// One heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Beat {
-    /// The sender's life.
+    /// The sender's boot id.
     pub boot: BootId,
-    /// What it vouches for.
+    /// The sender's health report.
     pub vouched: Vouched,
 }
 
@@ -147,43 +146,43 @@ impl Beat {
     }
 }
 
-/// What happens to the machine.
+/// An input to the detector's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The peers are now these.
     Peers(BTreeSet<NodeId>),
     /// A heartbeat came.
     Heard {
-        /// From whom.
+        /// The sender.
         from: NodeId,
-        /// What it said.
+        /// The heartbeat.
         beat: Beat,
     },
     /// The heartbeat interval has passed.
     Tick,
 }
 
-/// What the shell is to do.
+/// An action for the detector's task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Send a heartbeat to this peer.
     Beat(NodeId),
     /// The view of the peers has changed: publish it.
     Publish,
-    /// A life ended or is suspected: all that is expected of it fails now.
+    /// A peer restarted or is suspected: fail all pending calls to it.
     Forsake(NodeId, Ended),
 }
 
-/// How a life ended.
+/// The reason for giving up on a peer's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
     /// It is suspected and may come back.
     Suspected(Suspicion),
-    /// Another life of the node said hello.
+    /// Another boot of the node was heard.
     Replaced(BootId),
 }
 
-/// The detector's rules.
+/// The detector's state machine.
 pub struct Machine {
     timing: Timing,
     peers: BTreeMap<NodeId, Seen>,
@@ -193,9 +192,9 @@ pub struct Machine {
 struct Seen {
     life: Life,
     heard: Instant,
-    /// Lives that were replaced, latest last.
+    /// Boots that were replaced, latest last.
     dead: Vec<BootId>,
-    /// The one of them that was heard last, since when, and when last.
+    /// The replaced boot that was heard most recently, with the first and last time of its current run of heartbeats.
     former: Option<(BootId, Instant, Instant)>,
 }
 
@@ -206,7 +205,7 @@ impl Seen {
         self.life.state = State::Suspected(why);
     }
 
-    /// Whether a life that was replaced goes on, and the one that took its place does not.
+    /// Whether a replaced boot keeps sending heartbeats while its successor is silent.
     fn outlives(&mut self, now: Instant, boot: BootId, suspicion: Duration) -> bool {
         let goes_on = |(of, _, last): &(BootId, Instant, Instant)| *of == boot && now - *last < suspicion;
         let since = self.former.filter(goes_on).map_or(now, |(_, since, _)| since);
@@ -215,7 +214,7 @@ impl Seen {
     }
 }
 
-/// Replaced lives remembered per peer: a heartbeat of a life older than that is long gone from every buffer.
+/// Replaced boots remembered per peer: heartbeats of older ones are long gone from every buffer.
 const DEAD_KEPT: usize = 8;
 
 impl Machine {
@@ -316,14 +315,14 @@ fn judge(timing: &Timing, vouched: &Vouched) -> Option<Suspicion> {
     vouched.flush.is_some_and(|age| age > timing.flush_age_max).then_some(Suspicion::Disk)
 }
 
-/// How a detector is started.
+/// Settings of a detector.
 #[derive(Clone)]
 pub struct Options {
-    /// This node's life.
+    /// This node's boot id.
     pub boot: BootId,
-    /// When a peer is suspected.
+    /// The heartbeat interval and the thresholds for suspicion.
     pub timing: Timing,
-    /// What this node vouches for.
+    /// Source of this node's health report.
     pub vouch: Vouch,
 }
 
@@ -352,12 +351,12 @@ impl Detector {
         Ok(Detector { peers: Arc::new(peers), lives })
     }
 
-    /// Whom to watch.
+    /// Sets the peers to monitor.
     pub fn set_peers(&self, peers: BTreeSet<NodeId>) {
         self.peers.send_replace(peers);
     }
 
-    /// How all peers are seen.
+    /// Subscribes to the liveness of all peers.
     pub fn liveness(&self) -> watch::Receiver<BTreeMap<NodeId, Life>> {
         self.lives.clone()
     }
@@ -384,7 +383,7 @@ struct Task {
 }
 
 impl Task {
-    /// Ends when nobody has the detector any more.
+    /// Runs until the last `Detector` handle is dropped.
     async fn run(
         mut self,
         mut peers: watch::Receiver<BTreeSet<NodeId>>,
@@ -449,8 +448,7 @@ impl Task {
     }
 }
 
-/// The fuzz target of heartbeats. Promises: what decodes encodes to no more bytes, and those decode to the same; the machine takes
-/// it, and knows the sender's life by it.
+/// Fuzzes heartbeats. Checks that a decoded one round-trips without growing, and that the machine learns the sender's boot id from it.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
     // In two parts: a number may lie across them.
@@ -471,7 +469,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     assert_eq!(machine.lives()[&from].boot, Some(boot));
 }
 
-/// Inputs to begin with.
+/// Returns seed inputs for the fuzzer.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
     let ms = Duration::from_millis;

@@ -10,7 +10,7 @@ pub mod tls;
 use crate::{BootId, NodeId, Payload};
 use std::{fmt, sync::Arc};
 
-/// Which connection of a peer a message takes. They never wait for each other.
+/// The connection to a peer that a message takes. Lanes never block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
     /// Heartbeats, votes, the detector: small, never behind bulk.
@@ -44,7 +44,7 @@ impl fmt::Display for Lane {
 pub trait Network: Send + Sync + 'static {
     /// Sends; `key` chooses the stream within the lane (groups hash on it).
     fn send(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError>;
-    /// Where peers are. Called at start and when the cluster changes; a peer that is left out is disconnected.
+    /// Sets the peers' addresses. Called at start and when the cluster changes; a peer that is left out is disconnected.
     fn set_peers(&self, peers: Vec<Peer>);
     /// Registers the receiver; called once, before the first `set_peers`.
     fn set_inbox(&self, inbox: Arc<dyn Inbox>);
@@ -56,7 +56,7 @@ pub trait Network: Send + Sync + 'static {
 /// A peer's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Who.
+    /// The peer.
     pub node: NodeId,
     /// `host:port` of its data and bulk connections.
     pub address: String,
@@ -64,15 +64,15 @@ pub struct Peer {
     pub control_address: String,
 }
 
-/// What arrives. Called on the network's own thread: implementations hand over at once and never wait.
+/// The receiver of messages and connection events. Called on the network's thread: implementations hand over at once and never wait.
 pub trait Inbox: Send + Sync + 'static {
-    /// A message of an identified peer; `boot` is the life it said in HELLO.
+    /// Delivers a message from an identified peer; `boot` is the boot id from its HELLO.
     fn message(&self, from: NodeId, boot: BootId, lane: Lane, message: Payload);
     /// The lane is connected in both directions, so that what is asked now can be answered. Not called again before a `down`.
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);
     /// The lane to or from that peer broke: answers that were expected over it will not come.
     fn down(&self, peer: NodeId, lane: Lane);
-    /// A message was taken for a connection that then was not to be had: the peer hears no `down`, and may wait for it.
+    /// Reports a message that was queued for a connection that never came up: the peer gets no `down`, and may be waiting for it.
     fn lost(&self, _peer: NodeId, _lane: Lane, _message: &Payload) {}
 }
 
@@ -82,19 +82,19 @@ pub enum SendError {
     /// Not in the list of peers.
     #[error("node {node} is not a peer")]
     UnknownPeer {
-        /// Who.
+        /// The peer.
         node: NodeId,
     },
     /// No connection now; the dialler keeps trying.
     #[error("node {node} is not connected")]
     NotConnected {
-        /// Who.
+        /// The peer.
         node: NodeId,
     },
     /// The bytes that wait for this peer and lane are at their limit.
     #[error("{waiting} bytes wait for node {node}, limit {limit}")]
     Full {
-        /// Who.
+        /// The peer.
         node: NodeId,
         /// Bytes that wait.
         waiting: usize,
@@ -104,9 +104,9 @@ pub enum SendError {
     /// No message of this lane may be so large: it never leaves.
     #[error("a message of {bytes} bytes for node {node}, limit {limit}")]
     TooLarge {
-        /// Who.
+        /// The peer.
         node: NodeId,
-        /// Its bytes.
+        /// The message's size.
         bytes: usize,
         /// The limit.
         limit: usize,

@@ -7,7 +7,7 @@
 //! **Invariant:** each call ends once: by its answer, by its deadline, or by the loss of the lane; nothing waits for ever.
 //! **Invariant:** a call whose answer could not be sent ends as soon as there is a way back, not at its deadline: a lane may have
 //! lost the connection in one direction only.
-//! **Invariant:** ids begin at a random number per process, so that an answer to a former life never matches a call of this one.
+//! **Invariant:** ids begin at a random number per process, so that an answer to a former boot never matches a call of this one.
 //! Not here: retries (the caller knows what may be repeated) and identity (`from` is the connection's).
 //!
 //! ```text
@@ -45,16 +45,16 @@ pub const BROKER: u8 = 6;
 
 /// Bytes in front of each body.
 pub const HEADER_BYTES: usize = 20;
-/// Callers of one peer and lane that are told later that there will be no answer.
+/// Lost answers remembered per peer and lane, to notify their callers later.
 const OWED_MAX: usize = 4096;
 
-/// What answers the calls of one service. Called on the network's thread: hands over at once and never waits.
+/// The handler of one service's calls. Called on the network's thread: hands over at once and never waits.
 pub trait Service: Send + Sync + 'static {
-    /// A message from an identified node. For a one-way message `answer` leads nowhere.
+    /// Handles a message from an identified node. For a one-way message `answer` is discarded.
     fn call(&self, from: NodeId, body: Payload, answer: Answer);
 }
 
-/// Who is told of lanes that come and go. Called on the network's thread.
+/// A listener for lanes going up and down. Called on the network's thread.
 pub trait Observer: Send + Sync + 'static {
     /// See [`Inbox::up`].
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);
@@ -71,31 +71,31 @@ pub enum CallError {
     /// The connection broke, or the peer is suspected.
     #[error("the {lane} connection to node {node} broke before the answer")]
     Down {
-        /// Who was asked.
+        /// The called node.
         node: NodeId,
-        /// On which lane.
+        /// The lane.
         lane: Lane,
     },
     /// No answer in time.
     #[error("node {node} did not answer within {} ms", after.as_millis())]
     TimedOut {
-        /// Who was asked.
+        /// The called node.
         node: NodeId,
         /// The call's deadline.
         after: Duration,
     },
-    /// The peer's service dropped the request: what it was for is gone there.
+    /// The peer's service dropped the request: its target is gone there.
     #[error("node {node} dropped the request")]
     Dropped {
-        /// Who was asked.
+        /// The called node.
         node: NodeId,
     },
     /// The peer has no such service (yet).
     #[error("node {node} does not serve {service}")]
     NotServed {
-        /// Who was asked.
+        /// The called node.
         node: NodeId,
-        /// Which service.
+        /// The service.
         service: u8,
     },
 }
@@ -125,8 +125,8 @@ struct Shared {
     network: Arc<dyn Network>,
     next_id: AtomicU64,
     pending: Mutex<BTreeMap<(NodeId, Lane), BTreeMap<u64, Outcome>>>,
-    /// Calls to us whose answer found no connection, the newest: the callers, whose way to us may stand, would wait for
-    /// their deadline. They are told when there is a way back.
+    /// The newest incoming calls whose answer could not be sent. Their callers may still be connected to us and would wait for their
+    /// deadline, so they are notified when the lane is back.
     owed: Mutex<BTreeMap<(NodeId, Lane), VecDeque<Header>>>,
     services: ArcSwap<BTreeMap<u8, Arc<dyn Service>>>,
     observers: ArcSwap<Vec<Arc<dyn Observer>>>,
@@ -163,7 +163,7 @@ impl Rpc {
         &self.shared.network
     }
 
-    /// Asks; the message leaves now, the future waits for the answer. Dropping the future forgets the call.
+    /// Sends a request now; the future waits for the answer. Dropping the future forgets the call.
     pub fn call(
         &self,
         to: NodeId,
@@ -177,7 +177,7 @@ impl Rpc {
         async move { called?.await }
     }
 
-    /// The same, for who wants to know at once whether the message left.
+    /// Sends a request like `call`, but reports at once whether the network took it.
     ///
     /// # Errors
     /// When the network did not take it.
@@ -222,7 +222,7 @@ impl Rpc {
         });
     }
 
-    /// Adds one who is told of lanes.
+    /// Registers an observer of lanes.
     pub fn observe(&self, observer: Arc<dyn Observer>) {
         self.shared.observers.rcu(|observers| {
             let mut observers = Vec::clone(observers);
@@ -258,7 +258,7 @@ impl Rpc {
     }
 }
 
-/// A call's place in the table, given back when the caller stops waiting.
+/// Guard of a call's entry in the pending table; removes it when the caller stops waiting.
 struct Pending {
     shared: Arc<Shared>,
     at: (NodeId, Lane),
@@ -297,7 +297,7 @@ impl Shared {
         self.owed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The answer to `header` was not taken.
+    /// Tells the caller that the answer to `header` was lost, now or when the lane is back.
     fn owe(&self, to: NodeId, lane: Lane, header: Header) {
         // What says so itself is no other loss.
         self.answers_lost.fetch_add(u64::from(header.kind != Kind::Dropped), Relaxed);
@@ -356,7 +356,7 @@ impl Shared {
     }
 }
 
-/// The network's end: it must not keep the node alive.
+/// The network's inbox. Holds a weak reference, since it must not keep the node alive.
 struct Receiver(Weak<Shared>);
 
 impl Inbox for Receiver {
@@ -390,7 +390,7 @@ impl Inbox for Receiver {
     }
 }
 
-/// The slot of one request. Dropped unused, it tells the caller that nobody will answer.
+/// The reply slot of one request. Dropped unused, it tells the caller that no answer will come.
 #[derive(Debug)]
 pub struct Answer {
     route: Option<Route>,
@@ -403,7 +403,7 @@ impl Answer {
         Answer { route: None, boot: None }
     }
 
-    /// The life of the node that asked, as it said it when it connected.
+    /// Returns the boot id that the caller gave when it connected.
     pub fn boot(&self) -> Option<BootId> {
         self.boot
     }
@@ -413,7 +413,7 @@ impl Answer {
         self.route.is_some()
     }
 
-    /// Answers.
+    /// Sends the answer.
     pub fn send(mut self, body: Payload) {
         if let Some(route) = self.route.take() {
             route.send(Kind::Answer, &body);
@@ -496,7 +496,7 @@ impl Header {
     }
 }
 
-/// What follows the first `skip` bytes, shared.
+/// Returns the message without its first `skip` bytes; nothing is copied.
 fn behind(message: &Payload, mut skip: usize) -> Payload {
     let parts = message.parts().iter().filter_map(|part| {
         let cut = skip.min(part.len());
@@ -506,7 +506,7 @@ fn behind(message: &Payload, mut skip: usize) -> Payload {
     Payload::new(parts.collect::<Vec<Bytes>>())
 }
 
-/// The fuzz target of headers. Promises: what splits joins to bytes that split to the same.
+/// Fuzzes headers. Checks that a split message can be joined and split again with the same result.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
     // In two parts: a header may lie across them.
@@ -517,7 +517,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     assert_eq!(Header::split(&header.before(&body)), Some((header, body)));
 }
 
-/// Inputs to begin with.
+/// Returns seed inputs for the fuzzer.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
     let kinds = [Kind::Call, Kind::Tell, Kind::Answer, Kind::Dropped, Kind::NotServed];

@@ -9,8 +9,8 @@ use std::{
     path::Path,
 };
 
-/// Makes the next read of each file of each node's data directory a read of its disk. What is not written yet is synced first:
-/// only clean pages can be forgotten.
+/// Evicts all files of the nodes' data directories from the page cache. Files are synced first, since only clean pages can
+/// be evicted.
 pub(super) fn forget(cluster: &ClusterFile) -> anyhow::Result<()> {
     anyhow::ensure!(
         cluster.from_dev,

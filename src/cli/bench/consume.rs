@@ -54,7 +54,7 @@ struct Read {
     cold: bool,
     first_read_mb_per_s: f64,
     second_read_mb_per_s: f64,
-    /// The disk alone, right before.
+    /// The raw disk's latency, probed just before.
     disk: Probe,
 }
 
@@ -68,13 +68,13 @@ struct Latency {
     /// The wake-up of a parked fetch: from the producer's acknowledgement to the consumer's hand; 0 where the record was there
     /// before the acknowledgement.
     wake_up: Quantiles,
-    /// How many were there before it.
+    /// The number of records that arrived before their acknowledgement.
     before_ack: u64,
-    /// The disk alone, right before.
+    /// The raw disk's latency, probed just before.
     disk: Probe,
 }
 
-/// Milliseconds.
+/// Latency quantiles, in milliseconds.
 #[derive(Serialize)]
 struct Quantiles {
     p50_ms: f64,
@@ -98,7 +98,7 @@ impl Quantiles {
 
 /// Most that may be asked for: a terabyte.
 const MEGABYTES_MAX: u64 = 1 << 20;
-/// Until the consumer has found its partitions and its first fetch is parked.
+/// The time allowed for the consumer to find its partitions and park its first fetch.
 const TO_PARK: Duration = Duration::from_millis(200);
 /// Longest wait for a record that was acknowledged.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -183,7 +183,7 @@ async fn write(client: &Client, topic: &TopicName, args: &Args) -> anyhow::Resul
     Ok(took)
 }
 
-/// What was read, of values alone, and in which time.
+/// The volume of values read, and the time it took.
 struct Volume {
     megabytes: f64,
     time: Duration,

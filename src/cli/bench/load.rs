@@ -22,7 +22,7 @@ pub(super) struct Figures {
     pub(super) p999_ms: f64,
     pub(super) max_ms: f64,
     pub(super) errors: u64,
-    /// Why the first of them.
+    /// The first error's message.
     #[serde(skip)]
     pub(super) first_error: Option<String>,
     pub(super) gap_ms: f64,
@@ -41,12 +41,12 @@ pub(super) struct Figures {
     /// Bytes of records in a batch, on the average.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) batch_bytes: Option<f64>,
-    /// The disk alone, right before.
+    /// The raw disk's latency, probed just before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) disk: Option<Probe>,
 }
 
-/// What is loaded, for the figures.
+/// The parameters of a load, reported with its figures.
 #[derive(Clone)]
 pub(super) struct Shape {
     pub(super) peer: String,
@@ -71,7 +71,7 @@ impl Tally {
     }
 }
 
-/// A sender whose record failed waits so long: what is refused at once keeps neither the others nor a signal from being heard.
+/// A sender's pause after a failure, so that immediate refusals starve neither other senders nor signal handling.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 
 /// Runs `send(task)` from `shape.inflight` tasks for `warm + measure`; what ends in the warm-up or later is not counted, but for

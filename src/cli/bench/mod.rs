@@ -115,7 +115,7 @@ const INFLIGHT_MAX: u64 = 1_000_000;
 /// Longest load that may be asked for.
 const SECONDS_MAX: u64 = 7 * 24 * 3_600;
 
-/// From 1 on: nothing has no figures.
+/// Builds a parser for `1..=most`; zero would leave nothing to measure.
 fn up_to(most: u64) -> clap::builder::RangedU64ValueParser<usize> {
     clap::builder::RangedU64ValueParser::new().range(1..=most)
 }
@@ -124,7 +124,7 @@ fn up_to(most: u64) -> clap::builder::RangedU64ValueParser<usize> {
 const BATCH_BYTES: usize = 256 << 10;
 /// Longer than any batch takes to fill.
 const UNTIL_FULL: Duration = Duration::from_secs(30);
-/// What a record takes in the producer's buffer beside its bytes, at most.
+/// An upper bound on a record's overhead in the producer's buffer.
 const RECORD_BOOKKEEPING: usize = 256;
 
 impl ProduceArgs {
@@ -193,7 +193,7 @@ async fn remove(admin: &Admin, name: &TopicName) -> anyhow::Result<()> {
     }
 }
 
-/// What was measured before the load.
+/// Measurements taken before the load.
 struct Before {
     disk: Probe,
     /// Memory of the largest node, where it is known.
@@ -305,7 +305,7 @@ fn print(
     Ok(())
 }
 
-/// Says what failed: the figures are of the rest.
+/// Reports failed records, which the figures leave out, and returns the exit code.
 fn verdict(rows: &[Figures]) -> ExitCode {
     let Some(first) = rows.iter().find_map(|row| row.first_error.as_ref()) else { return ExitCode::SUCCESS };
     let failed = output::counted(rows.iter().map(|row| row.errors).sum(), "record");

@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// What the disk does alone.
+/// The raw disk's append latency.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Probe {
     /// Where it was measured; unknown in lines of other brokers.
@@ -16,7 +16,7 @@ pub(super) struct Probe {
     pub(super) directory: Option<PathBuf>,
     /// Median of one append and its `fdatasync`, milliseconds.
     pub(super) p50_ms: f64,
-    /// 99 of 100 are faster.
+    /// The 99th percentile, in milliseconds.
     pub(super) p99_ms: f64,
 }
 

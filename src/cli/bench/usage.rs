@@ -1,4 +1,4 @@
-//! What the processes of a local cluster use, as the system counts it. Only on Linux, and only where the cluster file knows
+//! CPU and memory usage of a local cluster's processes. Only on Linux, and only if the cluster file has
 //! the process ids (`dev.toml` does).
 
 use crate::cli::ClusterFile;
@@ -14,12 +14,12 @@ const TICKS_PER_SECOND: f64 = 100.0;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Usage {
     cpu_s: f64,
-    /// Of the largest node.
+    /// The resident memory of the largest node.
     pub(super) node_rss_mb: f64,
 }
 
 impl Usage {
-    /// `None` where it cannot be known.
+    /// Samples the current usage; `None` if it is unavailable.
     pub(super) fn now(cluster: &ClusterFile) -> Option<Self> {
         let pids: Option<Vec<u32>> = cluster.nodes.iter().map(|node| node.pid).collect();
         let pids = pids.filter(|pids| !pids.is_empty())?;

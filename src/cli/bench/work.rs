@@ -1,4 +1,4 @@
-//! Jobs per second: a record is produced, given to a worker, and done before the next one of its place comes.
+//! Jobs per second: each sender produces a record and waits until a worker has completed it before sending the next.
 
 use super::{Bed, INFLIGHT_MAX, SECONDS_MAX, Usage, load, load::Shape, on_bed, up_to};
 use crate::{
@@ -55,7 +55,7 @@ pub(in crate::cli) struct Args {
     warm: u64,
 }
 
-/// Who waits for a record to be done, and since when it is on its way.
+/// The records in flight, each with its start time and the sender waiting for its completion.
 type Waiting = Rc<RefCell<BTreeMap<u64, (Instant, oneshot::Sender<()>)>>>;
 
 /// Figures of whole jobs, with the 50th and 99th percentile of their parts.

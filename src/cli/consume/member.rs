@@ -1,4 +1,4 @@
-//! Reading as a member of a group: where it goes on, and what is said of that before the first record.
+//! Reading as a member of a group: the position at which it resumes, and the notices about that before the first record.
 
 use super::{Args, READING_MAX, check_range};
 use crate::{
@@ -55,8 +55,8 @@ async fn known(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<GroupD
     }
 }
 
-/// `--from` of a group that is there holds where it has read nothing yet; elsewhere it goes on where it stopped, which is said.
-/// Says whether the group was moved.
+/// Applies `--from` to partitions that an existing group has not read yet; elsewhere it resumes, and the user is told so.
+/// Returns whether the group was moved.
 async fn begin_at(
     admin: &Admin,
     args: &Args,

@@ -21,10 +21,10 @@ pub(super) struct Form {
     pub(super) separator: Option<Separator>,
 }
 
-/// Records to be printed, and who waits for that.
+/// Records to be printed, and the channel for the result.
 type Job = (Arc<[Delivery]>, oneshot::Sender<io::Result<()>>);
 
-/// Where records go to be printed.
+/// A handle to the printing thread.
 pub(super) struct Printer {
     jobs: mpsc::Sender<Job>,
 }
@@ -58,7 +58,7 @@ impl Form {
         out.flush()
     }
 
-    /// Files and pipes get the exact bytes, a terminal what it does not obey.
+    /// Prints a record: exact bytes to files and pipes, with control characters escaped to a terminal.
     fn print(&self, out: &mut impl Write, terminal: bool, record: &Delivery) -> io::Result<()> {
         if self.output == Output::Json {
             serde_json::to_writer(&mut *out, &Consumed::from(record)).map_err(io::Error::from)?;

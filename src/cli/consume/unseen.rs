@@ -1,4 +1,4 @@
-//! What a reader may not have seen when it ends: a pipe takes lines that nobody reads any more.
+//! Tracking of records that were printed into a pipe, but that its reader may not have seen when it ends.
 
 use crate::{cli::output::Output, client::Delivery};
 use std::{collections::VecDeque, sync::Arc};
@@ -38,7 +38,7 @@ impl Unseen {
     }
 }
 
-/// Never more than what was printed of it.
+/// Returns a lower bound on a record's printed size.
 fn len(record: &Delivery, output: Output) -> usize {
     let value = record.value.as_ref().map_or(0, |value| value.len()) + 1;
     if output == Output::Json { value + JSON_BYTES } else { value }

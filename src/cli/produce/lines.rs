@@ -1,5 +1,5 @@
-//! Lines of a file or of stdin, as people save them: a byte order mark, the line ends of Windows and UTF-16 give the same lines
-//! as a clean file. What only looks like these goes out as it is, and `--raw` keeps every byte.
+//! Line reading from a file or stdin: a byte order mark, Windows line ends and UTF-16 give the same lines as a clean file.
+//! Data that only resembles these passes unchanged, and `--raw` keeps every byte.
 
 use bytes::Bytes;
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
@@ -11,21 +11,21 @@ const READ_BYTES: usize = 1 << 20;
 /// Longest line that is read: far longer than any record may be, and a bound on what is held of input without lines.
 pub(super) const LINE_BYTES_MAX: usize = 64 << 20;
 const _: () = assert!(LINE_BYTES_MAX > crate::limits::BATCH_BYTES_MAX as usize && LINE_BYTES_MAX > READ_BYTES);
-/// What is looked at of a file that begins with the mark of UTF-16.
+/// The number of bytes inspected in a file that begins with a UTF-16 byte order mark.
 const LOOK_BYTES: usize = 4_096;
 
-/// What was read.
+/// An item read from the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Input {
     /// A line without its end.
     Line(Bytes),
     /// A line that is longer than [`LINE_BYTES_MAX`]; it is passed over.
     TooLong,
-    /// How lines are read from here on, where that changes bytes.
+    /// A notice for the user about a conversion that applies from here on.
     Note(&'static str),
 }
 
-/// What the file's first line says of its line ends.
+/// The style of line ends, as detected from the first line.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ends {
     Unknown,
@@ -70,7 +70,7 @@ impl<R: Read> Lines<R> {
         Self { input: BufReader::with_capacity(READ_BYTES, input), ends, skipping: false, note }
     }
 
-    /// What can be had without waiting for more, at least one line; empty at the end.
+    /// Returns the lines available without waiting, at least one; empty at the end of input.
     pub(super) fn next(&mut self) -> io::Result<Vec<Input>> {
         let mut lines: Vec<_> = self.note.take().map(Input::Note).into_iter().collect();
         if std::mem::take(&mut self.skipping) {

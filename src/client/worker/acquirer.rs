@@ -25,13 +25,13 @@ use tokio::{sync::mpsc, time::Instant};
 const RECORDS_MAX: usize = 1_000;
 /// How long a leader may wait before it says that there is nothing.
 const RING_WAIT: Duration = Duration::from_secs(30);
-/// What an answer may take beyond that.
+/// The time that an answer may take beyond the requested wait.
 const ANSWER_SLACK: Duration = Duration::from_secs(5);
 /// How long a node is left alone that does not answer, or refuses.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often it is asked whether a topic has more partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
-/// What became of a record is told for so long at least.
+/// The minimum time for which sending a verdict is retried.
 const PATIENCE_MIN: Duration = Duration::from_secs(30);
 
 type Routes = BTreeMap<NodeId, BTreeMap<TopicPartition, Route>>;
@@ -233,7 +233,7 @@ impl Acquirer {
         self.rings.push(Box::pin(async move { (node, hears.await.unwrap_or(Err(RequestError::Closed))) }));
     }
 
-    /// What a node says of its partitions; refusals are seen to.
+    /// Extracts a node's answer about its partitions, and handles refusals.
     fn said<'f>(&mut self, node: NodeId, frame: &'f Frame) -> Result<&'f Acquired, WorkError> {
         let Message::Acquired(acquired) = &frame.message else {
             return Err(unexpected(&format!("node {node}"), "Acquire", &frame.message).into());
@@ -348,7 +348,7 @@ fn size(record: &Record) -> usize {
     len(&record.key) + len(&record.value) + headers
 }
 
-/// The records of some batches by offset, each with the epoch of its leader. What does not decode is left out.
+/// Decodes batches into records by offset, each with its leader's epoch. Undecodable data is left out.
 fn read(part: Bytes) -> BTreeMap<u64, (Record, u64)> {
     let mut records = BTreeMap::new();
     for batch in batch::split_trusted(part).map_while(Result::ok) {

@@ -27,7 +27,7 @@ pub enum WorkError {
     /// There is no such queue.
     #[error("{}there is no queue {group}", topic.as_ref().map(|topic| format!("in topic {topic} ")).unwrap_or_default())]
     NoQueue {
-        /// Whose queue.
+        /// The group that owns the queue.
         group: GroupName,
         /// The topic that was named.
         topic: Option<TopicName>,
@@ -58,7 +58,7 @@ pub enum WorkError {
 }
 
 impl WorkError {
-    /// What a question to the cluster said.
+    /// Converts the error of an administrative request.
     pub(in crate::client) fn asked(error: AdminError) -> Self {
         match error {
             AdminError::Lookup(error) => Self::Lookup(error),

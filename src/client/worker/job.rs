@@ -16,7 +16,7 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// A record to be worked on. Its lease is renewed for as long as this lives. One that is dropped goes back at once, and the attempt
+/// A record to be worked on. Its lease is renewed for as long as this lives. A dropped job goes back at once, and the attempt
 /// counts.
 #[must_use = "a job that is dropped goes to another worker"]
 pub struct Job {
@@ -64,7 +64,7 @@ impl Job {
     }
 }
 
-/// What a job has of the broker.
+/// A job's lease on its record.
 pub(super) struct Hold {
     pub(super) partition: TopicPartition,
     pub(super) lease: Lease,

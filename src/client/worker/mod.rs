@@ -67,7 +67,7 @@ impl fmt::Debug for Worker {
     }
 }
 
-/// What a worker's tasks share.
+/// State shared by a worker's tasks.
 struct Shared {
     inner: Arc<Inner>,
     group: GroupName,
@@ -247,7 +247,7 @@ impl Shared {
         held.values().filter_map(end).min()
     }
 
-    /// Whoever has the record hears of it. It may have been given to this worker again, by another lease.
+    /// Drops a lease and notifies the job that holds it. This worker may have got the record again under another lease.
     fn let_go(&self, partition: TopicPartition, lease: &crate::api::Lease) {
         let (mut held, record) = (lock(&self.held), (partition, lease.first));
         if held.get(&record).is_some_and(|held| held.lease.lease == lease.lease) {

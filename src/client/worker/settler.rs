@@ -37,7 +37,7 @@ const RENEW_AGAIN: Duration = Duration::from_millis(200);
 /// A lease is renewed so often before it ends.
 const RENEWALS: u32 = 3;
 
-/// What became of a record.
+/// A verdict on a record, to be sent to its partition.
 pub(super) struct Settling {
     pub(super) partition: TopicPartition,
     pub(super) lease: Lease,

@@ -1,4 +1,4 @@
-//! One group and its members.
+//! A consumer group of Kafka's classic protocol, and its members.
 
 use super::{Description, GATHER, Join, Joined, Member as Described, Overview, Reply, Sync, Synced, Who, Wrong};
 use crate::{limits, types::GroupName};
@@ -15,12 +15,12 @@ const PROTOCOLS_MAX: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Empty,
-    /// Waits for members to join, until then at the latest. The first ones wait for others.
+    /// Waits for members to join, at most until `until`. With `is_gathering`, the first members wait for more to arrive.
     Preparing {
         until: Instant,
         is_gathering: bool,
     },
-    /// Waits for the leader's assignment, until then at the latest.
+    /// Waits for the leader's assignment, at most until `until`.
     Completing {
         until: Instant,
     },
@@ -35,11 +35,11 @@ struct Member {
     rebalance: Duration,
     protocols: Vec<(String, Bytes)>,
     assignment: Bytes,
-    /// It waits for the next generation.
+    /// The pending reply to its join, sent with the next generation.
     joining: Option<Reply<Joined>>,
-    /// It waits for its assignment.
+    /// The pending reply to its sync, sent with its assignment.
     syncing: Option<Reply<Synced>>,
-    /// Its silence is too long then.
+    /// The deadline of its session.
     expires: Instant,
 }
 
@@ -51,7 +51,7 @@ impl Member {
         fixed + named + said + self.assignment.len()
     }
 
-    /// Who waits for an answer is not silent.
+    /// Returns the session's deadline; a member that is waiting for a reply does not expire.
     fn expires(&self) -> Option<Instant> {
         (self.joining.is_none() && self.syncing.is_none()).then_some(self.expires)
     }
@@ -72,7 +72,7 @@ pub(super) struct Group {
     protocol: String,
     leader: String,
     members: BTreeMap<String, Member>,
-    /// Ids that were given out and have not joined, each until when.
+    /// Member ids that were given out and have not joined yet, with their deadlines.
     pending: BTreeMap<String, Instant>,
     instances: BTreeMap<String, String>,
     begun: Instant,
@@ -152,7 +152,7 @@ impl Group {
         }
     }
 
-    /// It has a protocol that all others know, too.
+    /// Whether the joining member supports a protocol that all other members support.
     fn can_join(&self, join: &Join) -> bool {
         let others = || {
             self.members.iter().filter(|(id, member)| {
@@ -164,7 +164,7 @@ impl Group {
         is_same_kind && join.protocols.iter().any(is_common)
     }
 
-    /// A member with what it says of itself.
+    /// Inserts or updates a member from its join request.
     fn take(&mut self, id: String, join: Join, now: Instant, reply: Reply<Joined>) {
         let Join { instance, client, host, session, rebalance, kind, protocols, .. } = join;
         if self.members.is_empty() {
@@ -184,7 +184,7 @@ impl Group {
         self.members.insert(id, member);
     }
 
-    /// A member that is known joins again: for news, or because it missed an answer.
+    /// Handles a known member's rejoin, sent because something changed or it missed a reply.
     fn join_again(&mut self, join: Join, now: Instant, reply: Reply<Joined>) {
         let id = join.member.clone();
         let is_news = self.members[&id].protocols != join.protocols;
@@ -198,7 +198,7 @@ impl Group {
         }
     }
 
-    /// A program with a name that stays is back under another id: it goes on with what it had.
+    /// Replaces a static member that is back under a new id; it keeps its assignment.
     fn replace(&mut self, before: &str, join: Join, now: Instant, reply: Reply<Joined>) {
         let (id, may_skip) = (join.fresh.clone(), join.may_skip);
         let Some(mut old) = self.members.remove(before) else { return reply.answer(Ok(Err(Wrong::UnknownMember))) };
@@ -227,7 +227,7 @@ impl Group {
         }
     }
 
-    /// Tells a member of the generation that is there.
+    /// Answers a member's join with the current generation.
     fn tell(&mut self, id: &str, now: Instant, skip_assignment: bool) {
         let members = if self.leader == id { self.all() } else { Vec::new() };
         let joined = Joined {
@@ -252,7 +252,7 @@ impl Group {
         self.members.iter().map(said).collect()
     }
 
-    /// The members are to join again.
+    /// Starts a rebalance, in which the members must join again.
     fn prepare(&mut self, now: Instant) {
         let longest = self.members.values().map(|member| member.rebalance).max().unwrap_or_default();
         self.state = match self.state {
@@ -307,7 +307,7 @@ impl Group {
         ids.iter().for_each(|id| self.tell(id, now, false));
     }
 
-    /// Of the protocols that all know, the one that most members like best.
+    /// Picks the protocol that most members prefer, among those that all support.
     fn vote(&self) -> String {
         let all = self
             .members
@@ -322,7 +322,7 @@ impl Group {
         votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(name, _)| name.to_owned()).unwrap_or_default()
     }
 
-    /// The member that speaks, if it is one of this generation.
+    /// Returns the requesting member if it belongs to this generation.
     fn check(&mut self, who: &Who) -> Result<&mut Member, Wrong> {
         let of_instance = who.instance.as_ref().map(|instance| self.instances.get(instance));
         match of_instance {
@@ -419,7 +419,7 @@ impl Group {
         }
     }
 
-    /// Takes out who was silent for too long, and who has held up the others: a leader that only says that it is alive, say.
+    /// Removes members that timed out or hold up the rebalance, such as a leader that only sends heartbeats.
     pub(super) fn expire(&mut self, now: Instant) {
         self.pending.retain(|_, until| *until > now);
         let is_over = matches!(self.state, State::Completing { until } if until <= now);
@@ -438,7 +438,7 @@ impl Group {
         self.members.values_mut().for_each(|member| member.expires = member.expires.max(now + member.session));
     }
 
-    /// Everybody is told that the protocol does not fit.
+    /// Answers all waiting members with `InconsistentProtocol`.
     pub(super) fn dismiss(self) {
         for member in self.members.into_values() {
             member.joining.into_iter().for_each(|joining| joining.answer(Ok(Err(Wrong::InconsistentProtocol))));

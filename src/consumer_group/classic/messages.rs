@@ -1,4 +1,4 @@
-//! What members say and are told.
+//! Requests and replies of Kafka's classic group protocol.
 
 use crate::{
     api::{self, Refused},
@@ -8,10 +8,10 @@ use crate::{
 use bytes::Bytes;
 use std::time::Duration;
 
-/// Where a member's request is answered: refused as a whole by the coordinator, or by the protocol's rules.
+/// The reply slot of a member's request, which either the coordinator or the protocol's rules may refuse.
 pub(in crate::consumer_group) type Reply<T> = Answer<Result<T, Wrong>>;
 
-/// To a coordinator's replica on this node.
+/// A request to a coordinator's replica on this node.
 #[derive(Debug)]
 pub(in crate::consumer_group) enum Request {
     Join(Join, Reply<Joined>),
@@ -19,14 +19,14 @@ pub(in crate::consumer_group) enum Request {
     Heartbeat(Who, Reply<()>),
     Leave(GroupName, Vec<(String, Option<String>)>, Answer<Vec<Result<(), Wrong>>>),
     Commit(Who, Vec<api::CommitOffset>, Reply<api::Committed>),
-    /// All that a group has committed.
+    /// Asks for all committed offsets of a group.
     Offsets(GroupName, Answer<Vec<CommittedOffset>>),
     Describe(GroupName, Answer<Option<Description>>),
     Overview(Answer<Vec<Overview>>),
 }
 
 impl Request {
-    /// It is not even tried.
+    /// Refuses the request without trying it.
     pub(in crate::consumer_group) fn refuse(self, why: &Refused) {
         match self {
             Self::Join(_, reply) => reply.answer(Err(why.clone())),
@@ -41,7 +41,7 @@ impl Request {
     }
 }
 
-/// Why the protocol's rules refuse something.
+/// An error of the classic group protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wrong {
     /// The member is to join again under this id.
@@ -50,7 +50,7 @@ pub enum Wrong {
     UnknownMember,
     /// The member is of another generation.
     IllegalGeneration,
-    /// The group shares its partitions out anew: the member is to join again.
+    /// The group is rebalancing: the member must join again.
     Rebalancing,
     /// The members have no protocol in common, or some of them are native.
     InconsistentProtocol,
@@ -62,32 +62,32 @@ pub enum Wrong {
     Full,
 }
 
-/// A wish to become a member, or to share out anew.
+/// A request to join a group, or to rebalance it.
 #[derive(Clone, Debug)]
 pub struct Join {
-    /// Which group.
+    /// The consumer group.
     pub group: GroupName,
     /// The member's id; empty when it has none.
     pub member: String,
-    /// An id that nobody has, should one be needed.
+    /// An unused member id, in case one is needed.
     pub fresh: String,
-    /// A name that stays over restarts of its program.
+    /// The instance id of a static member, which survives restarts.
     pub instance: Option<String>,
     /// The client's name.
     pub client: String,
-    /// Where it is.
+    /// The client's host.
     pub host: String,
-    /// How long it may be silent.
+    /// The session timeout.
     pub session: Duration,
-    /// How long it may take to join again.
+    /// The time that the member may take to rejoin in a rebalance.
     pub rebalance: Duration,
-    /// What the group is for, such as `consumer`.
+    /// The protocol type, such as `consumer`.
     pub kind: String,
-    /// Ways to share out that it knows, the best first, each with what it says of itself.
+    /// The supported assignment protocols in order of preference, each with the member's metadata.
     pub protocols: Vec<(String, Bytes)>,
-    /// It has to join twice: only who is there to hear its id is waited for.
+    /// Whether a new member must join again with the id it is given, so that only members that received one are waited for.
     pub is_asked_twice: bool,
-    /// It knows that an assignment may be there already.
+    /// Whether the client can be told to skip the assignment because one exists.
     pub may_skip: bool,
 }
 
@@ -98,33 +98,33 @@ impl Join {
     }
 }
 
-/// A generation, as one of its members is told it.
+/// The reply to a join: the generation as one member sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Joined {
-    /// Which.
+    /// The generation's number.
     pub generation: i32,
-    /// What the group is for.
+    /// The protocol type.
     pub kind: String,
-    /// How partitions are shared out.
+    /// The chosen assignment protocol.
     pub protocol: String,
-    /// Who does it.
+    /// The member that assigns partitions.
     pub leader: String,
     /// The member's id.
     pub member: String,
-    /// For the leader: all members with instance and what they say of themselves.
+    /// For the leader: each member's id, instance id and metadata.
     pub members: Vec<(String, Option<String>, Bytes)>,
-    /// The leader need not share out: nothing has changed.
+    /// Whether the leader can skip assigning, because nothing has changed.
     pub skip_assignment: bool,
 }
 
-/// Who speaks.
+/// The sender of a request.
 #[derive(Clone, Debug)]
 pub struct Who {
-    /// Which group.
+    /// The consumer group.
     pub group: GroupName,
     /// The member's id.
     pub member: String,
-    /// Its name that stays.
+    /// The instance id of a static member.
     pub instance: Option<String>,
     /// The generation that it knows; −1 is none.
     pub generation: i32,
@@ -133,35 +133,35 @@ pub struct Who {
 /// A member asks for its assignment; the leader brings all of them.
 #[derive(Clone, Debug)]
 pub struct Sync {
-    /// Who asks.
+    /// The requesting member.
     pub who: Who,
-    /// What it takes the group to be for.
+    /// The protocol type that the member expects.
     pub kind: Option<String>,
-    /// What it takes the protocol to be.
+    /// The assignment protocol that the member expects.
     pub protocol: Option<String>,
-    /// Member by member.
+    /// The assignments, by member id.
     pub assignments: Vec<(String, Bytes)>,
 }
 
 /// An assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Synced {
-    /// What the group is for.
+    /// The protocol type.
     pub kind: String,
-    /// How partitions were shared out.
+    /// The assignment protocol.
     pub protocol: String,
-    /// As the leader wrote it.
+    /// The member's assignment, as the leader encoded it.
     pub assignment: Bytes,
 }
 
 /// A group with its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    /// As Kafka calls it.
+    /// The group's state, by Kafka's name for it.
     pub state: &'static str,
-    /// What the group is for.
+    /// The protocol type.
     pub kind: String,
-    /// How partitions are shared out.
+    /// The assignment protocol.
     pub protocol: String,
     /// Its members.
     pub members: Vec<Member>,
@@ -172,27 +172,27 @@ pub struct Description {
 pub struct Member {
     /// Its id.
     pub id: String,
-    /// Its name that stays.
+    /// The instance id of a static member.
     pub instance: Option<String>,
     /// The client's name.
     pub client: String,
-    /// Where it is.
+    /// The client's host.
     pub host: String,
-    /// What it says of itself.
+    /// The member's protocol metadata.
     pub metadata: Bytes,
-    /// What it was given.
+    /// The member's assignment.
     pub assignment: Bytes,
 }
 
 /// One line of a list of groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overview {
-    /// Which group.
+    /// The consumer group.
     pub group: GroupName,
-    /// As Kafka calls it.
+    /// The group's state, by Kafka's name for it.
     pub state: &'static str,
-    /// What the group is for.
+    /// The protocol type.
     pub kind: String,
-    /// Its members now.
+    /// The current number of members.
     pub members: usize,
 }

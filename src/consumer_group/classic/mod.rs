@@ -1,5 +1,5 @@
-//! Members that speak Kafka's classic protocol: they share partitions out among themselves, and their coordinator only brings them
-//! together. What members say of themselves stays opaque.
+//! Kafka's classic group protocol: members assign partitions among themselves, and the coordinator only brings them together.
+//! Member metadata stays opaque.
 //!
 //! ```text
 //!  Empty ──join──▶ Preparing ──all have joined, or time is up──▶ Completing ──the leader's assignment──▶ Stable
@@ -10,7 +10,7 @@
 //! - Members live with the term of their coordinator's leader: a new one knows none of them, and they join again. Offsets are in the
 //!   log, where native members have theirs.
 //! - A generation has one protocol, which all of its members support, and one leader among them.
-//! - Who waits is answered: by the next state, or by the end of the term.
+//! - Every waiting request is answered: by the next state, or by the end of the term.
 //! - Bytes of all members together are bounded (`BYTES_MAX`).
 //!
 //! Time comes as an argument.
@@ -34,11 +34,11 @@ use tokio::time::Instant;
 /// Bytes that members of all groups of a coordinator may keep here: subscriptions and assignments.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The groups of one coordinator that have such members.
+/// A coordinator's groups that have members of the classic protocol.
 #[derive(Default)]
 pub(super) struct Classic {
     groups: BTreeMap<GroupName, Group>,
-    /// When a group is to be looked at.
+    /// Each group's next deadline.
     due: BTreeSet<(Instant, GroupName)>,
     bytes: usize,
     /// Groups that have lost their last member.
@@ -51,12 +51,12 @@ impl Classic {
         self.groups.get(group).map_or(0, Group::len)
     }
 
-    /// Members of all groups.
+    /// Returns the number of groups and the total number of members.
     pub(super) fn count(&self) -> (usize, usize) {
         (self.groups.len(), self.groups.values().map(Group::len).sum())
     }
 
-    /// Groups that have lost their last member since this was asked.
+    /// Takes the groups that have lost their last member since the previous call.
     pub(super) fn take_emptied(&mut self) -> Vec<GroupName> {
         std::mem::take(&mut self.emptied)
     }
@@ -66,14 +66,14 @@ impl Classic {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// Time has passed: silent members go, and a group that waited for long goes on.
+    /// Handles deadlines: expires silent members and advances groups whose wait is over.
     pub(super) fn tick(&mut self, now: Instant) {
         while let Some((_, name)) = self.due.first().filter(|(at, _)| *at <= now).cloned() {
             self.with(&name, now, |group| group.expire(now));
         }
     }
 
-    /// Nobody could be heard for a while: every member has a whole session from now on.
+    /// Gives every member a full session from `now`, after a time in which none could be heard.
     pub(super) fn hear_all(&mut self, now: Instant) {
         let names: Vec<_> = self.groups.keys().cloned().collect();
         for name in &names {
@@ -126,7 +126,7 @@ impl Classic {
         left.unwrap_or_else(|| members.iter().map(|_| Err(Wrong::UnknownMember)).collect())
     }
 
-    /// Whether a member may commit offsets now. Who is none may while the group has no members.
+    /// Checks that a member may commit offsets now. A non-member may while the group has no members.
     pub(super) fn commit(&mut self, who: &Who, now: Instant) -> Result<(), Wrong> {
         let is_outside = who.generation < 0 && who.member.is_empty() && who.instance.is_none();
         match self.with(&who.group, now, |group| group.commit(who, is_outside, now)) {
@@ -145,7 +145,7 @@ impl Classic {
         self.groups.iter().map(|(name, group)| group.overview(name))
     }
 
-    /// The group has native members, which this protocol cannot share partitions with.
+    /// Drops a group's classic members because it has native ones, with which they cannot share partitions.
     pub(super) fn dismiss(&mut self, name: &GroupName) {
         if let Some(group) = self.groups.remove(name) {
             self.bytes -= group.bytes();
@@ -154,7 +154,7 @@ impl Classic {
         }
     }
 
-    /// Changes a group, and notes when it is to be looked at again. One without members goes.
+    /// Changes a group and updates its deadline. A group left without members is removed.
     fn with<T>(&mut self, name: &GroupName, now: Instant, change: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let group = self.groups.get_mut(name)?;
         let (bytes, before, had_members) = (group.bytes(), group.due(), group.len() > 0);

@@ -1,4 +1,4 @@
-//! Who gets which partition: a pure function of wants, partitions and the assignment before.
+//! Partition assignment: a pure function of subscriptions, partitions and the previous assignment.
 //!
 //! 1. A partition stays where it was, if its member still wants the topic.
 //! 2. A free partition goes to the member with the fewest among those who want it.
@@ -50,7 +50,7 @@ struct Shares<'a> {
     held: BTreeMap<&'a MemberId, BTreeSet<TopicPartition>>,
     /// Members by load, emptiest first.
     loads: BTreeSet<(usize, &'a MemberId)>,
-    /// The same, of those who want a topic.
+    /// Each topic's subscribers by load, emptiest first.
     wanting: BTreeMap<TopicId, BTreeSet<(usize, &'a MemberId)>>,
 }
 

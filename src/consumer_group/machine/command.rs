@@ -1,4 +1,4 @@
-//! What a coordinator of consumer groups can be told. Bodies are rmp-serde maps with one-letter names.
+//! Commands of a consumer group coordinator. Bodies are rmp-serde maps with one-letter names.
 
 use super::spec::Kind;
 use crate::types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition};
@@ -28,14 +28,14 @@ pub const TOPICS_CHANGED: u8 = 9;
 /// Kind of [`DeleteOffsets`].
 pub const DELETE_OFFSETS: u8 = 10;
 
-/// Becomes a member, or is one with another subscription. Makes the group when it is not there.
+/// Adds a member or changes its subscription. Creates the group if it does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
-    /// Which group.
+    /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Who; the coordinator names the member when absent. A name that is not known (any more) becomes a new member of that name,
-    /// which makes a join that is sent twice harmless.
+    /// The member's id; the coordinator picks one if absent. An unknown or expired id becomes a new member with that id,
+    /// which makes a repeated join harmless.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
     /// Topics wanted, known or not.
@@ -55,10 +55,10 @@ pub struct Join {
 /// Ends a membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leave {
-    /// Which group.
+    /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Which member.
+    /// The member's id.
     #[serde(rename = "m")]
     pub member: MemberId,
 }
@@ -66,10 +66,10 @@ pub struct Leave {
 /// A member was silent for longer than its session. Proposed by the coordinator's leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expire {
-    /// Which group.
+    /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Which member.
+    /// The member's id.
     #[serde(rename = "m")]
     pub member: MemberId,
     /// The session that ran out, as [`Effect::Watch`](super::Effect::Watch) named it: a member that joined since stays.
@@ -77,13 +77,13 @@ pub struct Expire {
     pub session: u64,
 }
 
-/// What a member says that it consumes. What it was to give up and does not name any more goes to others.
+/// A member's report of the partitions it consumes. Revoked partitions that it no longer lists go to other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciled {
-    /// Which group.
+    /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Which member.
+    /// The member's id.
     #[serde(rename = "m")]
     pub member: MemberId,
     /// The newest generation that the member knows.
@@ -97,7 +97,7 @@ pub struct Reconciled {
 /// One offset of a [`Commit`], [`Start`] or [`Reset`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitOffset {
-    /// Which partition.
+    /// The topic and partition.
     #[serde(rename = "p")]
     pub partition: TopicPartition,
     /// The next offset to consume.
@@ -106,18 +106,18 @@ pub struct CommitOffset {
     /// Epoch of the leader that the last record came from.
     #[serde(rename = "l", default)]
     pub leader_epoch: u64,
-    /// The client's own words.
+    /// Opaque metadata from the client.
     #[serde(rename = "m", default)]
     pub metadata: String,
 }
 
-/// Everything below these offsets was consumed.
+/// Commits offsets: everything below them was consumed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
-    /// Which group; made when it is not there and no member is named.
+    /// The consumer group; created if it does not exist and no member is named.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Which member; absent for a commit from outside, while the group has no members.
+    /// The committing member; absent for a commit from outside, while the group has no members.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
     /// The newest generation that the member knows.
@@ -126,26 +126,25 @@ pub struct Commit {
     /// The member's count of its commits, from 1: one that arrives behind a later one changes nothing. 0: not counted.
     #[serde(rename = "n", default)]
     pub n: u64,
-    /// What is committed.
+    /// The offsets to commit.
     #[serde(rename = "o", default)]
     pub offsets: Vec<CommitOffset>,
 }
 
-/// Fixes where partitions start: commits where nothing is committed yet, else changes nothing. A partition's owner says it,
-/// who has looked up what the group's start means, and is given nothing before it is in the log: whoever owns the partition
-/// after it starts at the same place.
+/// Sets the start offsets of partitions that have no committed offset; others stay unchanged. A partition's owner sends it after
+/// resolving the group's start position, and gets no records until it is in the log, so later owners start at the same offset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
-    /// Which group.
+    /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Who says so: where it does not own a partition, nothing changes.
+    /// The sending member; partitions that it does not own stay unchanged.
     #[serde(rename = "m")]
     pub member: MemberId,
     /// The newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// Where.
+    /// The start offset of each partition.
     #[serde(rename = "o", default)]
     pub offsets: Vec<(TopicPartition, u64)>,
 }
@@ -153,10 +152,10 @@ pub struct Start {
 /// Moves the committed offsets of a group without members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reset {
-    /// Which group.
+    /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Where to.
+    /// The new offsets.
     #[serde(rename = "o", default)]
     pub offsets: Vec<CommitOffset>,
 }
@@ -164,18 +163,18 @@ pub struct Reset {
 /// Removes a group without members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delete {
-    /// Which group.
+    /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
 }
 
-/// Takes back offsets of a group without members.
+/// Deletes committed offsets of a group without members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteOffsets {
-    /// Which group.
+    /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// For which partitions.
+    /// The partitions whose offsets are deleted.
     #[serde(rename = "p", default)]
     pub partitions: Vec<TopicPartition>,
 }
@@ -191,7 +190,7 @@ pub struct TopicFacts {
     pub partitions: u32,
 }
 
-/// The cluster's topics are other ones than the coordinator knows: the differences to [`CoordinatorMachine::topics`](super::CoordinatorMachine::topics).
+/// A change of the cluster's topics, relative to [`CoordinatorMachine::topics`](super::CoordinatorMachine::topics).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicsChanged {
     /// Version of the metadata that this comes from; an older one than was applied before changes nothing.
@@ -231,7 +230,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// As the log carries it.
+    /// Encodes the command for the log.
     pub fn encode(&self) -> Raw {
         let (kind, body) = match self {
             Self::Join(command) => (JOIN, bytes(command)),
@@ -248,7 +247,7 @@ impl Command {
         Raw { kind, body }
     }
 
-    /// Reads one; `None` for a kind that this version does not have.
+    /// Decodes a command; `None` for a kind that this version does not know.
     pub fn decode(raw: &Raw) -> Option<Result<Self, String>> {
         Some(match raw.kind {
             JOIN => read(&raw.body).map(Self::Join),

@@ -84,7 +84,7 @@ impl CoordinatorMachine {
         group.is_some_and(|group| !group.progress(command).is_empty() || !group.given_up(command).is_empty())
     }
 
-    /// Whether it had to be made.
+    /// Creates the group unless it exists. Returns whether it was created.
     pub(super) fn make_group(&mut self, name: &GroupName, start: Option<Position>) -> Result<bool, Refusal> {
         if self.groups.contains_key(name) {
             return Ok(false);
@@ -134,12 +134,12 @@ impl CoordinatorMachine {
     }
 }
 
-/// How a member went.
+/// The way a member left its group.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Farewell {
-    /// By itself: it said before how far it was given records.
+    /// It left explicitly, after reporting how far records were delivered to it.
     Said,
-    /// Silently.
+    /// It expired without a report.
     None,
 }
 
@@ -192,8 +192,8 @@ impl Group {
         gone.iter().filter_map(|partition| self.owners.remove(partition)).map(|owner| owner.member).collect()
     }
 
-    /// Grants what is free to whom it is meant for. A new generation if that, or what the caller did before, changes
-    /// somebody's assignment.
+    /// Grants each free partition to its target. Starts a new generation if this, or the caller's earlier changes (`told`), altered
+    /// any member's assignment.
     fn grant(&mut self, mut told: BTreeSet<MemberId>) -> BTreeSet<MemberId> {
         let granted = Generation(self.generation.0 + 1);
         for (partition, member) in &self.target {
@@ -224,7 +224,7 @@ impl Group {
         }
     }
 
-    /// Ends an ownership: what was given and not committed counts as tried once more.
+    /// Ends an ownership; records delivered but not committed count one more attempt.
     fn release(&mut self, partition: TopicPartition) {
         self.owners.remove(&partition);
         if let Some(cursor) = self.cursors.get_mut(&partition) {
@@ -232,7 +232,7 @@ impl Group {
         }
     }
 
-    /// Partitions of which the member says that it was given more than is known.
+    /// Returns the partitions for which the member reports more delivered records than are known.
     fn progress(&self, command: &Reconciled) -> Vec<(TopicPartition, u64)> {
         let is_news = |partition: &TopicPartition, delivered: u64| match self.cursors.get(partition) {
             Some(cursor) => {
@@ -248,7 +248,7 @@ impl Group {
         command.owned.iter().filter(more).copied().collect()
     }
 
-    /// Partitions that the member was told to give up, and does not name in a report that knows of it.
+    /// Returns the revoked partitions that the member no longer lists, if its report is recent enough to know of the revocation.
     fn given_up(&self, command: &Reconciled) -> Vec<TopicPartition> {
         let named: BTreeSet<_> = command.owned.iter().map(|(partition, _)| *partition).collect();
         let free = |(partition, owner): &(&TopicPartition, &Owner)| {
@@ -270,7 +270,7 @@ impl Cursor {
         }
     }
 
-    /// A member says how far it, and as far as it could find out any before it, was given records.
+    /// Records the offset up to which a member reports deliveries: to itself and, as far as it can tell, to earlier owners.
     fn reported(&mut self, delivered: u64) {
         self.delivered = self.delivered.max(delivered);
         if std::mem::take(&mut self.unsure) {

@@ -48,7 +48,7 @@ pub fn coordinator_of(group: &GroupName, coordinators: u64) -> u64 {
     u64::from(crc32c::crc32c(group.as_str().as_bytes())) % coordinators.max(1)
 }
 
-/// One coordinator.
+/// The replicated state machine of one coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CoordinatorMachine {
     groups: BTreeMap<GroupName, Group>,
@@ -59,7 +59,7 @@ pub struct CoordinatorMachine {
     next_group: u64,
     next_member: u64,
     next_session: u64,
-    /// Above the generations of all groups that were deleted: one of the same name takes nothing for its own.
+    /// A bound above the generations of all deleted groups, so that a recreated group accepts nothing meant for the old one.
     generation_floor: Generation,
     /// Derived from `groups`.
     metadata_bytes: u64,
@@ -71,7 +71,7 @@ impl CoordinatorMachine {
         &self.groups
     }
 
-    /// One of them.
+    /// Returns a group by name.
     pub fn group(&self, name: &GroupName) -> Option<&Group> {
         self.groups.get(name)
     }
@@ -81,12 +81,12 @@ impl CoordinatorMachine {
         &self.topics
     }
 
-    /// The version of metadata that they are of.
+    /// Returns the metadata version of the known topics.
     pub fn topics_version(&self) -> u64 {
         self.topics_version
     }
 
-    /// Bytes of what clients said beside their commits.
+    /// Returns the total size of the client metadata stored with committed offsets.
     pub fn metadata_bytes(&self) -> u64 {
         self.metadata_bytes
     }

@@ -125,7 +125,7 @@ fn is_known(topics: &BTreeMap<TopicId, TopicFacts>, partition: TopicPartition) -
 }
 
 impl Group {
-    /// Only the owner commits, and only in a generation from which on it has owned the partition without a break.
+    /// Checks that the member owns the partition, and has owned it without a break since generation `found`.
     fn may_commit(&self, member: &MemberId, found: Generation, partition: TopicPartition) -> Result<(), Refusal> {
         match self.owners.get(&partition) {
             _ if sabotage::on(Bug::GenerationUnchecked) => Ok(()),

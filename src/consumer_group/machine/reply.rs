@@ -1,4 +1,4 @@
-//! What the proposer of a command is told, and what a leader does.
+//! Replies to the proposer of a command, and side effects for the leader.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -10,7 +10,7 @@ use thiserror::Error;
 /// Outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// It is a member.
+    /// The member joined.
     Joined {
         /// Its name.
         member: MemberId,
@@ -25,25 +25,25 @@ pub enum Reply {
         /// Where the group starts.
         start: Position,
     },
-    /// It is no member any more.
+    /// The member left.
     Left,
-    /// It was silent for too long and is no member any more.
+    /// The member's session timed out, and it was removed.
     Expired,
-    /// It joined again since: nothing expired.
+    /// The member has rejoined since, so nothing expired.
     Kept,
-    /// What it consumes is noted.
+    /// The member's report of its partitions was recorded.
     Reconciled {
         /// The group's generation now.
         generation: Generation,
     },
-    /// Offsets are committed, but for these by place in the command.
+    /// The offsets were committed, except those in `refused`.
     Committed {
-        /// Refusals.
+        /// The refusals, each with its offset's index in the command.
         refused: Vec<(u32, Refusal)>,
     },
-    /// What is committed in the partitions of the command that the member owns.
+    /// The committed offsets of those partitions in the command that the member owns.
     Started {
-        /// Where they start.
+        /// The start offset of each partition.
         offsets: Vec<(TopicPartition, u64)>,
     },
     /// Offsets were moved.
@@ -65,21 +65,21 @@ pub enum Refusal {
     /// No such group.
     #[error("group {group} does not exist")]
     UnknownGroup {
-        /// Which.
+        /// The consumer group.
         group: GroupName,
     },
     /// No such member.
     #[error("{member} is not a member of group {group} (any more)")]
     UnknownMember {
-        /// Which group.
+        /// The consumer group.
         group: GroupName,
-        /// Who.
+        /// The member's id.
         member: MemberId,
     },
     /// The partition belonged to the member in a later generation only.
     #[error("generation {found} is older than {granted}, in which partition {partition} was assigned to the member")]
     StaleGeneration {
-        /// Which partition.
+        /// The topic and partition.
         partition: TopicPartition,
         /// The generation in which the member got it.
         granted: Generation,
@@ -89,29 +89,29 @@ pub enum Refusal {
     /// Another member consumes the partition, or nobody.
     #[error("partition {partition} is not assigned to the member")]
     NotOwner {
-        /// Which partition.
+        /// The topic and partition.
         partition: TopicPartition,
-        /// Who consumes it.
+        /// The partition's current owner.
         owner: Option<MemberId>,
     },
     /// The member made a later commit, which is applied.
     #[error("commit {n} of the member came behind its commit {last}")]
     OldCommit {
-        /// Which commit.
+        /// The number of the refused commit.
         n: u64,
-        /// The last one that is applied.
+        /// The number of the last applied commit.
         last: u64,
     },
     /// The coordinator knows no such topic or partition.
     #[error("partition {partition} is not known")]
     UnknownPartition {
-        /// Which.
+        /// The topic and partition.
         partition: TopicPartition,
     },
     /// Only a group without members can be reset, deleted, or committed to from outside.
     #[error("group {group} has {members} members")]
     NotEmpty {
-        /// Which group.
+        /// The consumer group.
         group: GroupName,
         /// How many members.
         members: u32,
@@ -119,13 +119,13 @@ pub enum Refusal {
     /// A work queue has no members.
     #[error("group {group} asks for leases: a work queue has no members")]
     LeasesUnsupported {
-        /// Which group.
+        /// The consumer group.
         group: GroupName,
     },
     /// A group is full.
     #[error("group {group} has {} members, no more are accepted", limits::MEMBERS_PER_GROUP_MAX)]
     TooManyMembers {
-        /// Which group.
+        /// The consumer group.
         group: GroupName,
     },
     /// A coordinator is full.
@@ -137,19 +137,19 @@ pub enum Refusal {
     /// A subscription is too long.
     #[error("the member subscribes to {topics} topics, at most {} are accepted", limits::TOPICS_PER_MEMBER_MAX)]
     TooManyTopics {
-        /// How many.
+        /// The number of topics.
         topics: usize,
     },
-    /// The client's words beside an offset are too long.
+    /// The client metadata of an offset is too long.
     #[error("the metadata has {bytes} bytes, at most {} are accepted", limits::COMMIT_METADATA_BYTES_MAX)]
     MetadataTooLong {
-        /// Their length.
+        /// Its length in bytes.
         bytes: usize,
     },
     /// Offsets end at 2^63.
     #[error("{offset} is not an offset")]
     BadOffset {
-        /// What was asked for.
+        /// The requested offset.
         offset: u64,
     },
     /// The bytes of a command do not decode.
@@ -157,7 +157,7 @@ pub enum Refusal {
     Malformed {
         /// Its kind.
         kind: u8,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
     /// A kind that this version does not have.
@@ -207,34 +207,34 @@ impl Advice for Refusal {
     }
 }
 
-/// What the coordinator's leader does because of an entry.
+/// A side effect of an entry, carried out by the coordinator's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The assignment of these members differs from what they knew: answer their parked heartbeats.
     Assigned {
-        /// Which group.
+        /// The consumer group.
         group: GroupName,
         /// Its generation now.
         generation: Generation,
-        /// Who.
+        /// The affected members.
         members: Vec<MemberId>,
     },
     /// A session begins (or goes on, at a new leader): propose [`Expire`](super::Expire) when the member is silent for so long.
     Watch {
-        /// Which group.
+        /// The consumer group.
         group: GroupName,
-        /// Who.
+        /// The member's id.
         member: MemberId,
-        /// Which session.
+        /// The session's id.
         session: u64,
-        /// How long, milliseconds.
+        /// The session timeout in milliseconds.
         session_ms: u32,
     },
-    /// It is no member any more: tell its parked heartbeat, forget its timer.
+    /// A member was removed: answer its parked heartbeat and drop its timer.
     Gone {
-        /// Which group.
+        /// The consumer group.
         group: GroupName,
-        /// Who.
+        /// The member's id.
         member: MemberId,
     },
 }

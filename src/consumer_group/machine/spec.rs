@@ -3,7 +3,7 @@
 use crate::types::Position;
 use serde::{Deserialize, Serialize};
 
-/// Which cursor a group has.
+/// The kind of cursor that a group uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Kind {
     /// An offset per partition; partitions are shared out among members.
@@ -24,7 +24,7 @@ pub struct GroupSpec {
     /// Rises with each change of this record.
     #[serde(rename = "e", default)]
     pub epoch: u64,
-    /// Which cursor.
+    /// The kind of cursor.
     #[serde(rename = "k", default)]
     pub kind: Kind,
     /// Where a partition without a committed offset starts.

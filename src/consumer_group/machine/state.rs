@@ -1,4 +1,4 @@
-//! What a coordinator knows of one group, and what can be asked of it without a command.
+//! The replicated state of one consumer group, and read-only queries on it.
 
 use super::spec::GroupSpec;
 use crate::types::{DELIVERED_UNKNOWN, Generation, MemberId, TopicName, TopicPartition};
@@ -34,12 +34,12 @@ pub struct Committed {
     /// Epoch of the leader that the last record came from.
     #[serde(rename = "l", default)]
     pub leader_epoch: u64,
-    /// The client's own words.
+    /// Opaque metadata from the client.
     #[serde(rename = "m", default, skip_serializing_if = "String::is_empty")]
     pub metadata: String,
 }
 
-/// How far a group is in one partition.
+/// A group's progress in one partition.
 ///
 /// ```text
 ///            committed            handed               delivered
@@ -53,18 +53,18 @@ pub(super) struct Cursor {
     /// The next offset that was given to no member, as far as members said.
     #[serde(rename = "d", default)]
     pub(super) delivered: u64,
-    /// What `delivered` was when the present owner took over, while that is above what is committed; else 0.
+    /// The value of `delivered` when the current owner took over, while that is above the committed offset; else 0.
     #[serde(rename = "h", default)]
     pub(super) handed: u64,
     /// How many owners were given records from `committed` to `handed` and went without committing them.
     #[serde(rename = "x", default)]
     pub(super) attempts: u32,
-    /// An owner went without a word: nobody knows how far it was given records, and `handed` says nothing.
+    /// Whether an owner expired without reporting how far it got, which makes `handed` meaningless.
     #[serde(rename = "u", default)]
     pub(super) unsure: bool,
 }
 
-/// Who consumes a partition.
+/// The member that consumes a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Owner {
     #[serde(rename = "m")]
@@ -80,7 +80,7 @@ pub(super) struct Owner {
 /// A partition that a member is to consume now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assigned {
-    /// Which.
+    /// The topic and partition.
     pub partition: TopicPartition,
     /// The committed offset; absent when the group's start applies.
     pub committed: Option<u64>,
@@ -89,11 +89,11 @@ pub struct Assigned {
     pub delivered: u64,
     /// How many earlier owners were given the records from `committed` to `delivered`.
     pub attempts: u32,
-    /// The generation in which the member got it: another one is another ownership, with others in between maybe.
+    /// The generation in which the member got the partition. If it changes, other members may have owned the partition in between.
     pub granted: Generation,
 }
 
-/// One group.
+/// The state of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     #[serde(rename = "s")]
@@ -102,16 +102,16 @@ pub struct Group {
     pub(super) generation: Generation,
     #[serde(rename = "m", default)]
     pub(super) members: BTreeMap<MemberId, Member>,
-    /// Who is meant to consume.
+    /// The intended owner of each partition.
     #[serde(rename = "t", default)]
     pub(super) target: BTreeMap<TopicPartition, MemberId>,
-    /// Who consumes.
+    /// The current owner of each partition.
     #[serde(rename = "o", default)]
     pub(super) owners: BTreeMap<TopicPartition, Owner>,
     #[serde(rename = "c", default)]
     pub(super) cursors: BTreeMap<TopicPartition, Cursor>,
-    /// When it last had a member or was told something from outside, milliseconds since 1970; 0 when no entry has said so.
-    /// Only the leader looks at it, which removes whom nobody uses.
+    /// The time it last had a member or an outside commit or reset, in milliseconds since 1970; 0 if no entry recorded one.
+    /// Only the leader reads it, to remove unused groups.
     #[serde(rename = "u", default, skip_serializing_if = "is_never")]
     pub(super) used_ms: u64,
 }
@@ -139,12 +139,12 @@ impl Group {
         self.members.is_empty().then_some(self.used_ms)
     }
 
-    /// How it consumes.
+    /// Returns the group's specification.
     pub fn spec(&self) -> &GroupSpec {
         &self.spec
     }
 
-    /// Rises when somebody's assignment changes.
+    /// Returns the generation, which rises when any member's assignment changes.
     pub fn generation(&self) -> Generation {
         self.generation
     }
@@ -154,7 +154,7 @@ impl Group {
         &self.members
     }
 
-    /// What a member is to consume now: all of it may begin at once, all else it gives up. `None`: it is no member.
+    /// Returns a member's assignment: it may consume these partitions at once and must give up all others. `None` for a non-member.
     pub fn assigned(&self, member: &MemberId) -> Option<Vec<Assigned>> {
         self.members.get(member)?;
         let held = self.owners.iter().filter(|(_, owner)| owner.member == *member && owner.revoked.is_none());
@@ -182,17 +182,17 @@ impl Group {
         self.cursors.get(&partition)?.committed.as_ref()
     }
 
-    /// Who consumes a partition now: also one who was told to give it up and has not said so yet.
+    /// Returns a partition's current owner, even one that has yet to confirm a revocation.
     pub fn owner(&self, partition: TopicPartition) -> Option<&MemberId> {
         self.owners.get(&partition).map(|owner| &owner.member)
     }
 
-    /// Who is meant to consume a partition.
+    /// Returns a partition's intended owner.
     pub fn target(&self, partition: TopicPartition) -> Option<&MemberId> {
         self.target.get(&partition)
     }
 
-    /// All partitions that the group has to do with.
+    /// Returns all partitions that have a cursor, an owner or a target.
     pub fn partitions(&self) -> BTreeSet<TopicPartition> {
         self.cursors.keys().chain(self.owners.keys()).chain(self.target.keys()).copied().collect()
     }

@@ -1,4 +1,4 @@
-//! What a coordinator knows of topics. Assignment is a function of the log, so partition counts are in it.
+//! The coordinator's copy of the topic list. Assignment is a function of the log, so partition counts are in the log.
 
 use super::{Committed, CoordinatorMachine, Effect, Group, Reply, TopicFacts, TopicsChanged};
 use crate::{
@@ -62,7 +62,7 @@ impl CoordinatorMachine {
         Grown { topic, from, to }
     }
 
-    /// A deleted topic's id never comes back: neither do offsets in it.
+    /// Forgets a deleted topic and its offsets; its id is never reused.
     fn forget(&mut self, topic: TopicId, touched: &mut BTreeSet<TopicId>) {
         let Some(facts) = self.topics.remove(&topic) else { return };
         self.names.remove(&facts.name);
@@ -78,7 +78,7 @@ impl CoordinatorMachine {
 }
 
 impl Group {
-    /// Partitions that appear while the group is there start at 0, whatever the group's start: what is in them came later.
+    /// Starts partitions added during the group's life at offset 0, whatever the group's start: their records are all newer.
     fn start_added(&mut self, grown: &Grown, topics: &BTreeMap<TopicId, TopicFacts>) {
         let Some(facts) = topics.get(&grown.topic) else { return };
         let wanted = self.members.values().any(|member| member.topics.contains(&facts.name));

@@ -1,4 +1,4 @@
-//! What the controller knows, as every node reads it: a snapshot that nodes compare with what they host.
+//! Cluster metadata: a snapshot of the controller's state, which each node compares with the replicas it hosts.
 
 use super::settings::Settings;
 use crate::types::{NodeId, TopicId, TopicName, TopicPartition};
@@ -6,16 +6,16 @@ use highwater_raft::{DirectoryId, GroupId, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Where a node is reached; `host:port`, empty when it has no such listener.
+/// A node's addresses, each `host:port`, or empty if it has no such listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
-    /// Clients, native protocol, as advertised.
+    /// The advertised address for clients of the native protocol.
     #[serde(rename = "n", default)]
     pub native: String,
-    /// Other nodes: data and bulk.
+    /// The address for data and bulk traffic from other nodes.
     #[serde(rename = "p", default)]
     pub peer: String,
-    /// Other nodes: control.
+    /// The address for control traffic from other nodes.
     #[serde(rename = "c", default)]
     pub control: String,
     /// Health, metrics, admin.
@@ -26,15 +26,15 @@ pub struct Addresses {
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its data directory's life; absent for a seed that has not registered yet.
+    /// The id of its data directory; absent for a seed that has not registered yet.
     #[serde(rename = "d", default)]
     pub directory: Option<DirectoryId>,
-    /// Where it is reached.
+    /// The node's addresses.
     #[serde(rename = "a", default)]
     pub addresses: Addresses,
 }
 
-/// How far a replica is in its life.
+/// The life-cycle state of a replica.
 ///
 /// ```text
 ///  founder ───────────────────────────────▶ Voter ──┐ directory changed, or damaged
@@ -48,7 +48,7 @@ pub enum ReplicaState {
     /// Votes.
     #[serde(rename = "v")]
     Voter,
-    /// Is to take the place of a dying one and copies the log.
+    /// Copies the log in order to replace a dying replica.
     #[serde(rename = "l")]
     Learner,
     /// Has the log: may be swapped in.
@@ -57,7 +57,7 @@ pub enum ReplicaState {
     /// Its data is gone or damaged: to be taken out of the voters.
     #[serde(rename = "d")]
     Dying,
-    /// Learns for good.
+    /// A permanent learner.
     #[serde(rename = "o")]
     Observer,
 }
@@ -68,13 +68,13 @@ pub struct Replica {
     /// Its id.
     #[serde(rename = "i")]
     pub id: ReplicaId,
-    /// Where it lives.
+    /// The node that hosts it.
     #[serde(rename = "n")]
     pub node: NodeId,
-    /// How far it is.
+    /// Its life-cycle state.
     #[serde(rename = "s")]
     pub state: ReplicaState,
-    /// Of a dying one that its node came back without: the directory that it is in. It is sound if that comes back.
+    /// The data directory holding a dying replica whose node restarted with another one. The replica is intact if it comes back.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub left_in: Option<DirectoryId>,
 }
@@ -85,7 +85,7 @@ impl Replica {
     }
 }
 
-/// What a Raft group is for.
+/// The purpose of a Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Purpose {
     /// The controller.
@@ -102,10 +102,10 @@ pub enum Purpose {
 /// A Raft group and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// What it is for.
+    /// The group's purpose.
     #[serde(rename = "p")]
     pub purpose: Purpose,
-    /// Those who initialise the group, all with this membership. Never changes.
+    /// The replicas that initialise the group, all with this membership. Never changes.
     #[serde(rename = "f", default)]
     pub founders: BTreeMap<ReplicaId, NodeId>,
     /// Its replicas, the preferred leader's first. A successor stands right behind the one it replaces.
@@ -114,17 +114,17 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Replicas that vote and are sound.
+    /// Counts the intact voters.
     pub fn voters(&self) -> usize {
         self.replicas.iter().filter(|r| r.state == ReplicaState::Voter).count()
     }
 
-    /// Votes that make a decision.
+    /// Returns the size of a majority.
     pub fn quorum(&self) -> usize {
         self.founders.len() / 2 + 1
     }
 
-    /// Damaged or lost on a majority: it cannot elect, and nothing repairs it before a lost directory is back.
+    /// Whether a majority is damaged or lost. Such a group cannot elect, and is not repaired until a lost directory is back.
     pub fn is_offline(&self) -> bool {
         self.voters() < self.quorum()
     }
@@ -155,8 +155,8 @@ impl Placement {
         self.replicas.iter().find(|r| r.id == id)
     }
 
-    /// The replica that a node is to host: opened, or created when the node has none of this id. A dying one, which is
-    /// named only while nothing replaces it, is never created: what is left of it stays as it is.
+    /// Returns the replica that a node should host: opened, or created if the node has none with this id. A dying replica is
+    /// returned only while it has no successor, and is never created: its remaining data is left untouched.
     pub fn hosted_by(&self, node: NodeId) -> Option<&Replica> {
         let mut here = self.replicas.iter().filter(|r| r.node == node);
         here.clone().find(|r| r.state != ReplicaState::Dying).or_else(|| here.next())
@@ -173,7 +173,7 @@ impl Placement {
         wanted
     }
 
-    /// Whom the group's leader is to have as members, if only to learn.
+    /// Returns the replicas that the group's leader should have as members, learners included.
     pub fn members_wanted(&self) -> impl Iterator<Item = &Replica> {
         self.replicas.iter().filter(|replica| replica.state != ReplicaState::Dying)
     }
@@ -188,7 +188,7 @@ pub struct Topic {
     /// Copies of each partition.
     #[serde(rename = "r", default)]
     pub replication_factor: u32,
-    /// What differs from the defaults.
+    /// The settings that differ from the defaults.
     #[serde(rename = "s", default)]
     pub settings: Settings,
     /// The Raft groups of its partitions, in order from 0.
@@ -196,16 +196,16 @@ pub struct Topic {
     pub partitions: Vec<GroupId>,
 }
 
-/// All of it. Nodes publish clones; nothing in it changes without a new `version`.
+/// The cluster's metadata. Nodes publish clones; nothing in it changes without a new `version`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
     /// Rises with each change; 0 before the bootstrap.
     #[serde(rename = "v", default)]
     pub version: u64,
-    /// Minted at bootstrap.
+    /// The cluster's id, generated at bootstrap.
     #[serde(rename = "c", default)]
     pub cluster_id: Option<u64>,
-    /// How many coordinators consumer groups have: Raft groups 1 to this.
+    /// The number of consumer group coordinators, which are Raft groups 1 to this number.
     #[serde(rename = "h", default)]
     pub coordinators: u64,
     /// Nodes.
@@ -238,12 +238,12 @@ impl Metadata {
         self.topic(partition.topic)?.partitions.get(usize::try_from(partition.partition).ok()?).copied()
     }
 
-    /// Where a partition lives.
+    /// Returns a partition's placement.
     pub fn placement_of(&self, partition: TopicPartition) -> Option<&Placement> {
         self.groups.get(&self.group_of(partition)?)
     }
 
-    /// The replicas that a node is to host. What it hosts beyond them, it removes.
+    /// Returns the replicas that a node should host. The node removes any others.
     pub fn hosted_by(&self, node: NodeId) -> impl Iterator<Item = (GroupId, &Placement, &Replica)> {
         self.groups.iter().filter_map(move |(id, group)| group.hosted_by(node).map(|replica| (*id, group, replica)))
     }

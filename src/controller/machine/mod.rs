@@ -41,11 +41,11 @@ use highwater_raft::{
 };
 use std::sync::Arc;
 
-/// What a leader does because of an entry: nothing. Every node acts on the metadata that it has applied.
+/// Side effects of an entry on the leader: there are none. Every node acts on the metadata that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {}
 
-/// The controller.
+/// The controller's replicated state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ControllerMachine {
     metadata: Arc<Metadata>,
@@ -78,7 +78,7 @@ impl ControllerMachine {
         self.metadata.clone()
     }
 
-    /// The metadata, to be changed: a new version.
+    /// Increments the metadata's version and returns the metadata for editing.
     fn change(&mut self) -> &mut Metadata {
         let metadata = Arc::make_mut(&mut self.metadata);
         metadata.version += 1;

@@ -52,7 +52,7 @@ impl ControllerMachine {
         Ok(Reply::Bootstrapped { cluster_id })
     }
 
-    /// A new group on these nodes, the preferred leader first.
+    /// Creates the placement of a new group on `nodes`, the preferred leader first.
     pub(super) fn found(&mut self, purpose: Purpose, nodes: &[NodeId]) -> Placement {
         founded(purpose, nodes.iter().map(|node| (self.new_replica(), *node)).collect())
     }
@@ -79,7 +79,7 @@ impl ControllerMachine {
         Ok(Reply::Registered { cluster_id, controller, lost })
     }
 
-    /// Every node has a replica of the controller group: one that learns, unless it votes.
+    /// Returns a node's replica of the controller group, adding an observer if it has none.
     fn controller_replica_of(&mut self, node: NodeId) -> ReplicaId {
         let hosted = self.metadata.groups.get(&CONTROLLER).and_then(|group| group.hosted_by(node));
         if let Some(replica) = hosted {

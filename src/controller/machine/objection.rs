@@ -1,5 +1,5 @@
-//! What a leader refuses before it proposes. Replicas of another release would apply it, and all have to come to the same: so
-//! these rules are no part of what is applied.
+//! Checks that the leader makes before it proposes. They are not part of apply, because replicas of another release would accept
+//! the command, and all replicas must reach the same state.
 
 use super::{Command, ControllerMachine, Metadata, RaiseLevel, Refusal, RegisterNode, settings::later};
 use crate::{controller::placement::loads, types::NodeId};
@@ -13,15 +13,15 @@ impl ControllerMachine {
         Some(Command::RaiseLevel(RaiseLevel { level }).encode())
     }
 
-    /// A node whose release does not know a setting of a command: its replica would refuse what others apply.
+    /// Refuses a command with a setting that some node's release does not know: that node would reject it while others apply it.
     fn older_node(&self, command: &Command, level: impl Fn(NodeId) -> u32) -> Option<Refusal> {
         let (setting, since) = needs(command).filter(|(_, since)| *since > self.feature_level)?;
         let node = *self.metadata.nodes.keys().find(|node| level(**node) < since)?;
         Some(Refusal::OlderNode { node, setting })
     }
 
-    /// Why a command is not to be proposed. `room` says how many replicas a node has memory for, where that is known, `level` what
-    /// its release knows.
+    /// Returns the reason not to propose a command, if any. `room` gives the number of replicas a node has memory for, if known;
+    /// `level` gives the feature level of its release.
     pub fn objection(
         &self,
         raw: &Raw,

@@ -9,10 +9,9 @@
 //! Each step is a fact that a node reports; a step that was reported before changes nothing. A successor lives on the
 //! node of the one it replaces and stands right behind it, so preferred leaders stay where they are.
 //!
-//! Of a majority that is lost nothing can be learned: no successor begins, and what is left of the data stays. It may turn
-//! out that it is not lost: when a swap was made and not reported yet, successors begin with that report; when a node is back
-//! with the directory that it had been without, its replica is what it was. That the controller group has a quorum is shown
-//! by each command that it decides.
+//! If a majority is lost there is nothing to copy from: no successor starts, and the remaining data stays. The majority may turn
+//! out to be intact: if a swap was made but not yet reported, successors start with that report; if a node returns with its
+//! missing directory, its replica is restored. The controller group is exempt, since each command it commits proves a quorum.
 //!
 //! **Invariant:** no node gets back an id whose replica is lost, unless with the very directory that it is in.
 
@@ -63,7 +62,7 @@ impl ControllerMachine {
         Ok(Reply::Noted)
     }
 
-    /// All replicas of a node are lost with its directory. Returns how many.
+    /// Marks all replicas of a node as lost with its directory. Returns how many.
     pub(super) fn lose_replicas_of(&mut self, node: NodeId, left_in: DirectoryId) -> u32 {
         let alive = |r: &&Replica| r.node == node && r.state != ReplicaState::Dying;
         let of = |(id, group): (&GroupId, &Placement)| {
@@ -76,7 +75,7 @@ impl ControllerMachine {
         u32::try_from(lost.len()).unwrap_or(u32::MAX)
     }
 
-    /// A node has a directory again that it had been without: what is in it goes on in groups that are offline.
+    /// Restores a node's replicas of offline groups when it returns with the directory that holds them.
     pub(super) fn regain_replicas_of(&mut self, node: NodeId, directory: DirectoryId) {
         let regains = |(id, group): (&GroupId, &Placement)| {
             let here = || group.replicas.iter().filter(|r| r.node == node);
@@ -97,7 +96,7 @@ impl ControllerMachine {
         }
     }
 
-    /// A replica is lost: one that may vote is dying until Raft goes without it, one that only learns is replaced at once.
+    /// Marks a replica as lost. A possible voter is dying until Raft removes it; a learner is replaced at once.
     fn lose(&mut self, group: GroupId, lost: ReplicaId, left_in: Option<DirectoryId>) {
         let Ok(&Replica { state, .. }) = self.find(group, lost) else { return };
         let left_in = left_in.filter(|_| state == ReplicaState::Voter);
@@ -113,7 +112,7 @@ impl ControllerMachine {
         self.succeed(group);
     }
 
-    /// Successors begin for those that are dying without one, unless the majority is lost.
+    /// Adds a successor for each dying replica that has none, unless the majority is lost.
     fn succeed(&mut self, group: GroupId) {
         let Some(placement) = self.metadata.groups.get(&group) else { return };
         if placement.is_offline() && group != CONTROLLER {
@@ -141,7 +140,7 @@ impl ControllerMachine {
         }
     }
 
-    /// Partitions whose replicas are damaged or lost on a majority.
+    /// Returns the Raft groups in which a majority of replicas is damaged or lost.
     pub fn offline(&self) -> impl Iterator<Item = (GroupId, Purpose)> {
         self.metadata.groups.iter().filter(|(_, group)| group.is_offline()).map(|(id, group)| (*id, group.purpose))
     }

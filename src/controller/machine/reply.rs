@@ -1,4 +1,4 @@
-//! What the proposer of a command is told.
+//! Replies to the proposer of a controller command.
 
 use super::settings::SettingError;
 use crate::{
@@ -23,7 +23,7 @@ pub enum Reply {
         cluster_id: u64,
         /// The node's replica of the controller group.
         controller: ReplicaId,
-        /// Replicas of the node that are dead because its directory is another one.
+        /// The number of replicas that the node lost because its data directory changed.
         lost: u32,
     },
     /// The topic is there.
@@ -35,20 +35,20 @@ pub enum Reply {
         /// Copies of each.
         replication_factor: u32,
     },
-    /// The topic is as asked.
+    /// The topic was altered as requested.
     TopicAltered,
     /// The topic is gone.
     TopicDeleted {
-        /// Which it was.
+        /// The deleted topic's id.
         id: TopicId,
     },
-    /// What was said of a replica or group is noted, or was known before.
+    /// The report about a replica or group was recorded, or was already known.
     Noted,
     /// Producer ids: `first .. first + count`.
     ProducerBlock {
-        /// The first one.
+        /// The first id of the block.
         first: ProducerId,
-        /// How many.
+        /// The number of ids.
         count: u64,
     },
     /// Nothing was changed.
@@ -58,7 +58,7 @@ pub enum Reply {
 /// Why a command changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
-    /// Nothing goes before the bootstrap.
+    /// No other command is accepted before the bootstrap.
     #[error("the cluster is not bootstrapped yet")]
     NotBootstrapped,
     /// A cluster is bootstrapped once.
@@ -67,46 +67,46 @@ pub enum Refusal {
         /// Its id.
         cluster_id: u64,
     },
-    /// A bootstrap that makes no cluster.
+    /// The bootstrap's parameters are invalid.
     #[error("the bootstrap makes no sense: {why}")]
     BadBootstrap {
-        /// What is wrong.
+        /// A description of the problem.
         why: &'static str,
     },
     /// A node id outside `1..2^16`.
     #[error("{node} is not a node id: they are 1 to {}", limits::NODE_ID_END - 1)]
     BadNode {
-        /// Which.
+        /// The node's id.
         node: NodeId,
     },
     /// A node that never registered.
     #[error("node {node} is not known")]
     UnknownNode {
-        /// Which.
+        /// The node's id.
         node: NodeId,
     },
     /// The name is taken.
     #[error("topic {name} exists")]
     TopicExists {
-        /// Which.
+        /// The topic's name.
         name: TopicName,
     },
     /// The id is taken.
     #[error("a topic with id {id} exists")]
     TopicIdExists {
-        /// Which.
+        /// The topic's id.
         id: TopicId,
     },
     /// A creation came late: the topic was made by another request and deleted since.
     #[error("topic {name} was created and deleted while this request was on its way")]
     TopicDeleted {
-        /// Which.
+        /// The topic's name.
         name: TopicName,
     },
     /// No such topic.
     #[error("topic {name} does not exist")]
     UnknownTopic {
-        /// Which.
+        /// The topic's name.
         name: TopicName,
     },
     /// A partition cannot have two copies on a node.
@@ -114,10 +114,10 @@ pub enum Refusal {
     TooFewNodes {
         /// Copies asked for.
         replication_factor: u32,
-        /// Nodes there are.
+        /// The number of nodes in the cluster.
         nodes: usize,
     },
-    /// More copies than are served.
+    /// The replication factor is above the limit.
     #[error("replication factor {replication_factor} is above the limit of {}", limits::REPLICATION_FACTOR_MAX)]
     TooManyCopies {
         /// Copies asked for.
@@ -132,11 +132,11 @@ pub enum Refusal {
     /// Partitions are never taken away.
     #[error("topic {name} has {partitions} partitions and cannot have {wanted}")]
     FewerPartitions {
-        /// Which topic.
+        /// The topic's name.
         name: TopicName,
-        /// What it has.
+        /// The current number of partitions.
         partitions: u32,
-        /// What was asked for.
+        /// The requested number of partitions.
         wanted: u32,
     },
     /// A node would host more replicas than it can hold in memory.
@@ -145,7 +145,7 @@ pub enum Refusal {
         /// The first such node.
         node: NodeId,
     },
-    /// A node has not the memory for its share of a topic.
+    /// A node lacks the memory for its share of a topic.
     #[error("node {node} has memory for {room} replicas and would host more")]
     NoMemory {
         /// The first such node.
@@ -153,37 +153,37 @@ pub enum Refusal {
         /// Replicas that it has memory for.
         room: u32,
     },
-    /// A node that is of a release without a setting, or has not said yet of which it is.
+    /// A node's release does not know a setting, or the node has not reported its release yet.
     #[error("node {node} has not said that it knows the setting {setting}")]
     OlderNode {
         /// The first such node.
         node: NodeId,
-        /// Which setting.
+        /// The setting's name.
         setting: &'static str,
     },
-    /// A data directory that another node has.
+    /// The data directory belongs to another node.
     #[error("the data directory belongs to node {owner}, and the config says node {node}")]
     OtherNodesDirectory {
-        /// Whose it is.
+        /// The node that owns the directory.
         owner: NodeId,
-        /// Who came with it.
+        /// The node that tried to register with it.
         node: NodeId,
     },
-    /// A setting that is none, or a value that it cannot have.
+    /// An unknown setting, or an invalid value.
     #[error(transparent)]
     BadSetting(#[from] SettingError),
     /// No such group.
     #[error("group {group} does not exist (any more)")]
     UnknownGroup {
-        /// Which.
+        /// The Raft group.
         group: GroupId,
     },
     /// No such replica.
     #[error("group {group} has no replica {replica} (any more)")]
     UnknownReplica {
-        /// Which group.
+        /// The Raft group.
         group: GroupId,
-        /// Which replica.
+        /// The replica's id.
         replica: ReplicaId,
     },
     /// All producer ids of the cluster are given out.
@@ -194,7 +194,7 @@ pub enum Refusal {
     Malformed {
         /// Its kind.
         kind: u8,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
     /// A kind that this version does not have.

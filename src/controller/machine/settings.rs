@@ -1,4 +1,4 @@
-//! What can be set per topic: names, values, defaults. One table; all else follows from it.
+//! Topic settings: names, values and defaults, all derived from one table.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -16,7 +16,7 @@ pub const RETENTION_MS: &str = "retention.ms";
 pub const RETENTION_BYTES: &str = "retention.bytes";
 /// Bytes of a batch at most.
 pub const MAX_BATCH_BYTES: &str = "max.batch.bytes";
-/// What producers use that do not choose themselves: `none`, `lz4` or `zstd`. The broker recompresses nothing.
+/// The codec for producers that choose none themselves: `none`, `lz4` or `zstd`. The broker recompresses nothing.
 pub const COMPRESSION: &str = "compression";
 /// How far a record's timestamp may be ahead of the broker's clock, milliseconds, or `unlimited` (also `-1`).
 const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
@@ -30,9 +30,9 @@ const KAFKA: &str = "kafka.NAME";
 const KAFKA_SETTINGS_MAX: usize = 32;
 /// Bytes of the name and value of each.
 const KAFKA_SETTING_BYTES_MAX: usize = 256;
-/// What keeps records for which their time has come: `queues` that have not settled them, or `none`.
+/// The hold on records past their retention: `queues` keeps those that a queue has not settled, `none` keeps none.
 const RETENTION_HOLD: &str = "retention.hold";
-/// Bytes of a partition up to which queues do, or `unlimited` (also `-1`).
+/// The partition size in bytes up to which queues hold records back, or `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
 /// All of them, but for `queue.GROUP` and `kafka.NAME`.
 pub const NAMES: &[&str] = &[
@@ -54,7 +54,7 @@ const QUEUE: &str = "queue.GROUP";
 
 const UNLIMITED: &str = "unlimited";
 
-/// A setting of a command that older releases refuse, and the level that knows it.
+/// Returns a setting's name and required feature level if older releases refuse it.
 pub(super) fn later(name: &str) -> Option<(&'static str, u32)> {
     if name.starts_with(QUEUE_SETTING) {
         return Some((QUEUE, 2));
@@ -73,17 +73,17 @@ pub enum SettingError {
     Unknown {
         /// The name.
         name: String,
-        /// The most similar one.
+        /// The most similar known name.
         nearest: Option<&'static str>,
     },
     /// The setting cannot have this value.
     #[error("{name} cannot be {value:?}")]
     Value {
-        /// Which setting.
+        /// The setting's name.
         name: &'static str,
         /// The value.
         value: String,
-        /// What it may be.
+        /// A description of the valid values.
         wanted: String,
     },
 }
@@ -103,13 +103,13 @@ impl Advice for SettingError {
     }
 }
 
-/// What a topic sets: checked values, as they print.
+/// A topic's settings: validated values, as text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Settings(BTreeMap<String, String>);
 
 impl Settings {
-    /// Those that differ from the defaults, by name.
+    /// Iterates over the settings that differ from the defaults, by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
@@ -129,7 +129,7 @@ impl Settings {
         self.0.get(RETENTION_HOLD).is_none_or(|value| value != "none")
     }
 
-    /// Bytes of a partition up to which they do; `None` is as many as there are.
+    /// Returns the partition size in bytes up to which queues hold records back; `None` is unlimited.
     pub fn retention_hold_bytes(&self) -> Option<u64> {
         self.limit(RETENTION_HOLD_BYTES, None)
     }
@@ -144,7 +144,7 @@ impl Settings {
         self.limit(TIMESTAMP_AFTER_MAX_MS, Some(limits::TIMESTAMP_AFTER_MS_DEFAULT))
     }
 
-    /// What producers use that do not choose themselves.
+    /// Returns the codec for producers that choose none themselves.
     pub fn compression(&self) -> Option<Compression> {
         self.0.get(COMPRESSION)?.parse().ok()
     }
@@ -212,7 +212,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Sets one, or goes back to its default.
+    /// Sets a setting, or resets it to its default if `value` is `None`.
     pub fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
         if name.starts_with(QUEUE_SETTING) {
             return self.set_queue(name, value);
@@ -241,7 +241,7 @@ impl Settings {
     }
 }
 
-/// The value as it is stored.
+/// Validates a value and returns its stored form.
 fn checked(name: &'static str, value: &str) -> Result<String, SettingError> {
     let refused = |wanted: String| SettingError::Value { name, value: value.into(), wanted };
     let number = value.parse::<u64>().ok();
@@ -273,7 +273,7 @@ fn checked(name: &'static str, value: &str) -> Result<String, SettingError> {
     }
 }
 
-/// The smallest limit that lets a record of some use pass.
+/// The lowest `max.batch.bytes` that still admits a record of useful size.
 const BATCH_BYTES_LEAST: u64 = 1_024;
 
 fn unknown(name: &str) -> SettingError {

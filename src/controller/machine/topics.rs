@@ -87,7 +87,7 @@ impl ControllerMachine {
         Ok(replication_factor)
     }
 
-    /// New groups for these partitions of a topic. Ids are given out only when all of them have a place.
+    /// Places new Raft groups for these partitions of a topic. Ids are allocated only if all of them fit.
     fn place(
         &mut self,
         topic: TopicId,

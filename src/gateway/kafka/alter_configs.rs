@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{api, types::TopicName};
 
-/// What is done to a setting, as Kafka numbers it.
+/// Kafka's codes for operations on a setting.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;

@@ -1,4 +1,4 @@
-//! Requests as they came, and their answers as they leave.
+//! Raw Kafka requests and their encoded replies.
 
 use super::{
     client::Client,
@@ -29,7 +29,7 @@ pub(super) struct Call {
     pub(super) key: i16,
     pub(super) version: i16,
     pub(super) correlation: i32,
-    /// All of it behind its length.
+    /// The whole frame after its length prefix.
     pub(super) frame: Bytes,
     /// Its bytes of a pool.
     pub(super) permit: BytePermit,
@@ -42,7 +42,7 @@ impl Call {
     }
 }
 
-/// What is sent, one piece behind the other; its bytes of a pool are held until it has left.
+/// An encoded reply, in pieces. Its byte permit is held until it is sent.
 pub(super) struct Reply {
     pub(super) pieces: Vec<Bytes>,
     pub(super) _permit: Option<BytePermit>,
@@ -53,13 +53,13 @@ pub(super) type PendingReply = LocalBoxFuture<'static, Result<Option<Reply>, End
 
 /// A request of Kafka's protocol. Those with a simple answer are [`Serve`].
 pub(super) trait Api: Sized {
-    /// What must keep the order of requests is done before this returns.
+    /// Starts the request. Work that must keep the order of requests is done before this returns.
     async fn begin(client: &Rc<Client>, call: Call) -> PendingReply;
 }
 
 /// A request that is answered by one message. It begins when all before it are answered.
 pub(super) trait Serve: RequestResponsePair + 'static {
-    /// It may wait for others: meanwhile it holds no bytes of the pool, which they may need.
+    /// Whether the request may wait for other clients. If so it releases its byte permit, which they may need.
     const WAITS: bool = false;
 
     async fn serve(self, client: &Client, version: i16) -> Self::Response;

@@ -33,7 +33,7 @@ impl Api for ApiVersionsRequest {
     }
 }
 
-/// Kafka asks for letters, digits, dots and dashes, with a letter or digit at both ends.
+/// Checks the client software's name and version by Kafka's rule: letters, digits, dots and dashes, alphanumeric at both ends.
 fn is_sound(request: &ApiVersionsRequest) -> bool {
     let is_name = |name: &str| {
         let ends = [name.chars().next(), name.chars().next_back()];

@@ -1,4 +1,4 @@
-//! Which requests are served, in which versions.
+//! The table of supported Kafka requests and versions.
 
 use super::{
     answer::{Api, Call, PendingReply, failed},
@@ -87,10 +87,10 @@ apis! {
 
 pub(super) const PRODUCE: i16 = 0;
 const API_VERSIONS: i16 = 18;
-/// Told from 0 on, as clients look there for whether they may compress; what they send is of this version or newer.
+/// The oldest accepted version of Produce. Version 0 is advertised, because clients infer from it that they may compress.
 const PRODUCE_OLDEST: i16 = 3;
 
-/// Starts what a frame asks for.
+/// Dispatches a request to its handler.
 pub(super) async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
     let Call { key, version, .. } = call;
     let served = SERVED.iter().chain(REFUSED).find(|served| served.key == key);

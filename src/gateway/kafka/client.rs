@@ -1,4 +1,4 @@
-//! What the requests of one connection share.
+//! State shared by the requests of one Kafka connection.
 
 use super::{
     error::{About, ErrorCode},
@@ -24,13 +24,13 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 pub(super) struct Client {
     pub(super) broker: Broker,
     pub(super) env: Env,
-    /// Which of the node's listeners for Kafka's clients it came by: it is sent to the same one of other nodes.
+    /// The index of the Kafka listener that the client used; it is directed to the same listener of other nodes.
     listener: usize,
-    /// Begins with the first fetch.
+    /// The consumer session, started by the first fetch.
     session: OnceCell<Session>,
 }
 
-/// Where a node is reached.
+/// A node's host and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     pub(super) host: StrBytes,
@@ -62,13 +62,13 @@ impl Client {
         self.broker.kafka_nodes(self.listener).into_iter().filter_map(endpoint).collect()
     }
 
-    /// Asks the broker what native clients ask it, within the same rights and with the same lines in the log.
+    /// Sends a native request to the broker, with the same authorisation and logging as for native clients.
     pub(super) async fn ask(&self, message: impl Into<Message>) -> Result<Message, Refused> {
         let answer = tokio::time::timeout(ANSWER_WAIT_MAX, self.broker.clone().ask(message.into())).await;
         answer.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "no answer in time: try again")))
     }
 
-    /// An id that nobody has.
+    /// Generates a random UUID.
     pub(super) fn fresh_id(&self) -> uuid::Uuid {
         uuid::Builder::from_random_bytes(self.env.random_bytes()).into_uuid()
     }
@@ -85,7 +85,7 @@ impl Client {
     }
 }
 
-/// Who speaks for a group.
+/// Builds the identity of the member that sends a group request.
 pub(super) fn who(
     group: &str,
     member: &StrBytes,
@@ -96,7 +96,7 @@ pub(super) fn who(
     Ok(Who { group, member: member.to_string(), instance: instance.map(StrBytes::into_string), generation })
 }
 
-/// What a member is told when there is nothing else to say.
+/// Converts the outcome of a group request to Kafka's error code.
 pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> ErrorCode {
     match outcome {
         Ok(Ok(_)) => ErrorCode::None,

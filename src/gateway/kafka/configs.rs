@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-/// What becomes of a setting.
+/// The way a Kafka setting maps to this broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// It is the topic's setting of this name.
+    /// It maps to the topic setting of this name.
     Ours(&'static str),
-    /// Nothing else is served: other values are refused.
+    /// Only the default is supported; other values are refused.
     Only,
     /// It tunes what is not here. The topic keeps the value as `kafka.NAME`, since tools compare it with what they set.
     Kept,
@@ -35,7 +35,7 @@ impl From<Type> for i8 {
 pub(super) struct Setting {
     pub(super) name: &'static str,
     pub(super) kind: Type,
-    /// What holds when a topic does not set it.
+    /// The value for a topic that does not set it.
     pub(super) default: &'static str,
     pub(super) effect: Effect,
 }
@@ -46,7 +46,7 @@ const fn setting(name: &'static str, kind: Type, default: &'static str, effect: 
 
 const LONGEST: &str = "9223372036854775807";
 
-/// All that Kafka 4.2 has.
+/// All topic settings of Kafka 4.2.
 pub(super) const SETTINGS: &[Setting] = &[
     setting("cleanup.policy", Type::List, "delete", Effect::Only),
     setting("compression.gzip.level", Type::Int, "-1", Effect::Kept),
@@ -86,7 +86,7 @@ pub(super) const SETTINGS: &[Setting] = &[
 
 /// The word of [`Effect::Ours`] settings for no limit, which Kafka writes as −1.
 const UNLIMITED: &str = "unlimited";
-/// Kafka's default for `max.message.bytes`, which tools send along: what is taken here, and the room that Kafka keeps for a header.
+/// Kafka's default for `max.message.bytes`, which tools send along: this broker's limit plus Kafka's room for a header.
 const MESSAGE_BYTES_OF_KAFKA: &str = "1048588";
 
 /// The one kept setting that has an effect: Produce reads it.

@@ -34,7 +34,7 @@ const INFORMED_WAIT_MAX: Duration = Duration::from_secs(10);
 const PIECES_MAX: usize = 64;
 
 impl Gateway {
-    /// Serves a connection on the current arbiter until it ends. `listener` counts those for Kafka's clients.
+    /// Serves a connection on the current arbiter until it ends. `listener` is the index among the Kafka listeners.
     pub(in crate::gateway) async fn serve_kafka<S>(self, stream: S, seat: Seat, caller: Caller, listener: usize)
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,

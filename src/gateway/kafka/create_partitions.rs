@@ -1,4 +1,4 @@
-//! CreatePartitions: more of them. There are never fewer.
+//! CreatePartitions: adds partitions to topics. Their number never shrinks.
 
 use super::{
     answer::Serve,

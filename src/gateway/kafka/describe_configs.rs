@@ -105,7 +105,7 @@ pub(super) fn shown(
     })
 }
 
-/// What tools look for. All of it stands in the node's config file or is fixed.
+/// Returns the broker settings that tools look for. All come from the node's config file or are fixed.
 fn of_broker(client: &Client) -> Vec<DescribeConfigsResourceResult> {
     let (ms, bytes) = client.broker.retention();
     let (partitions, replicas) = client.broker.new_topics();

@@ -1,4 +1,4 @@
-//! DescribeGroups: members with what they say of themselves.
+//! DescribeGroups: members with their metadata.
 
 use super::{
     answer::{Serve, distinct},

@@ -1,4 +1,4 @@
-//! Kafka's error codes, and which of them says what the broker refuses.
+//! Kafka's error codes, and the mapping of the broker's refusals to them.
 
 use crate::{
     api::{Code, Refused},
@@ -90,7 +90,7 @@ impl From<&Wrong> for ErrorCode {
     }
 }
 
-/// Requests to coordinators whose answers may have fewer codes than others: Java's clients end with one that they do not expect.
+/// Coordinator requests that allow only some error codes: Java clients fail on a code they do not expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     OffsetFetch,
@@ -98,7 +98,7 @@ pub(super) enum Asked {
 }
 
 impl ErrorCode {
-    /// The code that says the same to a client that has asked this.
+    /// Maps this code to an equivalent that clients expect for the request `asked`.
     pub(super) fn for_who(self, asked: Asked) -> Self {
         match (self, asked) {
             (Self::CoordinatorNotAvailable, Asked::OffsetFetch) => Self::CoordinatorLoadInProgress,
@@ -120,7 +120,7 @@ impl Refusal {
     }
 }
 
-/// What a request was about: clients look for a leader, a coordinator or a controller again by different codes.
+/// The subject of a request. Different codes make clients look up a leader, a coordinator or the controller again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum About {
     Partition,
@@ -129,7 +129,7 @@ pub(super) enum About {
 }
 
 impl ErrorCode {
-    /// How a refusal is told.
+    /// Maps a refusal to Kafka's error code.
     pub(super) fn of(refused: &Refused, about: About) -> Self {
         let by = |partition, group, cluster| match about {
             About::Partition => partition,

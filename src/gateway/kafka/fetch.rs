@@ -23,7 +23,7 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 const BY_ID: i16 = 13;
 /// The connection's only link.
 const LINK: u64 = 1;
-/// How long a client rests that could not be served for want of room, or of a leader that is sure of its log.
+/// The back-off for a client that could not be served for lack of memory or of a ready leader.
 const REST_MS: u16 = 100;
 
 impl Api for FetchRequest {
@@ -39,7 +39,7 @@ impl Api for FetchRequest {
     }
 }
 
-/// Records of one partition, by the bytes that it has of all.
+/// Each partition's result, with its share of the fetched bytes.
 type Found = BTreeMap<TopicPartition, (api::FetchedPartition, Vec<Bytes>)>;
 
 async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRequest) -> Result<Option<Reply>, Ended> {
@@ -191,7 +191,7 @@ pub(super) fn check_epoch(known: i32, epoch: u64) -> Result<(), ErrorCode> {
     }
 }
 
-/// Waits for records. A refusal as a whole is nothing found, and a rest.
+/// Waits for records. A refusal of the whole fetch becomes an empty result with a throttle time.
 async fn poll(client: &Client, fetch: api::Fetch) -> Result<(Found, Option<BytePermit>, i32), Ended> {
     let (slot, polled) = ReplySlot::channel();
     client.session().fetch(LINK, fetch, slot);

@@ -1,4 +1,4 @@
-//! Frames off the socket: a length, and what it announces as far as it comes.
+//! Reading length-prefixed frames from the socket, allocating only as bytes arrive.
 
 use super::{
     answer::{Call, Ended},
@@ -20,8 +20,8 @@ use tokio::{
 const HEAD_BYTES: usize = 8;
 /// Bytes that are read at a time: memory grows with what came.
 const STEP_BYTES: usize = 256 << 10;
-/// Bytes that are taken from a pool at a time: for nearly all frames once. Who has a part and waits for the rest keeps it from others who
-/// do the same.
+/// Bytes taken from a pool at a time, enough for nearly any frame. A connection that holds a part while waiting for the rest
+/// blocks others that do the same.
 const ROOM_BYTES: usize = limits::BATCH_BYTES_MAX as usize + (64 << 10);
 /// Bytes of a frame that must come before room is taken for more: a length alone holds next to nothing of a pool.
 const FIRST_BYTES: usize = 4 << 10;
@@ -48,7 +48,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Self { from: BufReader::with_capacity(4 << 10, from), pools, is_first: true }
     }
 
-    /// The next one.
+    /// Reads the next request.
     pub(super) async fn next(&mut self) -> Result<Call, Ended> {
         let wait = if self.is_first { FIRST_WAIT_MAX } else { IDLE_MAX };
         let len = match timeout(wait, self.from.read_i32()).await {

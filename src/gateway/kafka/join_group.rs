@@ -11,11 +11,11 @@ use crate::broker::classic::{Join, Wrong};
 use bytes::Bytes;
 use std::time::Duration;
 
-/// From here on a member joins twice: first it is only told its id.
+/// The first version in which a member joins twice, the first time only to get its id.
 const ASKS_TWICE: i16 = 4;
-/// From here on a leader can be told that nothing is to be shared out.
+/// The first version in which a leader can be told to skip the assignment.
 const MAY_SKIP: i16 = 9;
-/// From here on names of protocols may be absent, and the kind of the group is told.
+/// The first version with a nullable protocol name, and with the protocol type in the response.
 const NULLABLE: i16 = 7;
 
 impl Serve for JoinGroupRequest {

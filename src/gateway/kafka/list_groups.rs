@@ -12,7 +12,7 @@ use crate::{
     broker::classic::Overview,
 };
 
-/// What Kafka calls groups whose members share partitions out among themselves.
+/// Kafka's name for groups whose members assign partitions among themselves.
 const CLASSIC: &str = "classic";
 
 impl Serve for ListGroupsRequest {

@@ -1,4 +1,4 @@
-//! ListOffsets: offsets by meaning, each after a round of its partition's quorum.
+//! ListOffsets: resolves positions and times to offsets, each after a round of its partition's quorum.
 
 use super::{
     answer::Serve,
@@ -21,13 +21,13 @@ use futures_util::{StreamExt, stream};
 /// Partitions that one request looks up side by side: each may read from the disk.
 const LOOK_UPS_AT_ONCE: usize = 64;
 
-/// What clients ask for in place of a time.
+/// Special values that clients send in place of a timestamp.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const LARGEST_TIME: i64 = -3;
-/// The first one on this broker's own disk: there is no other storage.
+/// The earliest offset on local disk, which is the only storage here.
 const EARLIEST_LOCAL: i64 = -4;
-/// What was moved to another storage, or waits for that.
+/// Queries for offsets that are in tiered storage or waiting for upload.
 const ELSEWHERE: std::ops::RangeInclusive<i64> = -6..=-5;
 
 /// Offset, its record's timestamp, and the leader's epoch.

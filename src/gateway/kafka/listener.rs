@@ -21,22 +21,22 @@ use tokio_rustls::TlsAcceptor;
 const HANDSHAKE: u8 = 22;
 /// How long a client may take to say something, and to shake hands.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// After a connection could not be accepted, for want of files say.
+/// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
-/// What connections of a listener share.
+/// State shared by a listener's connections.
 #[derive(Clone)]
 struct Shared {
     /// Absent on a node without certificates.
     tls: Arc<ArcSwapOption<ServerConfig>>,
     needs_tls: bool,
     manages: bool,
-    /// Counts the node's listeners for Kafka's clients.
+    /// The index among the node's Kafka listeners.
     listener: usize,
 }
 
 impl Gateway {
-    /// Listens until the node drains; gives where. Must be called within a tokio runtime.
+    /// Listens until the node drains, and returns the bound address. Must be called within a tokio runtime.
     pub async fn listen_kafka(
         &self,
         listener: &Listener,

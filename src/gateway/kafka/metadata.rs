@@ -105,7 +105,7 @@ async fn some(client: &Client, nodes: &Nodes, wanted: Vec<Wanted>, creates: bool
     wanted.into_iter().map(answer).collect()
 }
 
-/// Why a topic was not made on the way: what only takes time is tried again by the client.
+/// Maps a failed auto-creation to an error code; transient failures get one that clients retry.
 fn why(refused: &Refused) -> ErrorCode {
     match refused.code.is_retriable() {
         true => ErrorCode::LeaderNotAvailable,
@@ -177,7 +177,7 @@ pub(super) fn cluster_id(client: &Client) -> StrBytes {
     format!("highwater-{:012x}", client.broker.cluster_id() & 0xffff_ffff_ffff).into()
 }
 
-/// Where clients send what changes the cluster: any node takes it, and this one is there.
+/// Picks the node to advertise as controller. Any node takes administrative requests, so this one is preferred.
 pub(super) fn controller(client: &Client, nodes: &Nodes) -> i32 {
     let here = client.broker.node();
     nodes.keys().find(|node| **node == here).or_else(|| nodes.keys().next()).map_or(-1, |node| id_of(*node))

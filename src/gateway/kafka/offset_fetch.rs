@@ -1,4 +1,4 @@
-//! OffsetFetch: what a group has committed, whoever did.
+//! OffsetFetch: a group's committed offsets, from native and Kafka members alike.
 
 use super::{
     answer::{Serve, distinct},
@@ -60,8 +60,8 @@ impl Serve for OffsetFetchRequest {
     }
 }
 
-/// What is committed, if all of it that was asked for can be found by its name. This node may be behind with names, and a consumer that
-/// is told of no offset goes to where its configuration says, over records that it has not seen.
+/// Returns the committed offsets, unless a requested topic may be one whose name this node does not know yet. A consumer that is
+/// told of no offset resets as its configuration says, and could skip records.
 fn told(
     committed: Vec<CommittedOffset>,
     asks_unknown: bool,

@@ -1,4 +1,4 @@
-//! OffsetForLeaderEpoch: up to where an epoch wrote, by which clients find out whether the log was another one (KIP-320).
+//! OffsetForLeaderEpoch: the end offset of an epoch, by which clients detect a diverged log (KIP-320).
 
 use super::{
     answer::Serve,

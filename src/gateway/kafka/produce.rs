@@ -25,7 +25,7 @@ pub(super) mod decode;
 
 /// The first version that names topics by their ids.
 const BY_ID: i16 = 13;
-/// What an offset or time is when it is not known.
+/// The value of an unknown offset or time.
 const UNKNOWN: i64 = -1;
 
 /// A batch that was handed to its partition.

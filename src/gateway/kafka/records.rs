@@ -1,4 +1,4 @@
-//! What a client produces to one partition: one batch of format 2, whole and sound. What passes here can be read by all clients.
+//! Validation of records produced to a partition: one intact batch of format 2. All clients can read a batch that passes.
 
 use super::error::ErrorCode;
 use crate::{
@@ -7,16 +7,16 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// Why records are not taken: as Kafka's brokers say it, and in words.
+/// A rejection of records: Kafka's error code and a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Wrong(pub(super) ErrorCode, pub(super) String);
 
 /// The oldest version of Produce whose clients know zstd.
 const KNOWS_ZSTD: i16 = 7;
-/// Where a batch has the number of its format, as have those before it.
+/// The position of the magic byte, the same as in older formats.
 const MAGIC_AT: usize = 16;
 
-/// The batch of a partition. Its largest timestamp is what its records say, as some clients leave it out: searches go by it.
+/// Validates a partition's batch and sets its largest timestamp from its records: some clients omit it, and searches need it.
 pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Wrong> {
     let invalid = |why: &str| Wrong(ErrorCode::InvalidRecord, why.to_owned());
     let records = records.unwrap_or_default();

@@ -10,7 +10,7 @@ pub(in crate::gateway) use kafka_wire_core::{KafkaDecode, KafkaEncode};
 /// Entries of one list of a request. The smallest takes 2 bytes in a frame and 100 in memory.
 const ENTRIES_MAX: usize = 50_000;
 
-/// Makes a message: the codec's take no literals. `Type { field, other: value }`.
+/// Builds a codec message, whose types allow no struct literals: `Type { field, other: value }`.
 macro_rules! message {
     (@ $field:ident) => { $field };
     (@ $field:ident $value:expr) => { $value };
@@ -38,7 +38,7 @@ pub(super) fn decode<R: KafkaRequest>(frame: Bytes, version: i16) -> Result<R, D
     R::decode(&mut decoder, version)
 }
 
-/// Moves behind a request's header.
+/// Skips a request's header.
 pub(super) fn pass_header(decoder: &mut Decoder, flexible: bool) -> Result<(), DecodeError> {
     let version = ApiVersion::new(request_header_version(flexible));
     RequestHeader::decode(decoder, version).map(drop)

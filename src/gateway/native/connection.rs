@@ -105,7 +105,7 @@ impl Gateway {
         session.close();
     }
 
-    /// Hello and Welcome; the first link goes on to carry requests.
+    /// Exchanges Hello and Welcome; the first link then carries requests.
     async fn meet(
         &self,
         connection: &dyn Connection,
@@ -224,7 +224,7 @@ impl Gateway {
     }
 }
 
-/// Sets the gate of a link: bytes are taken from a pool before they are kept. Longer frames than `longest` are refused.
+/// Installs a link's admission check: bytes are taken from a pool before they are kept. Frames over `longest` are refused.
 fn judge(mut link: Link, pools: &Pools, longest: usize) -> (Link, Judged) {
     let (judged, pools) = (Judged::default(), pools.clone());
     let of_gate = judged.clone();

@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 /// Requests of a link that may wait for their answers; then it is not read.
 pub(super) const REQUESTS_PER_LINK_MAX: usize = 256;
 
-/// What is sent in answer; `permit` is held until it has left.
+/// A reply to a request; `permit` is held until it is sent.
 pub(super) struct Reply {
     pub(super) message: Message,
     pub(super) body: Vec<Bytes>,
@@ -50,7 +50,7 @@ impl<T: Into<Reply>> From<T> for Answer {
     }
 }
 
-/// Frames as the gate judged them, in order.
+/// The admission results of received frames, in order.
 #[derive(Clone, Default)]
 pub(super) struct Judged(Arc<Mutex<VecDeque<Result<BytePermit, Refused>>>>);
 
@@ -59,7 +59,7 @@ impl Judged {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(judged);
     }
 
-    /// More bytes of the last frame: all of it is refused when they are.
+    /// Adds the admission result for more bytes of the last frame; a refusal applies to the whole frame.
     pub(super) fn grow(&self, more: Result<BytePermit, Refused>) {
         let mut judged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let last = judged.back_mut().expect("the gate was asked about the frame's first bytes");
@@ -80,7 +80,7 @@ impl Judged {
 pub(super) struct Pending {
     correlation: u32,
     answer: Answer,
-    /// One of the link's and one of the connection's requests.
+    /// Permits that count the request against the link's and the connection's limits.
     _counted: [OwnedSemaphorePermit; 2],
 }
 
@@ -112,7 +112,7 @@ pub(super) async fn read(
     }
 }
 
-/// What leaves in one write.
+/// The frames sent in one write.
 #[derive(Default)]
 struct Outgoing {
     frames: Vec<Frame>,
@@ -220,7 +220,7 @@ pub(super) async fn write(
     }
 }
 
-/// A wait that becomes a reply.
+/// Wraps a future as a pending answer.
 pub(super) fn later<T: Into<Reply> + 'static>(reply: impl Future<Output = T> + 'static) -> Answer {
     Answer::Later(Box::pin(reply.map(Into::into)))
 }

@@ -86,7 +86,7 @@ impl Gateway {
         }
     }
 
-    /// `config`: another one than the endpoint's.
+    /// Admits or refuses an incoming connection. `config` overrides the endpoint's.
     fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, manages: bool) {
         let clients = &self.0.clients;
         if clients.are_many() && !incoming.remote_address_validated() {
@@ -136,8 +136,8 @@ fn certificate_of(connection: &quinn::Connection) -> Option<String> {
     tls::name_in(shown.first()?)
 }
 
-/// Connections of the life before are reset at once, and not only when their clients have waited for an answer in vain:
-/// the reset's proof is the same in each life (RFC 9000, 10.3), and no id is taken for somebody else's.
+/// Builds an endpoint config that resets connections from before a restart at once, sparing their clients a timeout: the
+/// stateless reset key survives restarts (RFC 9000, 10.3), and no connection id is rejected as foreign.
 fn endpoint_config(identity: &Identity, env: &Env) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(identity.derived_key("stateless reset")));
     let env = env.clone();

@@ -1,4 +1,4 @@
-//! From a request to its answer.
+//! Dispatch of native requests to their handlers.
 
 use super::link::{Answer, Reply, later};
 use crate::{
@@ -24,9 +24,9 @@ const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(300);
 pub(super) struct Requests {
     pub(super) broker: Broker,
     pub(super) session: Session,
-    /// What the connection has of work queues.
+    /// The connection's leases in work queues.
     pub(super) holder: Leaseholder,
-    /// What the client takes as the head of an answer.
+    /// The longest answer head that the client accepts.
     pub(super) head_bytes_max: u32,
     pub(super) responses: BytePool,
     pub(super) link: u64,
@@ -146,12 +146,12 @@ fn within(
     })
 }
 
-/// Lists with fewer entries are short.
+/// The number of entries from which a metadata answer's size is checked.
 const ENTRIES_MANY: usize = 500;
 /// Answers with longer heads hold bytes of the response pool until they have left.
 const HEAD_BYTES_SMALL: usize = 64 << 10;
 
-/// An answer, which may be a long list: a frame that the client does not take would end its connection, with all that is in flight.
+/// Checks the size of an answer that may be a long list: a frame too large for the client would end its whole connection.
 fn list(message: Message, head_bytes_max: u32, responses: &BytePool) -> Result<Reply, Refused> {
     let may_be_long = match &message {
         Message::MetadataAnswer(answer) => {

@@ -1,4 +1,4 @@
-//! Whether this node's wall clock is to be believed. What goes by a wrong one is gone on all replicas.
+//! A plausibility check of this node's wall clock. Records expired by a wrong clock are lost on all replicas.
 
 use crate::{
     limits,
@@ -32,7 +32,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// The time, if it is to be believed; a change of mind is said in the log.
+    /// Returns the time if the clock can be trusted, and logs each change of that verdict.
     pub(super) fn believed(&mut self, at: Instant, now_ms: u64, others: &Others) -> Option<u64> {
         let doubt = self.look(at, now_ms, others);
         let same = |one: &Doubt, other: &Doubt| std::mem::discriminant(one) == std::mem::discriminant(other);

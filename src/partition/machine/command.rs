@@ -1,4 +1,4 @@
-//! What a partition can be told. Produced batches travel raw; all else is an rmp-serde map with one-letter names.
+//! Commands of a partition. Produced batches travel raw; all others are rmp-serde maps with one-letter names.
 
 use super::cursor::Burial;
 use crate::types::{Position, QueueMode, QueueSpec};
@@ -36,7 +36,7 @@ pub struct Trim {
 }
 
 impl Trim {
-    /// As the log carries it.
+    /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: TRIM, body: encode(self) }
     }
@@ -51,22 +51,22 @@ pub struct ExpireProducers {
 }
 
 impl ExpireProducers {
-    /// As the log carries it.
+    /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: EXPIRE_PRODUCERS, body: encode(self) }
     }
 }
 
-/// Tells the partition of a queue, or of new limits of one. Where a queue that is there began stays.
+/// Adds a work queue to the partition, or changes its limits. An existing queue keeps its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attach {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
-    /// The first record that it gives; outside of what there is, the nearest.
+    /// The first offset to deliver, clamped to the log's range.
     #[serde(rename = "s", default)]
     pub start: u64,
-    /// Whose records may be worked on at the same time.
+    /// The ordering mode, which decides which records may be worked on at the same time.
     #[serde(rename = "m", default)]
     pub mode: QueueMode,
     /// Attempts after which a record is dead.
@@ -75,7 +75,7 @@ pub struct Attach {
     /// Pause after a first failure, milliseconds.
     #[serde(rename = "b", default)]
     pub backoff_ms: u64,
-    /// How long a worker may keep a record without a word, milliseconds.
+    /// The time a worker may hold a record without renewing, in milliseconds.
     #[serde(rename = "l", default)]
     pub lease_ms: u64,
 }
@@ -94,13 +94,13 @@ impl From<&QueueSpec> for Attach {
 }
 
 impl Attach {
-    /// As the log carries it.
+    /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: ATTACH, body: encode(self) }
     }
 }
 
-/// The queue is gone.
+/// Removes a work queue from the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detach {
     /// The queue's id.
@@ -109,107 +109,107 @@ pub struct Detach {
 }
 
 impl Detach {
-    /// As the log carries it.
+    /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: DETACH, body: encode(self) }
     }
 }
 
-/// What becomes of records of a queue.
+/// State changes of a queue's records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Steps {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
-    /// One after the other.
+    /// The changes, applied in order.
     #[serde(rename = "s", default)]
     pub steps: Vec<Step>,
 }
 
 impl Steps {
-    /// As the log carries it.
+    /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: STEPS, body: encode(self) }
     }
 }
 
-/// One change of the records `first .. end`, as far as they are there and it may be done to them.
+/// A change to the records `first .. end`, as far as they exist and their state allows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// The first record.
     #[serde(rename = "f")]
     pub first: u64,
-    /// Behind the last one.
+    /// The offset after the last record.
     #[serde(rename = "e")]
     pub end: u64,
-    /// What becomes of them.
+    /// The change to apply.
     #[serde(rename = "c")]
     pub change: Change,
 }
 
-/// What becomes of records.
+/// A state change of records in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// A worker was done with them.
+    /// A worker completed them.
     #[serde(rename = "a")]
     Accept,
-    /// An attempt failed: they are given again from a time on, unless it was the last one.
+    /// An attempt failed: they are redelivered later, unless it was the last attempt.
     #[serde(rename = "r")]
     Release {
-        /// From when on, milliseconds since 1970: drawn by the leader.
+        /// The earliest redelivery, in milliseconds since 1970, chosen by the leader.
         #[serde(rename = "n", default)]
         not_before_ms: u64,
-        /// What is said of it.
+        /// The reason for the failure.
         #[serde(rename = "r", default)]
         reason: Box<str>,
     },
     /// They are given up.
     #[serde(rename = "x")]
     Reject {
-        /// What is said of it.
+        /// The reason for the rejection.
         #[serde(rename = "r", default)]
         reason: Box<str>,
     },
     /// A worker has them.
     #[serde(rename = "l")]
     Lease {
-        /// Which lease.
+        /// The lease's id.
         #[serde(rename = "i", default)]
         lease: u64,
-        /// Until when without a word of the worker, milliseconds since 1970.
+        /// The lease's expiry unless renewed, in milliseconds since 1970.
         #[serde(rename = "u", default)]
         until_ms: u64,
     },
-    /// They were not worked on: as if they had not been given.
+    /// They were returned unprocessed, as if never delivered.
     #[serde(rename = "b")]
     Return,
     /// They are in the dead-letter topic.
     #[serde(rename = "d")]
     Buried,
-    /// A person removes them from the queue.
+    /// An operator removes them from the queue.
     #[serde(rename = "p")]
     Purge,
-    /// The same of those that are not given up yet.
+    /// Like `Purge`, but only for records that are not given up yet.
     #[serde(rename = "c")]
     Cancel,
-    /// They were there for too long.
+    /// They were in the queue for too long.
     #[serde(rename = "t")]
     Expire,
 }
 
-/// How dead records of a queue get to their topic.
+/// Sets the producer that copies a queue's dead records to its dead-letter topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuryBy {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
-    /// By this producer.
+    /// The producer and its destination.
     #[serde(rename = "b")]
     pub burial: Burial,
 }
 
 impl BuryBy {
-    /// As the log carries it.
+    /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: BURY_BY, body: encode(self) }
     }

@@ -10,7 +10,7 @@
 //! - Runs are in order, apart from each other, and as few as say it: equal states are equal bytes.
 //! - A record leaves a queue in exactly one of four ways, each counted: accepted, dead-lettered, expired, purged.
 //!
-//! Who has a record in mode `any` is known to the partition's leader alone (`partition/queue/`): only how that ended is here.
+//! In mode `any` only the partition's leader knows the leases (`partition/queue/`); the cursor records just their outcomes.
 
 use super::{
     command::{Attach, Change, Step},
@@ -23,19 +23,19 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What went wrong with a record.
+/// A record's failed attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failures {
     /// Attempts that ended without success.
     #[serde(rename = "a", default)]
     pub attempts: u32,
-    /// When the first one did, milliseconds since 1970.
+    /// The time of the first failure, in milliseconds since 1970.
     #[serde(rename = "f", default)]
     pub first_ms: u64,
-    /// When the last one did.
+    /// The time of the last failure.
     #[serde(rename = "l", default)]
     pub last_ms: u64,
-    /// What was said of the last one.
+    /// The reason for the last failure.
     #[serde(rename = "r", default)]
     pub reason: Box<str>,
 }
@@ -52,49 +52,49 @@ impl Failures {
     }
 }
 
-/// What a record is that was given before. One without a state was not, or was given back as if it had not been.
+/// The state of a delivered record. A record without a state was never delivered, or was returned unprocessed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     /// Accepted, dead-lettered, expired or purged.
     #[serde(rename = "s")]
     Settled,
-    /// Failed, and given again from a time on.
+    /// Failed, and waiting for redelivery.
     #[serde(rename = "w")]
     Waiting {
-        /// What went wrong.
+        /// The failed attempts.
         #[serde(rename = "f")]
         failures: Failures,
-        /// From when on, milliseconds since 1970.
+        /// The earliest redelivery, in milliseconds since 1970.
         #[serde(rename = "n", default)]
         not_before_ms: u64,
     },
     /// With a worker, in the modes that keep an order.
     #[serde(rename = "l")]
     Leased {
-        /// What went wrong before.
+        /// The earlier failed attempts.
         #[serde(rename = "f")]
         failures: Failures,
-        /// Which lease.
+        /// The lease's id.
         #[serde(rename = "i", default)]
         lease: u64,
-        /// Until when without a word of the worker, milliseconds since 1970.
+        /// The lease's expiry unless renewed, in milliseconds since 1970.
         #[serde(rename = "u", default)]
         until_ms: u64,
     },
     /// Given up: to be copied to the dead-letter topic.
     #[serde(rename = "d")]
     Dying {
-        /// What went wrong.
+        /// The failed attempts.
         #[serde(rename = "f")]
         failures: Failures,
-        /// The place of the first record of the run among all that died.
+        /// The ordinal of the run's first record among all dead records.
         #[serde(rename = "n", default)]
         n: u64,
     },
 }
 
 impl State {
-    /// That of what begins so many records later.
+    /// Returns the state of the part of a run that starts `records` records later.
     fn behind(&self, records: u64) -> Self {
         match self.clone() {
             Self::Dying { failures, n } => Self::Dying { failures, n: n.wrapping_add(records) },
@@ -103,27 +103,27 @@ impl State {
     }
 }
 
-/// How records left the queue.
+/// Counts of records by the way they left the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
-    /// A worker was done with them.
+    /// Records that a worker completed.
     #[serde(rename = "a", default)]
     pub accepted: u64,
-    /// They are in the dead-letter topic.
+    /// Records copied to the dead-letter topic.
     #[serde(rename = "d", default)]
     pub dead: u64,
-    /// Retention removed them.
+    /// Records removed by retention or by the queue's time to live.
     #[serde(rename = "e", default)]
     pub expired: u64,
-    /// A person did.
+    /// Records removed by an operator.
     #[serde(rename = "p", default)]
     pub purged: u64,
-    /// All that were given up so far: the next one's place among them.
+    /// Records given up so far, which is also the next one's ordinal.
     #[serde(rename = "n", default)]
     pub dying: u64,
 }
 
-/// How dead records get to their topic: an idempotent producer of this cursor alone.
+/// The idempotent producer, used by this cursor alone, that copies dead records to the dead-letter topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Burial {
     /// The producer.
@@ -135,7 +135,7 @@ pub struct Burial {
     /// Its partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// The place, among all that died, of the record that has sequence 0.
+    /// The ordinal, among all dead records, of the record with sequence 0.
     #[serde(rename = "n", default)]
     pub first: u64,
 }
@@ -143,20 +143,20 @@ pub struct Burial {
 /// A record that is to be copied to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dying {
-    /// Where it is.
+    /// Its offset.
     pub offset: u64,
-    /// Its place among all that died.
+    /// Its ordinal among all dead records.
     pub n: u64,
-    /// What went wrong.
+    /// Its failed attempts.
     pub failures: Failures,
 }
 
-/// What records became, for the leader's view of who has which.
+/// The new state of records, for updating the leader's lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Became {
     /// Settled.
     Settled,
-    /// Given again from a time on, milliseconds since 1970.
+    /// Due for redelivery from this time on, in milliseconds since 1970.
     Waiting(u64),
     /// With a worker.
     Leased,
@@ -164,7 +164,7 @@ pub enum Became {
     Dying,
 }
 
-/// See the top of this file.
+/// The replicated state of one work queue in one partition; see the module docs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     #[serde(rename = "m", default)]
@@ -183,13 +183,13 @@ pub struct Cursor {
     burial: Option<Burial>,
     #[serde(rename = "r", default)]
     runs: Runs,
-    /// Records in runs of settled ones: derived.
+    /// The number of records in settled runs (derived).
     #[serde(skip)]
     settled: u64,
-    /// Records in runs of those that were given up: derived.
+    /// The number of records in `Dying` runs (derived).
     #[serde(skip)]
     dying: u64,
-    /// Where these runs begin, by the place of their first record among all that died: derived.
+    /// The start offset of each `Dying` run, by its first record's ordinal among all dead records (derived).
     #[serde(skip)]
     deaths: BTreeMap<u64, u64>,
 }
@@ -213,7 +213,7 @@ impl Cursor {
         cursor
     }
 
-    /// Takes changed limits. Where it began stays.
+    /// Updates the limits; the start is unchanged.
     pub(super) fn set(&mut self, attach: &Attach) {
         (self.mode, self.attempts_max) = (attach.mode, attach.attempts_max.max(1));
         (self.backoff_ms, self.lease_ms) = (attach.backoff_ms, attach.lease_ms);
@@ -225,7 +225,7 @@ impl Cursor {
             == (attach.mode, attach.attempts_max.max(1), attach.backoff_ms, attach.lease_ms)
     }
 
-    /// Whose records may be worked on at the same time.
+    /// Returns the ordering mode, which decides which records may be worked on at the same time.
     pub fn mode(&self) -> QueueMode {
         self.mode
     }
@@ -240,7 +240,7 @@ impl Cursor {
         self.backoff_ms
     }
 
-    /// How long a worker may keep a record without a word, milliseconds.
+    /// Returns the time a worker may hold a record without renewing, in milliseconds.
     pub fn lease_ms(&self) -> u64 {
         self.lease_ms
     }
@@ -250,17 +250,17 @@ impl Cursor {
         self.start
     }
 
-    /// How records left it.
+    /// Returns the counts of records by the way they left the queue.
     pub fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// How dead records get to their topic, once one did.
+    /// Returns the dead-letter producer, once one is set.
     pub fn burial(&self) -> Option<Burial> {
         self.burial
     }
 
-    /// How many runs it keeps apart.
+    /// Returns the number of runs.
     pub fn runs_len(&self) -> usize {
         self.runs.len()
     }
@@ -286,7 +286,7 @@ impl Cursor {
         }
     }
 
-    /// What a record that may be given now or later is given as: the number of the attempt, and from when on.
+    /// Returns the number and earliest time of a record's next attempt; `None` if it is settled, leased or given up.
     pub fn next_attempt(&self, offset: u64) -> Option<(u32, u64)> {
         match self.state(offset) {
             None => Some((1, 0)),
@@ -350,7 +350,7 @@ impl Cursor {
         self.burial = Some(burial);
     }
 
-    /// Does what a step says to records that it may be done to, and gives what became of which.
+    /// Applies a step to the records whose state allows it. Returns the changed ranges with their new states.
     pub(super) fn step(&mut self, step: &Step, next_offset: u64, stamp_ms: u64) -> Vec<(u64, u64, Became)> {
         let attempts_max = self.attempts_max;
         self.change(step.first.max(self.start), step.end.min(next_offset), |counts, records, old| {
@@ -412,7 +412,7 @@ impl Cursor {
         })
     }
 
-    /// Retention took what is below `log_start`.
+    /// Expires the records below `log_start`, which retention removed.
     pub(super) fn trim(&mut self, log_start: u64) -> Vec<(u64, u64, Became)> {
         self.change(self.start, log_start, |counts, records, _| {
             counts.expired = counts.expired.saturating_add(records);
@@ -470,7 +470,7 @@ impl Cursor {
         became
     }
 
-    /// Makes a run begin at `at` if one goes over it.
+    /// Splits the run that spans `at`, if there is one.
     fn split(&mut self, at: u64) {
         let Some((first, run)) = self.runs.open.range_mut(..at).next_back().filter(|(_, run)| run.end > at) else {
             return;
@@ -499,7 +499,7 @@ impl Cursor {
         self.join(first);
     }
 
-    /// Makes one run of two that meet at `at`, if they say the same.
+    /// Merges two runs that meet at `at` if their states match.
     fn join(&mut self, at: u64) {
         let Some(behind) = self.runs.open.get(&at) else { return };
         let Some((first, before)) = self.runs.open.range(..at).next_back() else { return };
@@ -513,7 +513,7 @@ impl Cursor {
         }
     }
 
-    /// As a checkpoint has it, if it makes sense.
+    /// Validates a cursor read from a checkpoint and rebuilds its derived fields.
     pub(super) fn checked(mut self, log_start: u64, next_offset: u64) -> Result<Self, String> {
         if self.start < log_start || self.start > next_offset {
             return Err(format!("a queue begins at {}, outside {log_start}..{next_offset}", self.start));
@@ -546,7 +546,7 @@ fn has(state: &Option<State>, by: u64) -> bool {
     matches!(state, Some(State::Leased { lease, .. }) if *lease == by)
 }
 
-/// What is not kept apart any more may be given at once.
+/// Summarises a state for the leader. A record without a state may be delivered at once.
 fn became_of(state: Option<&State>) -> Became {
     match state {
         None => Became::Waiting(0),

@@ -1,6 +1,6 @@
 //! Where each leader epoch began: answers "up to which offset was this epoch the newest?" (KIP-101, KIP-320).
 
-/// Epochs that wrote, ascending in both numbers.
+/// The `(epoch, first offset)` of each epoch that wrote records, ascending in both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Epochs(Vec<(u64, u64)>);
 
@@ -15,7 +15,7 @@ impl Epochs {
         &self.0
     }
 
-    /// A batch of `epoch` begins at `offset`, the next offset.
+    /// Records that a batch of `epoch` is appended at `offset`.
     pub(super) fn note(&mut self, epoch: u64, offset: u64) {
         if self.0.last().is_none_or(|last| last.0 < epoch) {
             self.0.push((epoch, offset));

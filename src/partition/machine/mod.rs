@@ -10,7 +10,7 @@
 //!   batch takes none.
 //! * `log_start ≤ next_offset`; neither ever goes back.
 //! * One batch of an idempotent producer is appended once, and in order (`producers`).
-//! * What becomes of records of a queue is decided here, in runs (`cursor`).
+//! * The states of a work queue's records are decided here, in runs (`cursor`).
 //! * No clock: time is the entry's stamp, and never goes back.
 //!
 //! Not here: bytes of records (the log has them), who waits for what (`replica/`), retention's policy (a leader
@@ -46,21 +46,21 @@ use highwater_raft::machine::{At, Command, Damaged, Machine};
 use producers::{Producers, Standing};
 use std::collections::BTreeMap;
 
-/// What a leader notes because of an entry: records of a queue became something else. Marks, acknowledgements and what is
-/// served follow from replies and state, on every replica.
+/// A side effect of an entry for the leader: records of a queue changed state. Marks, acknowledgements and served batches
+/// follow from replies and state instead, on every replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Effect {
-    /// Which queue.
+    /// The queue's id.
     pub queue: u64,
     /// The first record.
     pub first: u64,
-    /// Behind the last one.
+    /// The offset after the last record.
     pub end: u64,
-    /// What they are now.
+    /// The records' new state.
     pub became: Became,
 }
 
-/// One partition.
+/// The replicated state machine of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionMachine {
     log_start: u64,
@@ -74,7 +74,7 @@ pub struct PartitionMachine {
 }
 
 impl PartitionMachine {
-    /// The queues that it was told of, by id.
+    /// Returns the cursors of the attached queues, by id.
     pub fn queues(&self) -> &BTreeMap<u64, Cursor> {
         &self.queues
     }
@@ -128,8 +128,8 @@ impl PartitionMachine {
         self.stamp_ms
     }
 
-    /// A fast refusal before anything is proposed: of what no entry in flight could make acceptable. Order of
-    /// sequences is not looked at; apply decides on it.
+    /// Refuses, before proposing, a batch that no entry in flight could make acceptable. Sequence order is not checked here;
+    /// apply decides it.
     pub fn check(&self, batch: &Header) -> Result<(), Refusal> {
         batch.producer().map_or(Ok(()), |producer| self.producers.fence(producer))
     }

@@ -1,4 +1,4 @@
-//! What a partition remembers of idempotent producers: the newest epoch and the last five batches of each.
+//! A partition's state for idempotent producers: the newest epoch and the last five batches of each.
 //!
 //! ```text
 //!  sequences of a producer:  … 10‥14 │ 15‥15 │ 16‥30 │ 31‥40 │ 41‥47 │ expected: 48
@@ -57,10 +57,10 @@ fn after(sequence: u32, records: u32) -> u32 {
     u32::try_from((u64::from(sequence) + u64::from(records)) % SEQUENCES).expect("below 2^31")
 }
 
-/// What a batch of a producer is.
+/// The result of checking a batch's sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// The one that was expected.
+    /// The batch is the expected next one.
     Next,
     /// Appended before, at this offset.
     Duplicate(u64),

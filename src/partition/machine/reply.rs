@@ -1,4 +1,4 @@
-//! What the proposer of a command is told.
+//! Replies to the proposer of a partition command.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -28,14 +28,14 @@ pub enum Reply {
     },
     /// Producers that were forgotten.
     Expired {
-        /// How many.
+        /// The number of producers.
         producers: u32,
     },
-    /// It is so now, or was before.
+    /// The change was made, or was already in effect.
     Noted,
-    /// Steps were done.
+    /// A queue's steps were applied.
     Stepped {
-        /// Records that are something else now.
+        /// The number of records that changed state.
         records: u64,
     },
     /// Nothing was changed.
@@ -48,7 +48,7 @@ pub enum Refusal {
     /// The batch does not follow the producer's last one.
     #[error("producer {producer} sent sequence {found}, expected {expected}")]
     OutOfOrder {
-        /// Who.
+        /// The producer's id.
         producer: ProducerId,
         /// The sequence that would follow.
         expected: u32,
@@ -58,17 +58,17 @@ pub enum Refusal {
     /// A newer epoch of the producer has written.
     #[error("producer {producer} has epoch {current} by now, the batch has {found}")]
     Fenced {
-        /// Who.
+        /// The producer's id.
         producer: ProducerId,
         /// The newest epoch.
         current: u16,
-        /// The batch's.
+        /// The batch's epoch.
         found: u16,
     },
     /// The partition does not know the producer, and the batch is not its first.
     #[error("producer {producer} is not known here (any more), and sequence {found} is not its first")]
     UnknownProducer {
-        /// Who.
+        /// The producer's id.
         producer: ProducerId,
         /// The batch's first sequence.
         found: u32,
@@ -84,7 +84,7 @@ pub enum Refusal {
         /// Records of the batch.
         records: u32,
     },
-    /// A log start above what there is.
+    /// The requested log start is beyond the end of the log.
     #[error("the log cannot start at {offset}: it ends at {next_offset}")]
     TrimBeyondEnd {
         /// The start asked for.
@@ -101,7 +101,7 @@ pub enum Refusal {
     /// More queues than a partition keeps.
     #[error("the partition has {queues} queues already")]
     TooManyQueues {
-        /// How many.
+        /// The current number of queues.
         queues: usize,
     },
     /// The bytes of a command do not decode.
@@ -109,7 +109,7 @@ pub enum Refusal {
     Malformed {
         /// Its kind.
         kind: u8,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
     /// A kind that this version does not have.

@@ -22,7 +22,7 @@ use tokio::time::{Duration, Instant};
 
 type Out = Outbox<actor::PartitionLogic>;
 
-/// Who waits for an entry about records.
+/// A proposed entry about a queue's records, with the request waiting for it.
 pub(in crate::partition) struct Pending {
     queue: u64,
     /// The records that are `busy` for it.
@@ -30,9 +30,9 @@ pub(in crate::partition) struct Pending {
     then: Then,
 }
 
-/// Steps in one command: a crowd of leases that end together makes several.
+/// Limit on steps per command; many leases that expire together take several commands.
 const STEPS_MAX: usize = 4_096;
-/// Those who wait for records and were not told of them are told so much later, if some are still there.
+/// Delay before the remaining waiters are notified too, if records are still available.
 const RING_AGAIN: Duration = Duration::from_millis(20);
 
 enum Then {
@@ -44,7 +44,7 @@ enum Then {
     Entered(Slot<u64>),
 }
 
-/// An entry that came to nothing while its leader leads on.
+/// A proposal that failed while its leader still leads, and must be rolled back.
 pub(in crate::partition) struct Undone {
     queue: u64,
     offsets: Vec<u64>,
@@ -52,7 +52,7 @@ pub(in crate::partition) struct Undone {
 }
 
 impl Pending {
-    /// Answers; gives what is to be undone.
+    /// Answers the waiting request. Returns the rollback if the proposal failed.
     pub(in crate::partition) fn answer(
         self,
         outcome: Outcome<actor::PartitionLogic>,
@@ -84,22 +84,22 @@ impl Pending {
     }
 }
 
-/// See the top of this file.
+/// The leader's state for a partition's work queues, for one term.
 pub(in crate::partition) struct Queues {
     term: u64,
     leases: u32,
     known: BTreeMap<u64, Leases>,
     rings: BTreeMap<u64, Vec<RingRequest>>,
-    /// What workers say of records that an entry on its way is about.
+    /// Workers' requests deferred because an entry about the same records is in flight.
     early: Vec<Request>,
-    /// Why dead records of queues wait, with the number of that word: who was heard last comes last.
+    /// The reason why each queue's dead records are not copied yet, with the report's number: the latest reported is retried last.
     stuck: BTreeMap<u64, (u64, String)>,
     stuck_said: u64,
     time: Time,
 }
 
-/// Milliseconds since 1970 that go on whatever the node's clock does: it may be behind that of an earlier leader, or be set back, and
-/// what waits for its time would wait for that too.
+/// A monotonic clock in milliseconds since 1970. The node's clock may be behind an earlier leader's, or be set back, which would
+/// delay redeliveries by as much.
 struct Time {
     at: Instant,
     ms: u64,
@@ -116,7 +116,7 @@ impl Time {
     }
 }
 
-/// The moment of a turn.
+/// The state and time that one turn works with.
 #[derive(Clone, Copy)]
 struct Moment<'a> {
     machine: &'a PartitionMachine,
@@ -126,8 +126,8 @@ struct Moment<'a> {
 }
 
 impl Moment<'_> {
-    /// From when on a record is given again after so many failures: the pause doubles, and is a quarter longer or shorter, so that
-    /// what failed together does not come back together.
+    /// Returns the redelivery time after `failures` failures. The back-off doubles, with a jitter of ±25% so that records that
+    /// failed together do not return together.
     fn after(&self, cursor: &Cursor, failures: u32) -> u64 {
         let first = cursor.backoff_ms();
         let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(32));
@@ -155,7 +155,7 @@ impl Queues {
         Moment { machine, env, now, now_ms: self.time.tell(now, env.now_ms().max(machine.stamp_ms())) }
     }
 
-    /// A queue that the partition was told of, once the leader knows all that was before it.
+    /// Returns an attached queue's leases and cursor, once the leader is ready.
     fn of<'a>(&mut self, at: Moment<'a>, status: &Status, queue: u64) -> Option<(&mut Leases, &'a Cursor)> {
         let cursor = at.machine.queues().get(&queue).filter(|_| status.ready)?;
         let leases = self.known.entry(queue).or_insert_with(|| Leases::new(cursor, at.now));
@@ -283,7 +283,7 @@ impl Queues {
         }
     }
 
-    /// What entries of this turn made of records.
+    /// Updates the leases with the state changes of this turn's entries.
     pub(in crate::partition) fn became(&mut self, machine: &PartitionMachine, effects: Vec<Effect>) {
         for Effect { queue, first, end, became } in effects {
             if let Some((leases, cursor)) = self.known.get_mut(&queue).zip(machine.queues().get(&queue)) {
@@ -292,7 +292,7 @@ impl Queues {
         }
     }
 
-    /// Leases that are over, and who waits for records. Gives when to look again.
+    /// Expires leases and notifies waiters of available records. Returns the next deadline.
     pub(in crate::partition) fn settle(
         &mut self,
         machine: &PartitionMachine,
@@ -363,7 +363,7 @@ impl Queues {
     }
 }
 
-/// Makes the partition's queues those of its topic. What the metadata do not know yet stays.
+/// Attaches and detaches queues to match the topic's. Queues newer than metadata `version` stay.
 fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, out: &mut Out) {
     for attach in queues {
         if !machine.queues().get(&attach.queue).is_some_and(|cursor| cursor.is_as(attach)) {
@@ -501,7 +501,7 @@ fn renew(
     propose(queue, steps, Vec::new(), Then::Settled(slot, standing), out);
 }
 
-/// Ends attempts that nobody says anything of any more.
+/// Proposes a failed attempt for records whose worker is silent or gone.
 fn fail(queue: u64, leases: &Leases, cursor: &Cursor, at: Moment<'_>, offsets: Vec<u64>, reason: &str, out: &mut Out) {
     let change = |attempt| Change::Release { not_before_ms: at.after(cursor, attempt), reason: reason.into() };
     for offsets in offsets.chunks(STEPS_MAX) {

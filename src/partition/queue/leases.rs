@@ -1,12 +1,12 @@
-//! Who has which record of one queue, and which one is next, as the partition's leader knows it for one term.
+//! The leases and delivery order of one work queue, as the partition's leader tracks them for one term.
 //!
 //! **Invariants**
 //! - A record below `seen` that is neither settled nor given up is in exactly one place: with a worker (`leased`), waiting for its
 //!   time (`ready`), or behind another one of its key (`keys`).
-//! - A record with a worker that an entry on its way is about is `busy`: nothing else is done to it until that is applied.
+//! - A leased record is `busy` while an entry about it is in flight: nothing else is done to it until that is applied.
 //! - Of a key, and in modes `exclusive` and `failover` of the partition, one record at a time is in `ready` or `leased`: the first.
 //!
-//! What outlives the term is in the machine's cursor; this is made of it again.
+//! State that outlives the term is in the machine's cursor, from which this table is rebuilt.
 
 use super::keys::Keys;
 use crate::{
@@ -22,7 +22,7 @@ use std::{
 };
 use tokio::time::{Duration, Instant};
 
-/// A record with a worker.
+/// A record leased to a worker.
 #[derive(Clone, Debug)]
 struct Held {
     lease: u64,
@@ -35,7 +35,7 @@ struct Held {
     busy: bool,
 }
 
-/// Whom records are given to, and how many.
+/// A connection's request for records: the lease to grant and the limit on their number.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     pub(super) owner: u64,
@@ -56,13 +56,13 @@ pub(super) fn are_logged(cursor: &Cursor) -> bool {
     cursor.mode() != QueueMode::Any && !sabotage::on(Bug::LeasesNotLogged)
 }
 
-/// See the top of this file.
+/// The leader's lease table for one queue; see the module docs.
 pub(super) struct Leases {
-    /// By whose rules this was made.
+    /// The queue mode that this table was built for.
     mode: QueueMode,
     /// Records from here on were not looked at in this term.
     seen: u64,
-    /// (from when on, milliseconds since 1970; which).
+    /// Records awaiting delivery, as (earliest time in milliseconds since 1970, offset).
     ready: BTreeSet<(u64, u64)>,
     leased: BTreeMap<u64, Held>,
     deadlines: BTreeSet<(Instant, u64)>,
@@ -75,7 +75,7 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// What a new leader makes of the cursor: leases of an earlier one go on where they are entries.
+    /// Builds a new leader's table from the cursor. An earlier leader's leases continue if they are in the log.
     pub(super) fn new(cursor: &Cursor, now: Instant) -> Self {
         let mut leases = Self {
             mode: cursor.mode(),
@@ -108,7 +108,7 @@ impl Leases {
         leases
     }
 
-    /// Goes by the rules that the queue has now. Who has a record keeps it.
+    /// Rebuilds the table if the queue's mode has changed. Existing leases stay.
     pub(super) fn follow(&mut self, cursor: &Cursor, now: Instant) {
         if self.mode != cursor.mode() {
             let before = std::mem::replace(self, Self::new(cursor, now));
@@ -169,7 +169,7 @@ impl Leases {
         free
     }
 
-    /// Looks at records that were not looked at, as far as the mode allows.
+    /// In mode `exclusive`, makes the next record ready if none is leased or ready.
     fn look(&mut self, cursor: &Cursor, end: u64, now_ms: u64) {
         self.looked_ms = now_ms;
         if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
@@ -192,7 +192,7 @@ impl Leases {
         }
     }
 
-    /// The first records that were not given yet. What lies before them is not looked at again.
+    /// Returns the first range of undelivered records. Earlier offsets are not scanned again.
     fn fresh(&mut self, cursor: &Cursor, end: u64) -> Option<(u64, u64)> {
         if cursor.mode() != QueueMode::Any || cursor.runs_len() >= limits::QUEUE_RUNS_MAX {
             return None;
@@ -215,7 +215,7 @@ impl Leases {
             || cursor.dying_len() >= limits::QUEUE_DYING_MAX
     }
 
-    /// How many records can be given now, as far as somebody wants to know.
+    /// Counts the records that can be delivered now, up to `most`.
     pub(super) fn count(&mut self, cursor: &Cursor, end: u64, now_ms: u64, most: usize) -> usize {
         self.look(cursor, end, now_ms);
         if self.is_paused(cursor) {
@@ -226,7 +226,7 @@ impl Leases {
         ready.saturating_add(usize::try_from(fresh).unwrap_or(usize::MAX)).min(most)
     }
 
-    /// When the next record is ready that is not yet, milliseconds since 1970.
+    /// Returns the time at which the next delayed record becomes ready, in milliseconds since 1970.
     pub(super) fn next_ready_ms(&self, now_ms: u64) -> Option<u64> {
         self.ready.range((now_ms.saturating_add(1), 0)..).next().map(|(at, _)| *at)
     }
@@ -236,7 +236,7 @@ impl Leases {
         self.deadlines.first().map(|(until, _)| *until)
     }
 
-    /// From which record on keys have to be known before there can be more.
+    /// Returns the offset from which keys must be read before more records can be delivered.
     pub(super) fn wants_keys(&self, cursor: &Cursor, end: u64) -> Option<u64> {
         let wants = cursor.mode() == QueueMode::Keyed
             && self.keys.parked_len() < limits::QUEUE_PARKED_MAX
@@ -268,7 +268,7 @@ impl Leases {
         }
     }
 
-    /// Gives records: those that wait first, then new ones. Each is given with the number of its attempt.
+    /// Leases records, those awaiting redelivery first, then new ones. Each lease carries its attempt number.
     pub(super) fn take(&mut self, cursor: &Cursor, end: u64, asked: Asked, now: Instant, now_ms: u64) -> Vec<Lease> {
         if self.count(cursor, end, now_ms, 1) == 0 || self.offer(cursor, now).is_some_and(|(to, _)| to != asked.owner) {
             return Vec::new();
@@ -311,13 +311,13 @@ impl Leases {
         given
     }
 
-    /// Whether an entry on its way is about records of this lease: until it is applied nobody knows what becomes of them.
+    /// Whether an entry about this lease's records is in flight; their state is unknown until it is applied.
     pub(super) fn is_busy(&self, said: &Lease, owner: u64) -> bool {
         let mut held = self.leased.range(said.first..said.end.max(said.first)).map(|(_, held)| held);
         held.any(|held| held.busy && if said.lease == 0 { held.owner == owner } else { held.lease == said.lease })
     }
 
-    /// Whether what a worker says of a record counts. `term`: leases of an earlier one are known by the record's attempts.
+    /// Checks whether a worker's report on a record counts. Leases from before `term` are recognised by the attempt number.
     fn standing(&self, cursor: &Cursor, offset: u64, said: &Lease, term: u64) -> Standing {
         match self.leased.get(&offset) {
             Some(held) if held.lease == said.lease && held.busy => Standing::Before,
@@ -334,7 +334,7 @@ impl Leases {
         }
     }
 
-    /// The records that a worker says something of, which are `busy` from now on; or why that does not count.
+    /// Marks the records that a worker settles as `busy` and returns them, or the reason why its report does not count.
     pub(super) fn settle(
         &mut self,
         cursor: &Cursor,
@@ -379,8 +379,8 @@ impl Leases {
         Ok(offsets)
     }
 
-    /// A worker is still at these records. Of those that an entry on its way is about it hears nothing: a lease that was renewed behind
-    /// its end would be nobody's.
+    /// Extends a worker's lease to `until`. Records that are `busy` are not renewed: a renewal applied after the lease's end would
+    /// create a lease that no worker holds.
     pub(super) fn renew(
         &mut self,
         cursor: &Cursor,
@@ -441,7 +441,7 @@ impl Leases {
         mine.map(busy).collect()
     }
 
-    /// The step that says the same of each of these records, in runs of equal attempts.
+    /// Builds the steps that apply `change` to these records, one per run of equal attempt numbers.
     pub(super) fn steps(&self, offsets: &[u64], mut change: impl FnMut(u32) -> Change) -> Vec<Step> {
         let mut steps: Vec<(u32, Step)> = Vec::new();
         for offset in offsets {
@@ -454,7 +454,7 @@ impl Leases {
         steps.into_iter().map(|(_, step)| step).collect()
     }
 
-    /// Nobody worked on these records, or they were not given after all: no entry says so where none said that they were given.
+    /// Makes unprocessed or undelivered records ready again. No entry is needed, because none recorded their lease.
     pub(super) fn give_back(&mut self, cursor: &Cursor, offsets: &[u64]) {
         for offset in offsets {
             if self.drop_lease(*offset) && cursor.next_attempt(*offset).is_some() {
@@ -463,7 +463,7 @@ impl Leases {
         }
     }
 
-    /// What was to become of these records did not: they are with their workers as before, and will be looked at soon.
+    /// Rolls back a failed proposal: the records stay with their workers, and their deadlines apply again.
     pub(super) fn undo(&mut self, offsets: &[u64]) {
         for offset in offsets {
             if let Some(held) = self.leased.get_mut(offset) {
@@ -481,7 +481,7 @@ impl Leases {
         held.is_some()
     }
 
-    /// An entry says what became of records.
+    /// Updates the table with a state change from an applied entry.
     pub(super) fn became(&mut self, cursor: &Cursor, first: u64, end: u64, became: Became) {
         let held = self.leased.range(first..end).map(|(offset, _)| *offset);
         let heads = self.keys.heads(first, end).filter(|head| !self.leased.contains_key(head));

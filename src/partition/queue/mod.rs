@@ -5,8 +5,8 @@
 //!                    │ other modes: an entry first, so that the next leader knows it too
 //!  Settle, expiry ───┴─▶ one entry with all else of the turn ─▶ cursor (what became of records) ─▶ answers, rings
 //! ```
-//! Nobody waits here for records but by a [`Ring`]: it says that there are some, and its owner asks again. One that nobody hears
-//! ends at its time, with the term, or when its owner forgets it.
+//! The only way to wait for records is a [`Ring`]: a notification that some are available, after which its owner asks again.
+//! An unanswered notification ends at its deadline, with the term, or when its owner drops it.
 
 mod describe;
 mod keys;
@@ -30,7 +30,7 @@ use crate::{
 use highwater_raft::machine::Command;
 use tokio::time::Instant;
 
-/// Who waits for an answer of the leader.
+/// The reply slot for an answer of the leader.
 pub(super) type Slot<T> = ReplySlot<Result<T, Unavailable>>;
 
 /// Messages about queues to the partition's actor.
@@ -88,7 +88,7 @@ pub(super) enum Request {
     },
     /// Proposes a command about a queue.
     Enter(Command, Slot<u64>),
-    /// Records below `end` were there for too long.
+    /// Expires the records below `end`, which were queued for too long.
     Expire {
         queue: u64,
         end: u64,
@@ -98,15 +98,15 @@ pub(super) enum Request {
 /// A record that is to be copied to a dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Burying {
-    /// Whose queue gave it up, by id.
+    /// The id of the queue that gave it up.
     pub queue: u64,
     /// The record.
     pub dying: Dying,
-    /// By whom it is copied; `None` before the first one.
+    /// The dead-letter producer; `None` before the queue's first dead record.
     pub burial: Option<Burial>,
 }
 
-/// A wish to hear of records.
+/// A request to be notified when records are available.
 #[derive(Debug)]
 pub(super) struct RingRequest {
     pub(super) queue: u64,
@@ -116,7 +116,7 @@ pub(super) struct RingRequest {
     pub(super) slot: Slot<bool>,
 }
 
-/// Records that were given to somebody.
+/// Records leased to a worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
     /// How long the worker may be silent, milliseconds.
@@ -127,7 +127,7 @@ pub struct Grant {
     pub keys_from: Option<u64>,
 }
 
-/// Whether records are there: forgotten when it is dropped.
+/// A pending notification that records are available; cancelled on drop.
 #[must_use = "nobody hears a ring that is dropped"]
 pub struct Ring {
     handle: Handle,
@@ -180,14 +180,14 @@ impl Handle {
         self.ask_queue(Request::Learn { queue, first, keys });
     }
 
-    /// Rings when there are records to be had. The token is one of the node alone.
+    /// Registers for a notification when records are available. `token` must be unique on the node.
     pub fn ring(&self, queue: u64, owner: u64, token: u64, until: Instant) -> Ring {
         let (slot, answer) = ReplySlot::channel();
         self.ask_queue(Request::Ring(RingRequest { queue, owner, token, until, slot }));
         Ring { handle: self.clone(), queue, token, answer: Box::pin(answer) }
     }
 
-    /// Says what became of records; how each stands then. Handed over before this returns.
+    /// Submits a worker's verdicts and resolves to the result for each lease. The request is sent before this returns.
     pub fn settle(
         &self,
         queue: u64,
@@ -199,12 +199,12 @@ impl Handle {
         answer
     }
 
-    /// A worker is still at these records.
+    /// Renews a worker's leases.
     pub async fn renew(&self, queue: u64, owner: u64, leases: Vec<Lease>) -> Result<Vec<Standing>, Unavailable> {
         self.answer_of(|slot| Request::Renew { queue, owner, leases, slot }).await
     }
 
-    /// A connection ended: what it had goes to others, in modes without an order at once.
+    /// Releases the records of a closed connection to other workers; at once in modes without an order.
     pub fn forsake(&self, owner: u64) {
         self.ask_queue(Request::Forsake { owner });
     }
@@ -214,30 +214,30 @@ impl Handle {
         self.answer_of(Request::NextDying).await
     }
 
-    /// Why dead records of a queue are not in their topic yet.
+    /// Records why a queue's dead records are not in their dead-letter topic yet.
     pub(crate) fn stuck(&self, queue: u64, why: String) {
         self.ask_queue(Request::Stuck { queue, why });
     }
 
-    /// Records below `end` that no worker has were in the queue for too long.
+    /// Expires the records below `end` that no worker holds.
     pub(crate) fn expire(&self, queue: u64, end: u64) {
         self.ask_queue(Request::Expire { queue, end });
     }
 
-    /// Has a command applied; gives how many records of a queue are something else since.
+    /// Proposes a command and waits until it is applied. Returns how many records of a queue changed state.
     pub(crate) async fn enter(&self, command: Command) -> Result<u64, Unavailable> {
         self.answer_of(|slot| Request::Enter(command, slot)).await
     }
 
-    /// A person removes records from a queue, `first .. end` each; those that were given up stay where it is only to `cancel`. Gives how
-    /// many there were.
+    /// Removes ranges `first .. end` of records from a queue for an operator; with `cancel`, those already given up stay.
+    /// Returns how many were removed.
     pub async fn purge(&self, queue: u64, records: &[(u64, u64)], cancel: bool) -> Result<u64, Unavailable> {
         let change = || if cancel { Change::Cancel } else { Change::Purge };
         let step = |(first, end): &(u64, u64)| Step { first: *first, end: *end, change: change() };
         self.enter(Steps { queue, steps: records.iter().map(step).collect() }.command()).await
     }
 
-    /// How a queue stands, and what happened to one record.
+    /// Describes a queue's state and, optionally, one record's.
     pub async fn describe_queue(
         &self,
         queue: u64,

@@ -1,9 +1,8 @@
-//! Replicated machines: any entries, any checkpoints.
+//! Fuzzing of the replicated machines with arbitrary entries and checkpoints.
 //!
-//! Promises of `apply`: any bytes give a reply; two machines with the same log are equal, also when one of them went
-//! through its checkpoint on the way; so are what they tell, their effects, and what they would do when promoted; each
-//! machine's own invariants hold. Promises of a checkpoint: what is read is written as bytes that are read as the same,
-//! and a machine that was read takes any command. What stands in front of it, the fence, is read and written as it was.
+//! Properties of `apply`: any bytes give a reply; two machines with the same log are equal, even if one was restored from its checkpoint on
+//! the way, and so are their replies, effects and effects on promotion; each machine's own invariants hold. Properties of a checkpoint: it
+//! round-trips, and a restored machine takes any command. The proposal sequence in front of it round-trips unchanged.
 
 use super::{Input, KIB, MIB, Target};
 use crate::{
@@ -67,13 +66,13 @@ const COMMANDS_MAX: usize = 20;
 
 trait Fuzzed: Machine<Reply: PartialEq + Debug, Effect: PartialEq + Debug> + Default + Clone + PartialEq + Debug {
     const VERSION: u8;
-    /// Commands that lead to a state in which most others find something.
+    /// Returns set-up commands, which lead to a state that most other commands can act on.
     fn usual() -> Vec<Command>;
-    /// That state.
+    /// Returns the state after the `usual` commands.
     fn begun() -> Self;
-    /// A command that means something, by choices.
+    /// Builds a meaningful command from the input's choices.
     fn command(&self, input: &mut Input<'_>) -> Command;
-    /// What holds between a state and the next.
+    /// Asserts the invariants between a state and the next.
     fn check(before: &Self, after: &Self, reply: &Self::Reply);
 }
 
@@ -112,7 +111,7 @@ fn apply<M: Fuzzed>(data: &[u8]) {
     assert_eq!(restored(&other).on_promoted(), machine.on_promoted());
 }
 
-/// What the usual commands lead to.
+/// Returns a new machine with `commands` applied.
 fn after<M: Fuzzed>(commands: Vec<Command>) -> M {
     let mut machine = M::default();
     for (index, command) in (1..).zip(commands) {
@@ -121,7 +120,7 @@ fn after<M: Fuzzed>(commands: Vec<Command>) -> M {
     machine
 }
 
-/// Made once: it is the beginning of half of all programs.
+/// Implements `begun` with a cache, since half of all programs start from that state.
 macro_rules! begun {
     () => {
         fn begun() -> Self {
@@ -175,7 +174,7 @@ fn checkpoint<M: Fuzzed>(data: &[u8]) {
     restored(&machine);
 }
 
-/// Each usual command as raw bytes; all of them one behind the other; and choices.
+/// Returns seed inputs: each usual command as raw bytes, all of them in sequence, and lists of choices.
 fn programs<M: Fuzzed>() -> Vec<Vec<u8>> {
     let raw = |command: &Command| {
         let len = u8::try_from(command.body.len()).unwrap_or(u8::MAX);

@@ -20,7 +20,7 @@ use bytes::{Bytes, BytesMut};
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
 
-/// All bodies: those of this crate and of the log's.
+/// Returns all fuzz targets, of this crate and of the Raft crate.
 pub fn targets() -> Vec<Target> {
     let own = [
         Target { name: "wire_frame", run: wire_frame, seeds: wire_seeds, allocates_max: 256 * KIB },
@@ -36,7 +36,7 @@ fn raft_targets() -> impl Iterator<Item = Target> {
     highwater_raft::testing::fuzz::TARGETS.iter().copied()
 }
 
-/// One of them.
+/// Returns the target of this name.
 ///
 /// # Panics
 /// When there is none of this name.
@@ -44,8 +44,8 @@ pub fn target(name: &str) -> Target {
     targets().into_iter().find(|target| target.name == name).unwrap_or_else(|| panic!("no fuzz target {name}"))
 }
 
-/// A frame as it comes from a client or a node. Promises: what decodes encodes to a frame that decodes to the same; the
-/// body is what stood behind the head; a length above the limits is refused before anything is made for it.
+/// Fuzzes a frame from a client or node. Checks that a decoded frame round-trips, that its body is the bytes after the head, and that a
+/// length above the limits is refused before any allocation.
 pub fn wire_frame(data: &[u8]) {
     if let Ok(header) = Header::decode(data) {
         assert!(header.head_len <= limits::FRAME_HEAD_BYTES_MAX && header.body_len <= limits::FRAME_BODY_BYTES_MAX);
@@ -88,9 +88,8 @@ fn wire_seeds() -> Vec<Vec<u8>> {
     vec![whole, golden(produce.into()), golden(api::FindGroup { group }.into()), golden(refused.into())]
 }
 
-/// Batches as a producer sends them. Promises: what is taken lies in the input, one batch behind the other; reading
-/// records ends within the limits; records that were read make a batch that is read as the same; a batch under another
-/// producer, or at another place, has the same records.
+/// Fuzzes a producer's batches. Checks that accepted batches are consecutive slices of the input, that reading records stays within the
+/// limits, that records round-trip, and that changing a batch's producer or position keeps its records.
 pub fn record_batch(data: &[u8]) {
     let mut input = Input::new(data);
     let mut bytes = match input.u8() % 4 {
@@ -172,7 +171,7 @@ fn header(codec: Compression, count: i32, last: u8) -> [u8; HEADER_LEN] {
     .to_bytes()
 }
 
-/// Length, format and checksum of one batch put right.
+/// Corrects the length, format version and checksum of a batch.
 fn sealed(mut bytes: Vec<u8>) -> Vec<u8> {
     const CHECKED_FROM: usize = 21;
     if bytes.len() >= HEADER_LEN {
@@ -209,8 +208,7 @@ fn batch_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// The text of a config file. Promises: a config prints as a file that is read as the same; everything wrong has a line
-/// of the file, and says something in one line.
+/// Fuzzes config parsing. Checks that a config round-trips, and that each problem has a valid line number and a one-line message.
 pub fn config(data: &[u8]) {
     let Ok(text) = str::from_utf8(data) else { return };
     match Config::parse(text, "node.toml") {

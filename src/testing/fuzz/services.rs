@@ -1,7 +1,6 @@
-//! What brokers ask of each other, and what they are answered: another node's bytes behind the frames of `peer_message`.
+//! Fuzzing of broker-to-broker requests and answers: the bytes inside the frames that `peer_message` covers.
 //!
-//! Promises of all: decoding is a function, and what decodes encodes to bytes that decode to the same. Those of each stand
-//! at its body.
+//! Common properties: decoding is deterministic, and decoded values round-trip. Each function documents its own.
 
 use super::{Input, MIB, Target};
 use crate::{
@@ -76,8 +75,8 @@ fn decoded<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) ->
     Some(value)
 }
 
-/// A whole request. Promises: a service that is none is answered with nothing, the others as the asker expects; what they
-/// are given is what stood behind the service's number.
+/// Fuzzes a whole request. Checks that an unknown service gets an empty answer, that the others answer as the caller expects, and that they
+/// receive the bytes after the service number.
 fn request(data: &[u8]) {
     let (seed, answer) = (|asked: &Bytes| asked.clone(), |asked: Bytes| std::future::ready(asked).boxed());
     let parts = (Arc::new(seed), Arc::new(answer), Arc::new(answer));
@@ -109,8 +108,8 @@ fn request(data: &[u8]) {
     }
 }
 
-/// Who leads what. Promises: what is not understood changes nothing; an epoch never falls; a newer one is the teller's; what
-/// this node says of its own replicas stays; what was told before is no news.
+/// Fuzzes leader gossip. Checks that undecodable input changes nothing, an epoch never falls, a newer epoch makes the sender the leader,
+/// this node's reports on its own replicas stay, and repeated gossip changes nothing.
 fn led(data: &[u8]) {
     let controller = controller(Bytes::new());
     let told = Bytes::copy_from_slice(data);
@@ -157,8 +156,8 @@ fn led(data: &[u8]) {
     assert!(!changed.has_changed().unwrap_or(true) && controller.replica_health().of(PEER) == ails);
 }
 
-/// What the controller's leader answers. Promises: the asker gets it, and anything else is no answer; producer ids are of the
-/// block, each once, and positive.
+/// Fuzzes the controller leader's answer. Checks that the caller gets a valid one and treats anything else as no answer, and that producer
+/// ids are within the block, unique and positive.
 fn executed(data: &[u8]) {
     const DEADLINE: Duration = Duration::from_millis(40);
     let controller = controller(Bytes::copy_from_slice(data));
@@ -182,8 +181,8 @@ fn executed(data: &[u8]) {
     }
 }
 
-/// Entries that are to take a damaged segment's place. Promises: they lie in the page; so does what their notes let be served; what answers a question is what was
-/// asked for; what takes the place is read as it was given, and nothing in it overlaps.
+/// Fuzzes a page of entries for segment repair. Checks that the entries, and the bytes that their notes serve, lie within the page; that an
+/// accepted answer has the requested entries; and that the replacement reads back unchanged, without overlaps.
 fn page(wanted: u64, data: &[u8]) {
     let Some(page) = decoded::<Page>(data) else { return };
     let bytes: usize = page.entries.iter().map(|piece| piece.note.len() + piece.payload.len()).sum();
@@ -200,14 +199,14 @@ fn page(wanted: u64, data: &[u8]) {
     assert!(answers || !takes_its_place || entries.len() as u64 > wanted);
 }
 
-/// A node that knows another one as the controller's leader, which answers `with` this.
+/// Builds a controller handle whose leader is a peer that always answers `with`.
 fn controller(with: Bytes) -> Controller {
     let leaders = Leaders::default();
     leaders.note(GROUP, Some(PEER), 1);
     Controller::new(HERE, leaders, Arc::new(Always(with)))
 }
 
-/// Answers everything with the same.
+/// A peer client that gives the same answer to every request.
 struct Always(Bytes);
 
 impl PeerClient for Always {
@@ -220,7 +219,7 @@ impl PeerClient for Always {
     }
 }
 
-/// In virtual time, on a runtime that is made once.
+/// Runs a future in virtual time, on a reused runtime.
 fn run<T>(future: impl Future<Output = T>) -> T {
     thread_local! {
         static RUNTIME: Runtime = tokio::runtime::Builder::new_current_thread()

@@ -1,5 +1,4 @@
-//! Who looks on beside the group: a reader that follows one partition by itself, and a watcher that asks for watermarks and for what
-//! the group has committed.
+//! Observers beside the group: a standalone reader of one partition, and a watcher that queries watermarks and committed offsets.
 //!
 //! One partition shows a skip as well as all of them do, for little history: 16 bytes a record, and an event a poll.
 
@@ -16,7 +15,7 @@ use tokio::time::Instant;
 const FOLLOWED: u32 = 0;
 /// How long a reader goes on before a new one takes its place.
 const LIFE: Duration = Duration::from_secs(20);
-/// Records that the new one reads again.
+/// Records that each new reader reads again.
 const BACK: u64 = 10_000;
 /// How often marks and commits are asked for.
 const ASK: Duration = Duration::from_millis(500);
@@ -92,7 +91,7 @@ impl Load {
     }
 }
 
-/// What the reader by itself, whose next offset this is, has still to read.
+/// Describes the lag, if any, of the standalone reader, whose next offset is `followed`.
 pub(super) fn behind(ends: &BTreeMap<u32, u64>, followed: u64) -> Option<String> {
     let end = ends.get(&FOLLOWED).copied().unwrap_or(0);
     (followed < end).then(|| format!("the reader by itself stands at {followed} of {end} in partition {FOLLOWED}"))

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout};
 const EQUAL_MAX: Duration = Duration::from_secs(120);
 /// How long one replica of a partition may take to be read.
 const READ_MAX: Duration = Duration::from_secs(60);
-/// Those that are behind are looked at again after this.
+/// Pause before retrying replicas that lag.
 const PAUSE: Duration = Duration::from_millis(200);
 
 impl Load {
@@ -46,7 +46,7 @@ impl Load {
         Ok(())
     }
 
-    /// Reads those that were not read yet.
+    /// Reads the replicas that are not yet in `served`.
     async fn read_replicas(&self, partition: u32, end: u64, served: &mut BTreeMap<u32, Served>) -> anyhow::Result<()> {
         let (topic, hosts) = self.hosts(partition).await?;
         for (node, address) in hosts {

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A change to the names of files and folders.
 #[derive(Clone, Debug)]
 pub enum NameChange {
-    /// This name is this file.
+    /// Links a path to an inode.
     Link(String, u64),
-    /// No file has this name.
+    /// Removes a file's name.
     Unlink(String),
-    /// The file of the first name has the second.
+    /// Renames a file from the first path to the second.
     Rename(String, String),
-    /// There is a folder of this name.
+    /// Creates a folder.
     MakeFolder(String),
-    /// There is no folder of this name, and nothing in it.
+    /// Removes a folder with its content.
     RemoveFolder(String),
 }
 
@@ -29,10 +29,10 @@ impl NameChange {
     }
 }
 
-/// Which files and folders there are. The root is always there.
+/// The namespace of files and folders. The root always exists.
 #[derive(Clone, Debug, Default)]
 pub struct Names {
-    /// Paths of files, and which file each is.
+    /// Inode of each file, by path.
     pub files: BTreeMap<String, u64>,
     pub(super) folders: BTreeSet<String>,
 }
@@ -68,7 +68,7 @@ impl Names {
         }
     }
 
-    /// What is in a folder that is not there is not there either.
+    /// Removes files and folders whose parent folder does not exist.
     pub fn forget_unreachable(&mut self) {
         let mut reached = BTreeSet::new();
         // Sorted: a folder comes before what is in it.

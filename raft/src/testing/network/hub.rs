@@ -1,4 +1,4 @@
-//! The handles of a simulated network: the world's [`Hub`] and each life's [`SimNetwork`].
+//! The handles of a simulated network: the world's [`Hub`] and each boot's [`SimNetwork`].
 
 use super::{
     Timing,
@@ -26,20 +26,20 @@ impl Hub {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A new life of a node; the one before, if it still lives, is cut. Dropping the result cuts it as well.
+    /// Attaches a new boot of a node and cuts the previous one. Dropping the result cuts the new one too.
     pub fn join(&self, node: NodeId, boot: BootId, env: &Env) -> Arc<SimNetwork> {
         let (life, wake) = self.state().join(Instant::now(), node, boot);
         env.spawn(deliver(self.clone(), life, wake));
         Arc::new(SimNetwork { hub: self.clone(), life })
     }
 
-    /// Ends a node's life on the network: nothing that it sends from now on is delivered, nothing more is delivered to it.
-    /// Others find out after [`Timing::notice`], or when its next life connects.
+    /// Detaches a node's current boot: nothing that it sends from now on is delivered, and it receives nothing more. Others find out after
+    /// [`Timing::notice`], or when its next boot connects.
     pub fn cut(&self, node: NodeId) {
         self.state().cut(Instant::now(), node);
     }
 
-    /// Nothing from `from` reaches `to` until healed.
+    /// Blocks messages from `from` to `to` until healed.
     pub fn block(&self, from: NodeId, to: NodeId) {
         let mut state = self.state();
         state.blocked.insert((from, to));
@@ -47,13 +47,13 @@ impl Hub {
         state.expect_notice(Instant::now(), |link| between.contains(&(link.0, link.1)));
     }
 
-    /// Nothing between `a` and `b` until healed.
+    /// Blocks both directions between `a` and `b` until healed.
     pub fn partition(&self, a: NodeId, b: NodeId) {
         self.block(a, b);
         self.block(b, a);
     }
 
-    /// Nothing between `node` and all others that are there now, until healed.
+    /// Partitions `node` from all other current nodes until healed.
     pub fn isolate(&self, node: NodeId) {
         let others: Vec<_> = self.state().nodes.keys().copied().filter(|other| *other != node).collect();
         others.into_iter().for_each(|other| self.partition(node, other));
@@ -100,7 +100,7 @@ impl Hub {
     }
 }
 
-/// One life of a node on a [`Hub`].
+/// The network of one boot of a node on a [`Hub`].
 pub struct SimNetwork {
     hub: Hub,
     life: LifeNumber,
@@ -136,7 +136,7 @@ impl Drop for SimNetwork {
     }
 }
 
-/// A life's task: what is due, one thing at a time, each told without the lock.
+/// Delivers a boot's due events one at a time, calling the inbox without the lock.
 async fn deliver(hub: Hub, life: LifeNumber, wake: Arc<Notify>) {
     loop {
         let (due, inbox) = {

@@ -1,4 +1,4 @@
-//! The hub's rules: who is connected, what is under way, what happens next. Takes time as an argument; calls nobody.
+//! The hub's state machine: connections, messages in flight and scheduled events. Takes time as an argument; makes no callbacks.
 
 use super::Timing;
 use crate::{
@@ -16,7 +16,7 @@ use tokio::{sync::Notify, time::Instant};
 /// Streams of a connection.
 const STREAMS: usize = 4;
 
-/// Number of a life: never used twice.
+/// Number of a node's boot (a "life"); never reused.
 pub(super) type LifeNumber = u64;
 /// A connection that `.0` dialled to `.1`.
 type Link = (NodeId, NodeId, Lane);
@@ -31,7 +31,7 @@ pub(super) struct State {
     pub(super) delivered: u64,
     pub(super) fingerprint: u64,
     connections: BTreeMap<Link, Connection>,
-    /// Who has not heard yet that this connection, dialled by either, is gone, and as which number it will.
+    /// Ends that have not yet noticed a broken connection, dialled by either side, with the number of their pending notification.
     unaware: BTreeMap<(LifeNumber, Link), u64>,
     /// The sequence number at which a life was cut.
     cuts: BTreeMap<LifeNumber, u64>,
@@ -91,14 +91,14 @@ enum Event {
     },
 }
 
-/// What a life's task tells its inbox.
+/// The next event for a node's inbox.
 pub(super) enum Due {
     Message(Message),
     Up(NodeId, BootId, Lane),
     Down(NodeId, Lane),
     /// Nothing to tell; look again at once.
     Internal,
-    /// Nothing until then.
+    /// Nothing is due before this instant.
     Wait(Option<Instant>),
 }
 
@@ -166,7 +166,7 @@ impl State {
         self.expect_notice(now, |link| link.0 == life.node || link.1 == life.node);
     }
 
-    /// The ends of these connections find out after the idle timeout.
+    /// Schedules the idle timeout at both ends of the matching connections.
     pub(super) fn expect_notice(&mut self, now: Instant, concerned: impl Fn(&Link) -> bool) {
         let at = now + self.timing.notice;
         let found: Vec<_> = self.connections.iter().filter(|(link, _)| concerned(link)).map(notice_of).collect();
@@ -176,7 +176,7 @@ impl State {
         }
     }
 
-    /// Messages that a block held back are on their way again.
+    /// Resends the messages held back on links that are no longer blocked.
     pub(super) fn release_held(&mut self, now: Instant) {
         let links: Vec<Link> = self.connections.keys().copied().collect();
         for link in links {
@@ -267,7 +267,7 @@ impl State {
         self.end_link(now, link, None);
     }
 
-    /// The same, by one of the ends: that one knows.
+    /// Breaks a connection. The end `by`, if given, closed it and so knows at once.
     pub(super) fn end_link(&mut self, now: Instant, link: Link, by: Option<LifeNumber>) {
         let Some(connection) = self.connections.remove(&link) else { return };
         let (dialler, dialled) = connection.ends;
@@ -289,7 +289,7 @@ impl State {
         }
     }
 
-    /// An end hears that a connection is gone.
+    /// Notifies one end that its connection is gone; the dialler redials.
     fn hear_end(&mut self, now: Instant, end: LifeNumber, (from, to, lane): Link) {
         let is_dialler = self.lives.get(&end).is_some_and(|life| life.node == from);
         self.schedule(end, now, Event::Down(if is_dialler { to } else { from }, lane));
@@ -298,7 +298,7 @@ impl State {
         }
     }
 
-    /// The next thing that is due for a life; `None` when it is over.
+    /// Returns the next due event of a boot; `None` when the boot has ended.
     pub(super) fn next_due(&mut self, now: Instant, number: LifeNumber) -> Option<Due> {
         let life = self.lives.get_mut(&number)?;
         let node = life.node;

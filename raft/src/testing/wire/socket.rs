@@ -1,4 +1,4 @@
-//! quinn's side: sockets that send at once and receive when it is time.
+//! Simulated sockets for quinn: they send at once and receive at each datagram's arrival time.
 
 use super::{LifeNumber, Wire};
 use quinn::{
@@ -15,14 +15,14 @@ use std::{
 };
 use tokio::time::{Instant, Sleep};
 
-/// As Linux does: so many packets may leave in one call.
+/// Packets that may leave in one call, as on Linux.
 const SEGMENTS_MAX: usize = 10;
 
 struct SimSocket {
     wire: Wire,
     life: LifeNumber,
     address: SocketAddr,
-    /// Until the next datagram is there.
+    /// Timer for the arrival of the next datagram.
     sleep: Mutex<Pin<Box<Sleep>>>,
 }
 
@@ -116,7 +116,7 @@ impl AsyncUdpSocket for SimSocket {
     }
 }
 
-/// There is always room to send.
+/// A poller that always reports the socket writable.
 #[derive(Debug)]
 struct Always;
 

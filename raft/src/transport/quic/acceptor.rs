@@ -1,4 +1,4 @@
-//! Lets peers in and reads what they send.
+//! The accepting side: admits peers' connections and reads their messages.
 
 use super::{
     Shared,
@@ -16,14 +16,14 @@ use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, rustls:
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-/// For the handshake, and again for HELLO.
+/// Timeout of the handshake, and again of HELLO.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Bytes read from a stream before others have their turn.
 const READ_BYTES: usize = 256 << 10;
 
-/// Handshakes under way from which on the next one must show first that its address is its own: then it costs this node nothing.
+/// Concurrent handshakes from which on a new peer must first validate its address (QUIC Retry), at no cost to this node.
 const HANDSHAKES_PROVED: usize = 16;
-/// Handshakes under way that are most: a cluster's nodes need a few each.
+/// Maximum of concurrent handshakes: a cluster's nodes need a few each.
 const HANDSHAKES_MAX: usize = 256;
 
 /// Accepts until the endpoint is closed.
@@ -43,7 +43,7 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint, control: bool) 
     }
 }
 
-/// Who was not let in: strangers, nodes with a wrong certificate or config, a rush.
+/// Counter and rate-limited log of refused connections: outsiders, nodes with a wrong certificate or config, overload.
 #[derive(Default)]
 pub(super) struct Refusals(Seldom);
 
@@ -60,7 +60,7 @@ impl Refusals {
     }
 }
 
-/// `under_way` is held until the peer is known.
+/// Serves one incoming connection. `under_way` counts it as a handshake until the peer is identified.
 async fn visit(shared: Arc<Shared>, incoming: Incoming, control: bool, under_way: Arc<()>) {
     let remote = incoming.remote_address();
     let connection = match incoming.accept() {
@@ -106,7 +106,7 @@ struct Visitor {
     number: u64,
 }
 
-/// A panic in what the inbox calls must not leave a connection that nobody reads.
+/// Closes the connection on a panic in the inbox, so that it is not left open without a reader.
 impl Drop for Visitor {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -199,7 +199,7 @@ impl Visitor {
     }
 }
 
-/// Delivers a stream's messages. A stream that ends takes its connection along: no peer ends one.
+/// Delivers a stream's messages. The end of a stream closes the connection, since peers never end one.
 async fn read(shared: &Arc<Shared>, lane: &LaneLink, number: u64, mut stream: RecvStream) -> Result<(), Close> {
     let mut framer = Framer::new(shared.options.message_max(lane.lane));
     let mut turn = 0;

@@ -14,45 +14,45 @@ use std::{
     time::Duration,
 };
 
-/// What each socket's buffers should hold: with the usual 208 KiB QUIC loses packets by itself.
+/// Requested size of each socket buffer: with the usual 208 KiB, QUIC's own bursts lose packets.
 pub(super) const SOCKET_BYTES: usize = 4 << 20;
 /// Window of one stream. Larger ones only queue.
 const WINDOW: u32 = 1 << 20;
 /// Window of one stream when the socket buffers were refused.
 const WINDOW_SMALL: u32 = 256 << 10;
-/// CUBIC's first window on this machine. quinn's default of 12,000 B sends nothing at all with a large MTU.
+/// CUBIC's initial window over loopback. quinn's default of 12,000 B sends nothing at all with a large MTU.
 const INITIAL_WINDOW_LOOPBACK: u64 = 1 << 20;
-/// The same to other machines, whose way may be narrow: it doubles with each round trip.
+/// Initial window to other machines, where the path may be narrow: it doubles with each round trip.
 const INITIAL_WINDOW: u64 = 128 << 10;
-/// A round trip before one was measured, on this machine.
+/// Initial RTT estimate over loopback.
 const INITIAL_RTT_LOOPBACK: Duration = Duration::from_millis(1);
-/// The same to other machines. Three times as long is waited for the first answer: sites are some 10 to 100 ms apart, and
-/// within one a lost first packet costs this much.
+/// Initial RTT estimate to other machines. The first answer is awaited three times as long: sites are some 10 to 100 ms apart, and within a
+/// site a lost first packet costs that wait.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
 /// The largest MTU that segmentation offload can carry: ten segments must fit one UDP datagram.
 const MTU_WITH_OFFLOAD_MAX: u16 = 6550;
 
 /// Packets that may wait for their acknowledgement: most leave with an answer, and cost no packet of their own.
 const PACKETS_PER_ACK: u32 = 8;
-/// How long they may wait.
+/// Maximum delay of an acknowledgement.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
 const IDLE: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// How large packets may be.
+/// Packet size settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mtu {
     /// Bytes of a UDP payload that surely pass.
     pub initial: u16,
     /// Whether larger ones, up to an Ethernet's 1452, are probed for.
     pub discover: bool,
-    /// Whether the kernel cuts packets.
+    /// Whether to use the kernel's segmentation offload.
     pub offload: bool,
 }
 
 impl Mtu {
-    /// Passes everywhere; finds out about Ethernet's size.
+    /// Safe on any path; probes up to Ethernet's size.
     pub const INTERNET: Mtu = Mtu { initial: 1200, discover: true, offload: true };
     /// The loopback interface and networks of 9000 B frames: half the CPU per byte.
     pub const JUMBO: Mtu = Mtu { initial: 6500, discover: false, offload: true };
@@ -135,7 +135,7 @@ impl Profile {
         Ok(config)
     }
 
-    /// What accepts; it sends little but acknowledgements, so the safe MTU does.
+    /// Builds the config of the accepting side. It sends little but acknowledgements, so the safe MTU is enough.
     pub(super) fn server(&self, tls: &Credentials, local: SocketAddr) -> Result<ServerConfig, StartError> {
         let crypto =
             QuicServerConfig::try_from(tls.server.clone()).map_err(|error| StartError::Tls(error.to_string()))?;
@@ -146,7 +146,7 @@ impl Profile {
     }
 }
 
-/// A bound socket and the bytes that its smaller buffer was granted.
+/// Binds a socket; returns it with the granted size of its smaller buffer.
 pub(super) fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(address),
@@ -168,7 +168,7 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
     Ok((socket.into(), granted))
 }
 
-/// Says how to get the buffers that were refused.
+/// Warns if the socket buffers are smaller than requested, and says how to raise the limit.
 pub(super) fn warn_of_buffers(granted: usize) {
     if granted < SOCKET_BYTES {
         tracing::warn!(

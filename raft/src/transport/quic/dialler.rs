@@ -1,4 +1,4 @@
-//! Keeps one lane to one peer connected and writes what waits for it.
+//! The dialling side: keeps one lane to one peer connected and writes its queued messages.
 
 use super::{
     Shared,
@@ -24,10 +24,10 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// For the handshake, and again for HELLO's answer.
+/// Timeout of the handshake, and again of HELLO's answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// An attempt that takes longer goes nowhere, perhaps.
+/// Time after which a connection attempt may be abandoned for a redial.
 const SLOW: Duration = Duration::from_millis(250);
 /// Head start of each address of a name over the next one (RFC 8305, 5).
 const HEAD_START: Duration = Duration::from_millis(100);
@@ -90,7 +90,7 @@ impl Dialler {
         }
     }
 
-    /// One connection, from dialling to its end; says why it ended. `None`: to be dialled again at once.
+    /// Runs one connection from dialling to its end, and returns why it ended. `None`: redial at once.
     async fn session(&self) -> Option<String> {
         let slow = sleep(SLOW);
         let kicked = async {
@@ -179,7 +179,7 @@ impl Dialler {
         }
     }
 
-    /// HELLO, then writing until something ends.
+    /// Sends HELLO, then writes messages until the connection or a stream ends.
     async fn talk(&self, connection: &Connection) -> Close {
         let broken = Close::Broken { what: "HELLO" };
         let Ok((mut hello, mut answer)) = connection.open_bi().await else { return broken };
@@ -256,7 +256,7 @@ impl Dialler {
     }
 }
 
-/// Those that a socket bound to `local` can reach: `[::]` speaks IPv4 too.
+/// Keeps the addresses that a socket bound to `local` can reach: `[::]` speaks IPv4 too.
 fn reachable(local: IpAddr, mut found: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let both = local.is_ipv6() && local.is_unspecified();
     found.retain(|found| both || found.is_ipv6() == local.is_ipv6());

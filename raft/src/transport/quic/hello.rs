@@ -1,4 +1,4 @@
-//! The first words on a connection, and why one is refused.
+//! The HELLO exchange that opens a connection, and the reasons for closing one.
 //!
 //! `length u32 │ MessagePack map with one-letter names`: fields that are not known are skipped.
 
@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 /// The version of the protocol between nodes.
 pub(super) const VERSION: u16 = 1;
 const HELLO_BYTES_MAX: usize = 4096;
-/// Maps and lists within each other in one.
+/// Maximum nesting of maps and lists in a message.
 const NESTED_MAX: usize = 32;
 /// Code of [`Close::OlderCopy`].
 const OLDER_COPY: u32 = 11;
 
-/// The dialler's.
+/// The dialler's first message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
     #[serde(rename = "v")]
     pub(super) version: u16,
     #[serde(rename = "c")]
     pub(super) cluster: String,
-    /// None while the node has not learned it.
+    /// The cluster's id; `None` until the node has learned it.
     #[serde(rename = "i", default)]
     pub(super) cluster_id: Option<[u8; 16]>,
     #[serde(rename = "n")]
@@ -31,7 +31,7 @@ pub(super) struct Hello {
     /// 0 control, 1 data, 2 bulk.
     #[serde(rename = "l")]
     pub(super) lane: u8,
-    /// Where the dialler can be dialled, should it not be known.
+    /// The dialler's own address, for an acceptor that does not know it.
     #[serde(rename = "a")]
     pub(super) address: String,
     #[serde(rename = "k")]
@@ -124,7 +124,7 @@ impl Close {
     }
 }
 
-/// The text of a lost connection for a person: the other side's reason where it gave one.
+/// Describes a lost connection for an operator, with the peer's reason if it gave one.
 pub(super) fn explain(error: &ConnectionError) -> String {
     use crate::transport::tls::told;
     match error {
@@ -158,14 +158,14 @@ fn encode<T: Serialize>(message: &T) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// A few levels: unknown fields are passed over by recursion.
+/// Decodes a message with limited nesting, since unknown fields are skipped recursively.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     let mut from = rmp_serde::Deserializer::from_read_ref(body);
     from.set_max_depth(NESTED_MAX);
     T::deserialize(&mut from).ok()
 }
 
-/// Reads a message; the stream's or the message's fault is `Broken`.
+/// Reads a message; a stream error or a malformed message gives `Broken`.
 pub(super) async fn read<T: DeserializeOwned>(stream: &mut RecvStream) -> Result<T, Close> {
     let broken = Close::Broken { what: "HELLO" };
     let mut length = [0; 4];

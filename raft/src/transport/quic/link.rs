@@ -1,10 +1,10 @@
-//! One peer: per lane what waits for it, and which connections to and from it stand.
+//! The link to one peer: per lane, its outbox and its inbound and outbound connections.
 //!
-//! **Invariant:** the inbox hears `down` before any message or `up` of a connection that took a lost one's place: whoever
-//! tells the inbox something of a lane holds that lane's gate.
+//! **Invariant:** the inbox gets `down` before any message or `up` of a connection that replaced a lost one: every call to the inbox holds
+//! that lane's `gate` lock.
 //! **Invariant:** a message of a connection that was replaced or reported lost is never delivered.
-//! **Invariant:** what was asked while nothing came from the peer ends (`down`) when something can: the peer may have answered over
-//! a connection that only it still had.
+//! **Invariant:** calls made while there was no inbound connection fail (`down`) when a new one arrives: the peer may have answered over a
+//! connection that only it still had.
 
 use super::{Shared, hello::Close, outbox::Outbox, stream_count};
 use crate::{
@@ -27,7 +27,7 @@ use tokio::{
     time::Instant,
 };
 
-/// A process that sent no heartbeat for so long has ended, when its node comes from elsewhere: it sends one each 100 ms.
+/// Silence after which a process counts as dead when its node connects from elsewhere. Heartbeats come every 100 ms.
 const GONE: Duration = Duration::from_millis(500);
 
 pub(super) struct Link {
@@ -37,9 +37,9 @@ pub(super) struct Link {
     peer: Mutex<Peer>,
     lanes: [LaneLink; 3],
     stop: watch::Sender<bool>,
-    /// Where the peer's process listens that was let in last.
+    /// Listen address of the peer's most recently admitted process.
     listens: Mutex<Option<String>>,
-    /// The peer's data directory as it was here last: whose life, and how often it was opened.
+    /// The peer's data directory as last seen: its id, the boot, and how often it was opened.
     directory: Mutex<Option<(DirectoryId, BootId, u64)>>,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct LaneLink {
     pub(super) node: NodeId,
     pub(super) lane: Lane,
     pub(super) outbox: Outbox,
-    /// Dial now: the peer is there.
+    /// Signal to dial at once, because the peer is reachable.
     pub(super) redial: Notify,
     /// The handles by which connections are ended from outside. Never held while the inbox is called.
     handles: Mutex<Handles>,
@@ -70,7 +70,7 @@ struct Gate {
     /// Messages were taken for the outbound connection.
     begun: bool,
     up: bool,
-    /// When something came last; of the control lane only.
+    /// Arrival time of the last message; control lane only.
     heard: Option<Instant>,
 }
 
@@ -116,7 +116,7 @@ impl Link {
         if lane == Lane::Control { peer.control_address.clone() } else { peer.address.clone() }
     }
 
-    /// The peer as it is listed now; a changed address is dialled anew.
+    /// Updates the link from the peer list; redials if the address changed.
     pub(super) fn list(&self, peer: &Peer) {
         self.guest.store(false, Relaxed);
         let before = std::mem::replace(&mut *lock(&self.peer), peer.clone());
@@ -141,13 +141,13 @@ impl Link {
         self.lanes.iter().for_each(|lane| lane.end(&Close::Bye));
     }
 
-    /// Whether any connection from it stands.
+    /// Whether any inbound connection is established.
     pub(super) fn is_visited(&self) -> bool {
         self.lanes.iter().any(|lane| lock(&lane.gate).inbound.is_some())
     }
 
-    /// Where another life of this peer is that was heard just now, if `boot` comes from elsewhere or listens elsewhere: two processes
-    /// are this node, on two machines or on one.
+    /// Detects two processes with this node id, on two machines or on one. Returns the addresses of another boot that was heard just now,
+    /// if `boot` connects from or listens at a different address.
     pub(super) fn double(&self, boot: BootId, from: IpAddr, listens: &str) -> Option<(IpAddr, String)> {
         let mut known = lock(&self.listens);
         let heard = || {
@@ -166,8 +166,8 @@ impl Link {
         None
     }
 
-    /// The starts of a peer's data directory, this one's and the newest that was here, if it has gone back to an older copy: it may have
-    /// forgotten votes and entries that it acknowledged.
+    /// Detects a data directory restored from an older copy, which may have lost votes and acknowledged entries. Returns its start count
+    /// and the highest one seen.
     pub(super) fn older_copy(&self, boot: BootId, (directory, start): (DirectoryId, u64)) -> Option<(u64, u64)> {
         let mut newest = lock(&self.directory);
         if let Some((known, of, at)) = *newest
@@ -181,7 +181,7 @@ impl Link {
         None
     }
 
-    /// Another life of the peer said HELLO: what leads to the old one is of no use.
+    /// Redials outbound connections that lead to another boot than the one that just sent HELLO.
     pub(super) fn end_other_lives(&self, boot: BootId) {
         for lane in &self.lanes {
             let outbound = lock(&lane.gate).outbound;
@@ -213,13 +213,13 @@ impl LaneLink {
         lock(&self.trouble).clone()
     }
 
-    /// Notes why there is no connection; whether that is news.
+    /// Records why there is no connection; returns whether the reason is new.
     pub(super) fn set_trouble(&self, why: Option<String>) -> bool {
         let before = std::mem::replace(&mut *lock(&self.trouble), why.clone());
         before != why && why.is_some()
     }
 
-    /// HELLO was sent: messages are taken.
+    /// Opens the outbox, once HELLO was sent.
     pub(super) fn outbound_begins(&self, connection: &Connection) {
         let mut gate = lock(&self.gate);
         lock(&self.handles).outbound = Some(connection.clone());
@@ -227,14 +227,14 @@ impl LaneLink {
         self.outbox.open();
     }
 
-    /// HELLO was answered.
+    /// Marks the outbound connection as established, once HELLO was answered.
     pub(super) fn outbound_stands(&self, boot: BootId, inbox: &dyn Inbox) {
         let mut gate = lock(&self.gate);
         gate.outbound = Some(boot);
         self.tell_up(&mut gate, inbox);
     }
 
-    /// The connection is over, or was not to be had: what waited is lost.
+    /// Drops the queued messages and tells the inbox, after the outbound connection ended or failed to come up.
     pub(super) fn outbound_lost(&self, inbox: &dyn Inbox) {
         let mut gate = lock(&self.gate);
         lock(&self.handles).outbound = None;
@@ -249,7 +249,7 @@ impl LaneLink {
         }
     }
 
-    /// The peer's HELLO was good. Gives the number under which its messages are delivered.
+    /// Registers an inbound connection after a valid HELLO. Returns the number under which its messages are delivered.
     pub(super) fn inbound_stands(&self, connection: &Connection, boot: BootId, inbox: &dyn Inbox) -> u64 {
         let mut gate = lock(&self.gate);
         let before = lock(&self.handles).inbound.replace(connection.clone());

@@ -54,12 +54,12 @@ use tokio::{
 /// Newest start of each peer that was let in: its life, its data directory, and how often that was opened.
 pub type PeerStarts = BTreeMap<NodeId, (BootId, DirectoryId, u64)>;
 
-/// How a node's network is started.
+/// Settings of a node's QUIC network.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Who this node is.
+    /// This node's id and certificates.
     pub identity: Identity,
-    /// This life of it.
+    /// This node's boot id.
     pub boot: BootId,
     /// The cluster's id where it is known already.
     pub cluster_id: Option<[u8; 16]>,
@@ -67,28 +67,28 @@ pub struct Options {
     pub directory: Option<(DirectoryId, u64)>,
     /// Peers' starts as an earlier life of this node saw them ([`QuicNetwork::changed_starts`]).
     pub peer_starts: PeerStarts,
-    /// Where data and bulk connections come in.
+    /// Listen address for data and bulk connections.
     pub address: SocketAddr,
-    /// Where control connections come in.
+    /// Listen address for control connections.
     pub control_address: SocketAddr,
     /// `host:port` of both for peers that do not know this node; `None` = the addresses above.
     pub advertised: Option<(String, String)>,
     /// Bytes that may wait per peer and lane.
     pub waiting_max: usize,
-    /// Bytes of one message, but on the bulk lane.
+    /// Maximum message size, except on the bulk lane.
     pub message_max: usize,
-    /// Bytes of one message of the bulk lane: a checkpoint goes as a whole. What arrives takes memory only as it comes.
+    /// Maximum message size on the bulk lane: a checkpoint is one message. The receiver allocates only as bytes arrive.
     pub bulk_message_max: usize,
     /// Bytes per second to one peer on the bulk lane.
     pub bulk_rate: u64,
-    /// Packets to other machines.
+    /// Packet sizes to other machines.
     pub mtu: Mtu,
-    /// Packets to loopback addresses.
+    /// Packet sizes to loopback addresses.
     pub mtu_loopback: Mtu,
 }
 
 impl Options {
-    /// The usual limits.
+    /// Returns options with the default limits.
     pub fn new(identity: Identity, boot: BootId, address: SocketAddr, control_address: SocketAddr) -> Self {
         Options {
             identity,
@@ -122,9 +122,9 @@ pub enum StartError {
     /// An address cannot be bound.
     #[error("cannot listen on {address}/udp: {error}")]
     Bind {
-        /// Which.
+        /// The address.
         address: SocketAddr,
-        /// Why.
+        /// The reason.
         error: io::Error,
     },
     /// Packets of this size would be lost silently.
@@ -132,7 +132,7 @@ pub enum StartError {
     Mtu {
         /// As configured.
         mtu: u16,
-        /// What would happen.
+        /// The reason.
         why: &'static str,
     },
     /// QUIC refuses the TLS settings.
@@ -143,7 +143,7 @@ pub enum StartError {
     Thread(io::Error),
 }
 
-/// Streams that a lane's messages are spread over. Each costs two tasks: four of them took 3 to 8 % more CPU than two.
+/// Returns the number of streams that a lane's messages are spread over. Each costs two tasks: four take 3 to 8 % more CPU than two.
 fn stream_count(lane: Lane) -> usize {
     match lane {
         Lane::Data => 2,
@@ -154,11 +154,11 @@ fn stream_count(lane: Lane) -> usize {
 /// Why a lane to a peer is not connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
-    /// Who.
+    /// The peer.
     pub node: NodeId,
-    /// Which lane.
+    /// The lane.
     pub lane: Lane,
-    /// For a person.
+    /// The reason, worded for an operator.
     pub why: String,
 }
 
@@ -172,7 +172,7 @@ pub struct QuicNetwork {
 
 struct Shared {
     options: Options,
-    /// What this node shows and trusts; the endpoints are told of new ones.
+    /// This node's TLS configs; the endpoints watch for replacements.
     credentials: watch::Sender<Credentials>,
     refusals: acceptor::Refusals,
     /// Signal that a peer refused this node for an older copy of its data directory.
@@ -260,12 +260,12 @@ impl QuicNetwork {
         self.local
     }
 
-    /// The cluster's id once it is minted or learned; compared in each HELLO from then on. A second one is ignored.
+    /// Sets the cluster's id, which each HELLO is checked against from then on. Later calls are ignored.
     pub fn set_cluster_id(&self, id: [u8; 16]) {
         let _ = self.shared.cluster_id.set(id);
     }
 
-    /// Shows and trusts other certificates from the next connection on; those that stand go on. So certificates are renewed while
+    /// Replaces the certificate and trusted CAs for new connections; existing ones continue. So certificates are renewed while
     /// the node runs: read the files again and give them here, at any time, on any thread.
     ///
     /// Node and cluster stay what they were at the start, whatever `identity` says.
@@ -279,8 +279,8 @@ impl QuicNetwork {
         Ok(())
     }
 
-    /// Connections to this node's ports for peers that were refused so far: of strangers, of nodes with a wrong certificate or
-    /// config, and in a rush. The log says why, now and then.
+    /// Returns the number of connections refused on the peer ports: outsiders, nodes with a wrong certificate or config, and overload. The
+    /// reasons are logged, rate-limited.
     pub fn refused(&self) -> u64 {
         self.shared.refusals.count()
     }
@@ -296,7 +296,7 @@ impl QuicNetwork {
         self.shared.peer_starts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Which lanes are not connected, and why.
+    /// Lists the lanes that are not connected, with reasons.
     pub fn troubles(&self) -> Vec<Trouble> {
         let links = self.shared.links.load();
         let all = links.values().flat_map(|link| Lane::ALL.map(|lane| (link, lane)));
@@ -307,7 +307,7 @@ impl QuicNetwork {
         .collect()
     }
 
-    /// Says goodbye to all peers and waits, a second at most, until both endpoints are closed.
+    /// Says goodbye to all peers and waits, two seconds at most, until both endpoints are closed.
     pub async fn shutdown(&self) {
         self.stop.send_replace(true);
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -346,7 +346,7 @@ impl Network for QuicNetwork {
     }
 }
 
-/// In place of an inbox that was never set.
+/// An inbox that ignores everything, used while none is set.
 struct Deaf;
 
 impl Inbox for Deaf {
@@ -412,7 +412,7 @@ impl Shared {
         begin(&endpoints, new);
     }
 
-    /// The link of one who said HELLO; a new one if it is not listed.
+    /// Returns the link to a peer that sent HELLO; creates a guest link if the peer is not listed.
     fn link_of_visitor(&self, peer: Peer) -> Arc<Link> {
         let endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
         let before = self.links.load_full();
@@ -427,7 +427,7 @@ impl Shared {
         link
     }
 
-    /// A guest that has left is not dialled any more.
+    /// Removes the link to an unlisted peer once it has disconnected, so that it is no longer dialled.
     fn forget_guest(&self, link: &Arc<Link>) {
         let _endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
         if !link.guest.load(Relaxed) || link.is_visited() {
@@ -474,7 +474,7 @@ impl Running {
         listening.map_err(|error| StartError::Bind { address, error })
     }
 
-    /// Until it is told to stop: an end before that is the node's, which would hear and reach nobody.
+    /// Runs the endpoint until told to stop. An earlier end fails the node, which could not reach any peer.
     async fn run(self, quic: Endpoint, mut links: mpsc::UnboundedReceiver<Arc<Link>>) -> vital::Ended {
         let env = &self.shared.env;
         let (mut stop, mut credentials) = (self.stop.clone(), self.shared.credentials.subscribe());
@@ -512,8 +512,8 @@ impl Running {
 #[cfg(test)]
 mod tests;
 
-/// The fuzz target of what comes over a connection: the first words, and the lengths of messages. Promises: words that
-/// decode encode to the same; messages come out whole, no longer than allowed, however the bytes are cut.
+/// Fuzzes HELLO and message framing. Checks that a decoded HELLO round-trips, and that messages come out whole and within the size limit
+/// however the bytes are split.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
     const MESSAGE_MAX: usize = 1 << 20;
@@ -537,7 +537,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     assert_eq!(framed(usize::from(*cut)), (messages, refused));
 }
 
-/// Inputs to begin with.
+/// Returns seed inputs for the fuzzer.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
     let said = hello::Hello {

@@ -1,4 +1,4 @@
-//! What waits to be written to one peer on one lane.
+//! The send queue for one peer and lane.
 //!
 //! **Invariant:** `waiting` is the sum of the bytes of messages that were taken and neither written nor dropped; it passes
 //! the limit by one message at most, and only when nothing else waits.
@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 /// Bytes of small messages that are written at once.
 const BATCH_BYTES: usize = 256 << 10;
-/// From here on a part is handed to QUIC as it is. Smaller ones are copied together: QUIC walks its chunks for each packet.
+/// Size from which a part goes to QUIC without a copy. Smaller ones are copied together: QUIC walks its chunks for each packet.
 const PART_BYTES: usize = 16 << 10;
 /// Bytes in front of each message.
 pub(super) const FRAME_HEADER: usize = 4;
@@ -23,9 +23,9 @@ pub(super) struct Outbox {
     limit: usize,
     message_max: usize,
     state: Mutex<State>,
-    /// One per stream: its writer has work.
+    /// Wake-up of each stream's writer.
     work: Vec<Notify>,
-    /// Somebody wants to send on a lane that is dialled on demand.
+    /// Notified by a send on a lane that is dialled on demand.
     pub(super) wanted: Notify,
 }
 
@@ -36,7 +36,7 @@ struct State {
     queues: Vec<VecDeque<Payload>>,
 }
 
-/// What one write takes.
+/// The chunks of one write.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) chunks: Vec<Bytes>,
@@ -82,13 +82,13 @@ impl Outbox {
         Ok(())
     }
 
-    /// Messages are taken from now on.
+    /// Starts accepting messages.
     pub(super) fn open(&self) {
         self.state().accepts = true;
     }
 
-    /// Gives back what waits; whether anything did, also what a writer had taken. On a lane that is dialled on demand new
-    /// messages are still taken.
+    /// Empties the queues. Returns whether any bytes were unwritten, a writer's batch included, and the queued messages. A lane that is
+    /// dialled on demand keeps accepting messages.
     pub(super) fn close(&self) -> (bool, Vec<Payload>) {
         let mut state = self.state();
         let waited = state.waiting > 0;
@@ -101,7 +101,7 @@ impl Outbox {
         self.state().waiting
     }
 
-    /// The next thing to write on a stream. Cancel-safe.
+    /// Waits for the next batch to write on a stream. Cancel-safe.
     pub(super) async fn next(&self, stream: usize) -> Batch {
         loop {
             let messages = self.take(stream);
@@ -126,7 +126,7 @@ impl Outbox {
         messages
     }
 
-    /// QUIC has taken them.
+    /// Releases `bytes` from the limit, once QUIC has taken them.
     pub(super) fn written(&self, bytes: usize) {
         let mut state = self.state();
         state.waiting = state.waiting.saturating_sub(bytes);
@@ -162,7 +162,7 @@ fn encode(messages: &[Payload]) -> Batch {
     Batch { chunks, bytes }
 }
 
-/// Puts messages together again.
+/// The reassembler of length-prefixed messages from a stream's bytes.
 pub(super) struct Framer {
     message_max: usize,
     head: Vec<u8>,
@@ -170,11 +170,11 @@ pub(super) struct Framer {
     left: usize,
 }
 
-/// A length that no sender writes.
+/// A length prefix above the message size limit.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TooLong;
 
-/// Bytes that are reserved before they came, at most.
+/// Maximum allocation for a message before its bytes arrive.
 const RESERVE_MAX: usize = 1 << 20;
 
 impl Framer {

@@ -1,4 +1,4 @@
-//! Who a node is to its peers: the cluster's CA, the node's certificate, and the rustls configs made of them.
+//! A node's TLS identity: the cluster's CA, the node's certificate, and the rustls configs made of them.
 //!
 //! A certificate names its node twice: as URI `highwater://<cluster>/node/<id>`, which says who the peer is, and as DNS name
 //! `node-<id>.<cluster>.highwater`, which is dialled (a URI alone never passes the check of a server's name). A CA with name
@@ -26,17 +26,17 @@ use std::{fmt, sync::Arc, time::Duration};
 /// The protocol that peers speak.
 pub const ALPN: &[u8] = b"highwater-peer/1";
 
-/// Bytes of a cluster's name.
+/// Maximum length of a cluster's name.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 40;
 
-/// What a node shows and trusts, as PEM.
+/// A node's certificate, key and trusted CAs, as PEM.
 #[derive(Clone)]
 pub struct Identity {
     /// The cluster's name: lower-case letters, digits and inner hyphens, at most [`CLUSTER_NAME_BYTES_MAX`].
     pub cluster_name: String,
     /// The node that the certificate is for.
     pub node: NodeId,
-    /// The CA (or several) that signed the certificates of all nodes. Revocation lists beside it shut out who is in them.
+    /// The CA (or several) that signed the certificates of all nodes. Revocation lists in the same PEM are enforced.
     pub ca_pem: Vec<u8>,
     /// The node's certificate, then intermediates if there are any.
     pub cert_pem: Vec<u8>,
@@ -62,9 +62,9 @@ pub enum IdentityError {
     /// A file does not hold what it should.
     #[error("the {what} is not usable PEM: {why}")]
     Pem {
-        /// Which of them.
+        /// The kind of file.
         what: &'static str,
-        /// What the parser says.
+        /// The parser's error.
         why: String,
     },
     /// Certificate and private key do not belong together.
@@ -78,7 +78,7 @@ pub enum IdentityError {
     Tls(String),
 }
 
-/// The configs of both roles.
+/// The client and server TLS configs of a node.
 #[derive(Clone)]
 pub struct Credentials {
     /// For dialling; the name to dial is [`dns_name`].
@@ -164,7 +164,7 @@ pub fn uri_name(cluster: &str, node: NodeId) -> String {
     format!("highwater://{cluster}/node/{node}")
 }
 
-/// The cluster and node that a certificate's URI name says; the first that is ours.
+/// Returns the cluster and node from a certificate's first `highwater://` URI name.
 pub fn named(certificate: &CertificateDer<'_>) -> Option<(String, NodeId)> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     certificate.valid_uri_names().find_map(|uri| {

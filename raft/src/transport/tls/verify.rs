@@ -21,23 +21,23 @@ pub enum NotTrusted {
         "the certificate of {whose} is signed by another CA: all nodes need the same ca.pem and certificates made with it"
     )]
     OtherCa {
-        /// Whom it names.
+        /// The owner that the certificate names.
         whose: String,
     },
-    /// Its time is over.
+    /// The certificate has expired.
     #[error("the certificate of {whose} expired {seconds_ago} s ago: make a new one with `highwater cert`")]
     Expired {
-        /// Whom it names.
+        /// The owner that the certificate names.
         whose: String,
-        /// Since when.
+        /// Seconds since it expired.
         seconds_ago: u64,
     },
-    /// Its time has not come.
+    /// The certificate is not valid yet.
     #[error("the certificate of {whose} is valid in {seconds_ahead} s only: compare the clocks of the two machines")]
     NotYetValid {
-        /// Whom it names.
+        /// The owner that the certificate names.
         whose: String,
-        /// From when on.
+        /// Seconds until it is valid.
         seconds_ahead: u64,
     },
     /// It is for another cluster.
@@ -47,7 +47,7 @@ pub enum NotTrusted {
     OtherCluster {
         /// This cluster.
         expected: String,
-        /// The certificate's.
+        /// The cluster that the certificate names.
         actual: String,
     },
     /// It is for another node.
@@ -55,9 +55,9 @@ pub enum NotTrusted {
         "the certificate is for node {actual}, not for node {expected}: compare node ids, addresses and certificates"
     )]
     OtherNode {
-        /// Who was expected.
+        /// The expected node.
         expected: NodeId,
-        /// Whom it names.
+        /// The node that the certificate names.
         actual: NodeId,
     },
     /// It names no node.
@@ -66,9 +66,9 @@ pub enum NotTrusted {
     /// Anything else.
     #[error("the certificate of {whose} is not accepted: {why}")]
     Other {
-        /// Whom it names.
+        /// The owner that the certificate names.
         whose: String,
-        /// What TLS says.
+        /// The TLS library's error.
         why: String,
     },
 }
@@ -119,7 +119,7 @@ fn check_cluster(certificate: &CertificateDer<'_>, expected: &str) -> Result<Nod
     Ok(node)
 }
 
-/// Verifies whom we dial.
+/// The verifier of the certificates of peers that we dial.
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) inner: Arc<WebPkiServerVerifier>,
@@ -195,7 +195,7 @@ impl ServerCertVerifier for Server {
     }
 }
 
-/// Verifies who dials us. Which node it is, is compared with its HELLO later.
+/// The verifier of the certificates of peers that dial us. The node id is compared with their HELLO later.
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) inner: Arc<dyn ClientCertVerifier>,

@@ -19,7 +19,7 @@ pub(super) struct Topic {
     pub(super) parts: Vec<Part>,
 }
 
-/// A partition of it.
+/// A partition of the answer.
 pub(super) struct Part {
     pub(super) partition: i32,
     /// Absent where it was refused before anything was read.

@@ -91,7 +91,7 @@ pub const MEMBERS_PER_GROUP_MAX: u32 = 1_000;
 pub const COMMIT_METADATA_BYTES_MAX: u32 = 4 * KIB;
 /// Bytes of commit metadata that one coordinator keeps, of all its groups: they are in each of its checkpoints, which followers must get in
 /// time. Above it offsets are committed without metadata.
-pub const HOME_METADATA_BYTES_MAX: u64 = 64 * MIB as u64;
+pub const COORDINATOR_METADATA_BYTES_MAX: u64 = 64 * MIB as u64;
 
 /// Queues of a topic: each has a cursor in each of its partitions.
 pub const QUEUES_PER_TOPIC_MAX: usize = 32;

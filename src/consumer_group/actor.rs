@@ -12,7 +12,7 @@
 use super::{
     classic::{self, Classic},
     convert,
-    handle::{Answer, ClusterView, Committed, CommittedOffset},
+    handle::{AnswerSlot, ClusterView, Committed, CommittedOffset},
     machine::{self, Command, CoordinatorMachine, Effect, Reply},
     observe,
 };
@@ -44,18 +44,18 @@ const LATE_MAX: Duration = Duration::from_millis(500);
 /// Messages to a coordinator's replica on this node.
 #[derive(Debug)]
 pub(super) enum Request {
-    Join(api::Join, Answer<api::Joined>),
-    Heartbeat(api::Heartbeat, Answer<api::HeartbeatAnswer>),
-    Leave(api::Leave, Answer<api::Done>),
-    Start(api::Start, Answer<api::Started>),
-    Commit(api::Commit, Answer<api::Committed>),
-    Describe(GroupName, Answer<api::GroupDescription>),
-    List(Answer<Vec<api::GroupSummary>>),
+    Join(api::Join, AnswerSlot<api::Joined>),
+    Heartbeat(api::Heartbeat, AnswerSlot<api::HeartbeatAnswer>),
+    Leave(api::Leave, AnswerSlot<api::Done>),
+    Start(api::Start, AnswerSlot<api::Started>),
+    Commit(api::Commit, AnswerSlot<api::Committed>),
+    Describe(GroupName, AnswerSlot<api::GroupDescription>),
+    List(AnswerSlot<Vec<api::GroupSummary>>),
     /// Committed offsets, for metrics: answered at once from this replica's state.
-    Positions(Answer<Vec<Committed>>),
-    Reset(api::ResetGroup, Answer<api::Done>),
-    Delete(GroupName, Answer<api::Done>),
-    DeleteOffsets(api::DeleteOffsets, Answer<api::Done>),
+    Positions(AnswerSlot<Vec<Committed>>),
+    Reset(api::ResetGroup, AnswerSlot<api::Done>),
+    Delete(GroupName, AnswerSlot<api::Done>),
+    DeleteOffsets(api::DeleteOffsets, AnswerSlot<api::Done>),
     /// A request of a member that speaks Kafka's protocol.
     Classic(classic::Request),
     TopicsChanged,
@@ -69,19 +69,19 @@ pub(super) enum Request {
 
 /// A request waiting for a command or a barrier of this coordinator.
 pub(super) enum Slot {
-    Join(Answer<api::Joined>),
-    Done(Answer<api::Done>),
-    Start(Answer<api::Started>),
-    Commit(Answer<api::Committed>),
+    Join(AnswerSlot<api::Joined>),
+    Done(AnswerSlot<api::Done>),
+    Start(AnswerSlot<api::Started>),
+    Commit(AnswerSlot<api::Committed>),
     /// A heartbeat, which continues once leadership is confirmed and the member's report is in the log.
     Heard(Beat),
     /// Carries the members that speak Kafka's protocol, which only this leader knows.
-    Describe(GroupName, Option<classic::Description>, Answer<api::GroupDescription>),
-    List(Vec<classic::Overview>, Answer<Vec<api::GroupSummary>>),
+    Describe(GroupName, Option<classic::Description>, AnswerSlot<api::GroupDescription>),
+    List(Vec<classic::Overview>, AnswerSlot<Vec<api::GroupSummary>>),
     CommitClassic(classic::Reply<api::Committed>),
-    Offsets(GroupName, Answer<Vec<CommittedOffset>>),
-    DescribeClassic(GroupName, Option<classic::Description>, Answer<Option<classic::Description>>),
-    Overview(Vec<classic::Overview>, Answer<Vec<classic::Overview>>),
+    Offsets(GroupName, AnswerSlot<Vec<CommittedOffset>>),
+    DescribeClassic(GroupName, Option<classic::Description>, AnswerSlot<Option<classic::Description>>),
+    Overview(Vec<classic::Overview>, AnswerSlot<Vec<classic::Overview>>),
     /// This leader's update of topics: proposed again if it is not applied.
     Topics,
     /// A proposal of the leader itself, which it repeats on its own if needed.
@@ -93,7 +93,7 @@ pub(super) struct Beat {
     key: Key,
     known: Generation,
     until: Instant,
-    slot: Answer<api::HeartbeatAnswer>,
+    slot: AnswerSlot<api::HeartbeatAnswer>,
 }
 
 #[derive(Default)]
@@ -322,7 +322,7 @@ impl CoordinatorLogic {
         term: &mut Term,
         machine: &CoordinatorMachine,
         beat: api::Heartbeat,
-        slot: Answer<api::HeartbeatAnswer>,
+        slot: AnswerSlot<api::HeartbeatAnswer>,
         out: &mut Outbox<Self>,
     ) {
         observe::said(&beat);
@@ -394,7 +394,7 @@ impl CoordinatorLogic {
 
 /// Strips client metadata from committed offsets once the coordinator stores too much of it.
 fn spare(machine: &CoordinatorMachine, offsets: &mut [machine::CommitOffset]) {
-    if machine.metadata_bytes() >= limits::HOME_METADATA_BYTES_MAX {
+    if machine.metadata_bytes() >= limits::COORDINATOR_METADATA_BYTES_MAX {
         offsets.iter_mut().for_each(|offset| offset.metadata.clear());
     }
 }
@@ -483,7 +483,7 @@ impl ReplicaLogic for CoordinatorLogic {
     }
 
     fn follow(&mut self, _: &CoordinatorMachine, _: &Status, request: Request) {
-        convert::refuse(request, &convert::not_home());
+        convert::refuse(request, &convert::not_coordinator());
     }
 
     fn applied(&mut self, machine: &CoordinatorMachine, entry: &Entry<'_, Self>) -> Noted {
@@ -513,7 +513,7 @@ impl ReplicaLogic for CoordinatorLogic {
             Outcome::NoQuorum => {
                 Err(Refused::new(Code::NoQuorum, "no quorum of the group's coordinator answers; try again"))
             }
-            Outcome::NotLeader | Outcome::Unknown | Outcome::Gone => Err(convert::not_home()),
+            Outcome::NotLeader | Outcome::Unknown | Outcome::Gone => Err(convert::not_coordinator()),
         };
         match slot {
             Slot::Join(slot) => slot.answer(reply.and_then(convert::joined)),
@@ -554,7 +554,7 @@ impl ReplicaLogic for CoordinatorLogic {
         let Some(term) = term else {
             self.topics_again = None;
             self.census.show(0, 0);
-            self.arrived.drain(..).for_each(|beat| beat.slot.answer(Err(convert::not_home())));
+            self.arrived.drain(..).for_each(|beat| beat.slot.answer(Err(convert::not_coordinator())));
             return None;
         };
         if !status.ready {
@@ -562,7 +562,9 @@ impl ReplicaLogic for CoordinatorLogic {
             term.hears = false;
             term.classic = Classic::default();
             term.waits.clear();
-            std::mem::take(&mut term.parked).into_values().for_each(|beat| beat.slot.answer(Err(convert::not_home())));
+            std::mem::take(&mut term.parked)
+                .into_values()
+                .for_each(|beat| beat.slot.answer(Err(convert::not_coordinator())));
         }
         let stood_still = term.due.is_some_and(|due| due + LATE_MAX < now);
         if status.ready && (stood_still || !std::mem::replace(&mut term.hears, true)) {
@@ -595,6 +597,6 @@ impl ReplicaLogic for CoordinatorLogic {
     }
 
     fn gone(&mut self) {
-        self.arrived.drain(..).for_each(|beat| beat.slot.answer(Err(convert::not_home())));
+        self.arrived.drain(..).for_each(|beat| beat.slot.answer(Err(convert::not_coordinator())));
     }
 }

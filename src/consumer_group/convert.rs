@@ -13,7 +13,7 @@ use crate::{
     types::{GroupName, MemberId, TopicPartition},
 };
 
-pub(super) fn not_home() -> Refused {
+pub(super) fn not_coordinator() -> Refused {
     Refused::new(Code::NotCoordinator, "this node is not the group's coordinator now; find it again")
 }
 

@@ -98,16 +98,16 @@ pub struct CommittedOffset {
 
 /// The reply slot for a coordinator's answer.
 #[derive(Debug)]
-pub(super) struct Answer<T>(ReplySlot<Answered<T>>);
+pub(super) struct AnswerSlot<T>(ReplySlot<Answered<T>>);
 
-impl<T> Answer<T> {
+impl<T> AnswerSlot<T> {
     pub(super) fn answer(self, answer: Result<T, Refused>) {
         self.0.answer(Answered(answer));
     }
 }
 
 #[cfg(test)]
-impl<T: std::fmt::Debug + Send + 'static> Answer<T> {
+impl<T: std::fmt::Debug + Send + 'static> AnswerSlot<T> {
     /// Creates a reply slot and the future of its answer.
     pub(super) fn channel() -> (Self, impl Future<Output = Result<T, Refused>>) {
         let (slot, answer) = ReplySlot::<Answered<T>>::channel();
@@ -183,7 +183,7 @@ impl Groups {
         &self,
         group: &GroupName,
         wait: Duration,
-        request: impl FnOnce(Answer<T>) -> Request,
+        request: impl FnOnce(AnswerSlot<T>) -> Request,
     ) -> Result<T, Refused> {
         let (coordinator, leader) = self.coordinator_of(group);
         let elsewhere = || Refused {
@@ -195,7 +195,7 @@ impl Groups {
         };
         let address = self.0.coordinators.load().get(&coordinator).cloned().ok_or_else(elsewhere)?;
         let (slot, answer) = ReplySlot::channel();
-        address.send(request(Answer(slot)));
+        address.send(request(AnswerSlot(slot)));
         match tokio::time::timeout(wait + DEADLINE, answer).await {
             Ok(Answered(answer)) => answer.map_err(|refused| match refused.code {
                 Code::NotCoordinator => elsewhere(),
@@ -318,7 +318,7 @@ impl Groups {
         let coordinators = self.0.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {
             let (slot, answer) = ReplySlot::<Answered<Vec<classic::Overview>>>::channel();
-            address.send(Request::Classic(classic::Request::Overview(Answer(slot))));
+            address.send(Request::Classic(classic::Request::Overview(AnswerSlot(slot))));
             tokio::time::timeout(DEADLINE, answer)
         };
         let answers = join_all(coordinators.values().map(ask)).await;
@@ -330,7 +330,7 @@ impl Groups {
         let coordinators = self.0.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {
             let (slot, answer) = ReplySlot::<Answered<Vec<Committed>>>::channel();
-            address.send(Request::Positions(Answer(slot)));
+            address.send(Request::Positions(AnswerSlot(slot)));
             tokio::time::timeout(DEADLINE, answer)
         };
         let answers = join_all(coordinators.values().map(ask)).await;
@@ -357,7 +357,7 @@ impl Groups {
 /// Lists a coordinator's groups if this node leads it.
 async fn list_of(address: ActorAddress<Request>) -> Option<Vec<api::GroupSummary>> {
     let (slot, answer) = ReplySlot::<Answered<Vec<api::GroupSummary>>>::channel();
-    address.send(Request::List(Answer(slot)));
+    address.send(Request::List(AnswerSlot(slot)));
     match tokio::time::timeout(DEADLINE, answer).await {
         Ok(Answered(list)) => list.ok(),
         Err(_) => None,

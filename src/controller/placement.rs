@@ -89,13 +89,13 @@ pub fn leader_moves(
     for node in leaders.values() {
         *led.entry(*node).or_default() += 1;
     }
-    let coordinator = |(group, from): (&GroupId, &NodeId)| {
+    let to_preferred = |(group, from): (&GroupId, &NodeId)| {
         let placement = metadata.groups.get(group)?;
         let to = placement.preferred()?;
         let votes = placement.replicas.iter().any(|r| r.node == to && r.state == ReplicaState::Voter);
         (to != *from && votes && alive.contains(&to)).then_some(LeaderMove { group: *group, from: *from, to })
     };
-    let mut moves: Vec<_> = leaders.iter().filter_map(coordinator).collect();
+    let mut moves: Vec<_> = leaders.iter().filter_map(to_preferred).collect();
     moves.sort_by_key(|m| (Reverse(led.get(&m.from).copied()), m.group));
     moves.truncate(moves_max);
     moves

@@ -1,7 +1,7 @@
 //! Retention and expiry: leaders propose, every replica removes the files behind what was trimmed.
 //!
 //! - By time: entries older than the topic's `retention.ms` leave the log at the next check. Their age comes from the
-//! stamp that the leader gave the entry, not from the timestamps that producers write.
+//!   stamp that the leader gave the entry, not from the timestamps that producers write.
 //! - By bytes: the oldest segments go, as long as those behind them hold `retention.bytes`.
 //! - Records that a queue of the topic has not settled stay, up to `retention.hold.bytes`, unless `retention.hold` is `none`.
 //! - Files go whole, on each replica by itself: a segment goes when all of it lies below the log start.

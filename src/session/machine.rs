@@ -2,7 +2,7 @@
 //!
 //! **Invariants**
 //! - At the end of a step no parked fetch could be answered: it parks beyond the marks that it counted up to, and counts
-//! again at each wake-up.
+//!   again at each wake-up.
 //! - A token has one owner while it is parked, and none after it was woken or taken back: late wakeups are ignored.
 //! - One heap of deadlines; a fetch is in it from its arrival to its answer.
 //! - A subscription's outstanding and reserved credit never exceed what was granted (asserted at each change).

@@ -2,7 +2,7 @@
 
 use super::{
     faults::{Fault, Loss, Who},
-    net::{Rough, Way},
+    net::{ClientPath, Rough},
     world::World,
 };
 use std::{rc::Rc, time::Duration};
@@ -275,7 +275,7 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
         Fault::Lag { node, ms } => {
             let Some(node) = chosen.node(node) else { return false };
             for (_, way) in &*world.ways.borrow() {
-                if let Way::Frames(dialer) = way {
+                if let ClientPath::Frames(dialer) = way {
                     dialer.lag(node, Duration::from_millis(ms));
                 }
             }

@@ -54,7 +54,7 @@ pub(super) struct Lan {
 
 /// A client's transport to the nodes. Clones share it.
 #[derive(Clone)]
-pub(super) enum Way {
+pub(super) enum ClientPath {
     /// Links in memory.
     Frames(SimDialer),
     /// A host of its own.
@@ -100,9 +100,9 @@ impl Net {
     }
 
     /// Creates a client process's transport; its tasks are not in any node's set.
-    pub(super) fn way(&self, env: &Env, process: u32, line: Line) -> Way {
+    pub(super) fn way(&self, env: &Env, process: u32, line: Line) -> ClientPath {
         match self {
-            Net::Frames(_) => Way::Frames(SimDialer::over(line)),
+            Net::Frames(_) => ClientPath::Frames(SimDialer::over(line)),
             Net::Full(lan) => {
                 let address = address(lan.net, 1, process);
                 let host = lan.wire.join(address);
@@ -113,7 +113,7 @@ impl Net {
                     lan.wire.set_quality_of(lan.of(node), address, quality);
                 }
                 let own = Env::simulated(env.random_u64(), env.now_ms(), TaskSet::default());
-                Way::Full(lan.certificates.dialer(&own, &*host, address), address)
+                ClientPath::Full(lan.certificates.dialer(&own, &*host, address), address)
             }
         }
     }
@@ -211,39 +211,39 @@ impl Net {
     }
 
     /// In frames: breaks clients' connections to a node.
-    pub(super) fn cut_clients<'a>(&self, node: u32, ways: impl Iterator<Item = &'a Way>) {
+    pub(super) fn cut_clients<'a>(&self, node: u32, ways: impl Iterator<Item = &'a ClientPath>) {
         for way in ways {
-            if let Way::Frames(dialer) = way {
+            if let ClientPath::Frames(dialer) = way {
                 dialer.cut(node);
             }
         }
     }
 
     /// Partitions a node from all clients, or reconnects it.
-    pub(super) fn part_clients<'a>(&self, node: u32, part: bool, ways: impl Iterator<Item = &'a Way>) {
+    pub(super) fn part_clients<'a>(&self, node: u32, part: bool, ways: impl Iterator<Item = &'a ClientPath>) {
         for way in ways {
             match (way, self) {
-                (Way::Frames(dialer), _) if part => dialer.part(node),
-                (Way::Frames(dialer), _) => dialer.join(node),
-                (Way::Full(_, client), Net::Full(lan)) if part => lan.part(*client, node),
-                (Way::Full(_, client), Net::Full(lan)) => lan.join(*client, node),
-                (Way::Full(..), Net::Frames(_)) => {}
+                (ClientPath::Frames(dialer), _) if part => dialer.part(node),
+                (ClientPath::Frames(dialer), _) => dialer.join(node),
+                (ClientPath::Full(_, client), Net::Full(lan)) if part => lan.part(*client, node),
+                (ClientPath::Full(_, client), Net::Full(lan)) => lan.join(*client, node),
+                (ClientPath::Full(..), Net::Frames(_)) => {}
             }
         }
     }
 
     /// Cuts a client off from all nodes until it is [reconnected](Net::hear).
-    pub(super) fn deafen(&self, way: &Way, time: Duration) {
+    pub(super) fn deafen(&self, way: &ClientPath, time: Duration) {
         match (way, self) {
-            (Way::Frames(dialer), _) => dialer.deafen(time),
-            (Way::Full(_, client), Net::Full(lan)) => (1..=lan.nodes).for_each(|node| lan.part(*client, node)),
-            (Way::Full(..), Net::Frames(_)) => {}
+            (ClientPath::Frames(dialer), _) => dialer.deafen(time),
+            (ClientPath::Full(_, client), Net::Full(lan)) => (1..=lan.nodes).for_each(|node| lan.part(*client, node)),
+            (ClientPath::Full(..), Net::Frames(_)) => {}
         }
     }
 
     /// Reconnects a client to all nodes except those in `parted`.
-    pub(super) fn hear(&self, way: &Way, parted: &BTreeSet<u32>) {
-        if let (Way::Full(_, client), Net::Full(lan)) = (way, self) {
+    pub(super) fn hear(&self, way: &ClientPath, parted: &BTreeSet<u32>) {
+        if let (ClientPath::Full(_, client), Net::Full(lan)) = (way, self) {
             (1..=lan.nodes).filter(|node| !parted.contains(node)).for_each(|node| lan.join(*client, node));
         }
     }
@@ -291,11 +291,11 @@ fn address(net: u8, kind: u8, number: u32) -> IpAddr {
     Ipv4Addr::new(net, kind, high, low).into()
 }
 
-impl Way {
+impl ClientPath {
     pub(super) fn dialer(&self) -> Arc<dyn Dialer> {
         match self {
-            Way::Frames(dialer) => Arc::new(dialer.clone()),
-            Way::Full(dialer, _) => dialer.clone(),
+            ClientPath::Frames(dialer) => Arc::new(dialer.clone()),
+            ClientPath::Full(dialer, _) => dialer.clone(),
         }
     }
 }

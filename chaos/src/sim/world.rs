@@ -2,7 +2,7 @@
 
 use super::{
     Options, Step, Sums, admins, clients, finish, jobs, nemesis,
-    net::{Net, Way},
+    net::{ClientPath, Net},
     nodes::{EPOCH_MS, Place, start_again},
     pipeline,
     quorum_guard::{Damage, Votes},
@@ -41,7 +41,7 @@ pub(super) struct World {
     pub(super) env: Env,
     pub(super) net: Net,
     pub(super) sums: RefCell<Sums>,
-    pub(super) ways: RefCell<Vec<(u32, Way)>>,
+    pub(super) ways: RefCell<Vec<(u32, ClientPath)>>,
     pub(super) reach: RefCell<Reach>,
     history: Rc<RefCell<History>>,
     begun: Instant,
@@ -377,7 +377,7 @@ impl World {
     }
 
     /// Creates a process's transport to the nodes, replacing its previous one.
-    pub(super) fn way_of(&self, process: u32, delay: Duration) -> Way {
+    pub(super) fn way_of(&self, process: u32, delay: Duration) -> ClientPath {
         let way = self.net.way(&self.env, process, self.line_of(process, delay));
         for node in self.reach.borrow().parted() {
             self.net.part_clients(*node, true, [&way].into_iter());

@@ -1,4 +1,4 @@
-//! Queues from the handles of a data directory to its threads: the WAL thread, the readers and the retirer.
+//! Queues from the handles of a data directory to its threads: the WAL thread, the readers and the recycler.
 
 use super::{
     Done, LogId,
@@ -51,7 +51,7 @@ pub(super) struct Append {
     pub(super) at: Vec<u64>,
 }
 
-/// Job of the retirer thread.
+/// Job of the recycler thread.
 pub(super) enum Job {
     /// Retires WAL files up to and including this sequence.
     Retire(u64),

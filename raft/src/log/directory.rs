@@ -1,4 +1,4 @@
-//! Handle of one data directory, with its WAL thread, retirer, readers and groups.
+//! Handle of one data directory, with its WAL thread, recycler, readers and groups.
 
 use super::{
     CreateError, Group, OpenError,
@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 pub struct Options {
     /// Bytes of one WAL file; a larger frame makes its file larger.
     pub wal_file_bytes: u64,
-    /// Full WAL files that may wait for the retirer before flushes are slowed.
+    /// Full WAL files that may wait for the recycler before flushes are slowed.
     pub wal_files_max: usize,
     /// Payload bytes after which the apply loop puts a segment boundary.
     pub segment_bytes: u64,
@@ -74,7 +74,7 @@ pub struct Stats {
     pub flush_p99_us: u64,
     /// Free bytes of the file system, as last measured.
     pub free_bytes: u64,
-    /// Flushes that were slowed because the retirer was behind.
+    /// Flushes that were slowed because the recycler was behind.
     pub stalls: u64,
     /// Payload bytes in memory.
     pub cached_bytes: usize,
@@ -233,7 +233,7 @@ impl Directory {
         self.inner.core.common.gauges.is_low(self.inner.core.common.options.free_bytes_min)
     }
 
-    /// Flushes, stops the WAL thread and waits for the retirer. Returns the storage error that stopped the directory, if there was one.
+    /// Flushes, stops the WAL thread and waits for the recycler. Returns the storage error that stopped the directory, if there was one.
     pub async fn close(&self) -> Option<io::Error> {
         // A close during which storage fails gets no answer. The second one is answered once the failure is known.
         for _ in 0..2 {

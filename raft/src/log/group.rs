@@ -153,7 +153,7 @@ impl Group {
         });
     }
 
-    /// Wraps `done`, so that a success also queues a job for the retirer.
+    /// Wraps `done`, so that a success also queues a job for the recycler.
     fn and_then(&self, job: fn(Arc<Shared>, LogId) -> Job, id: LogId, done: Done) -> Done {
         let (jobs, shared) = (self.core.jobs.clone(), self.shared.clone());
         Box::new(move |result| {

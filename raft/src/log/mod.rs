@@ -5,7 +5,7 @@
 //!  append ─▶ slots (readable at once) ─▶ queue ─▶ WAL thread: one frame, one write, one fdatasync ─▶ Done
 //!                                                   │ file full
 //!                                                   ▼
-//!  retirer thread: applied entries ─▶ segments (synced) ─▶ restart checkpoint ─▶ rest carried forward ─▶ recycle
+//!  recycler thread: applied entries ─▶ segments (synced) ─▶ restart checkpoint ─▶ rest carried forward ─▶ recycle
 //! ```
 //!
 //! * **Invariant:** a `Done` fires with `Ok` only after `fdatasync` of the frame that holds its record and of all before it.

@@ -14,7 +14,7 @@ use super::{
     replay::Replayed,
     segment,
     wal::Wal,
-    wal_recycler::Retirer,
+    wal_recycler::WalRecycler,
     walfiles,
 };
 use crate::{
@@ -224,7 +224,7 @@ fn start(common: &Arc<Common>, wal: Wal, jobs: mpsc::UnboundedSender<Job>, jobs_
     let readers = Readers::start(common)?;
     let core = Arc::new(Core { common: common.clone(), ops, readers, jobs });
     common.env.spawn_thread("log-wal", move || -> LocalFuture { Box::pin(wal.run(ops_rx)) })?;
-    let retirer = Retirer::new(common.clone(), Arc::downgrade(&core));
-    common.env.spawn_thread("log-retire", move || -> LocalFuture { Box::pin(retirer.run(jobs_rx)) })?;
+    let recycler = WalRecycler::new(common.clone(), Arc::downgrade(&core));
+    common.env.spawn_thread("log-retire", move || -> LocalFuture { Box::pin(recycler.run(jobs_rx)) })?;
     Ok(core)
 }

@@ -1,4 +1,4 @@
-//! Sizes and ages of a log's data, from which retention decides. Files are deleted whole: see [`Group::trim`] and the retirer.
+//! Sizes and ages of a log's data, from which retention decides. Files are deleted whole: see [`Group::trim`] and the recycler.
 
 use super::{Applied, Entry, Group, ReadError, io::damaged, reader::For, segment::Segment, state::Place};
 use std::io;

@@ -23,7 +23,7 @@ use std::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-/// Group as its handle, the WAL thread, the retirer and the readers share it.
+/// Group as its handle, the WAL thread, the recycler and the readers share it.
 pub(super) struct Shared {
     pub(super) owner: Owner,
     state: Mutex<State>,
@@ -100,7 +100,7 @@ pub(super) struct State {
     pub(super) recorded: Option<LogId>,
     /// Segments, ascending; the last one is open. Never empty.
     pub(super) segments: Vec<Segment>,
-    /// Segment boundaries that the retirer has not reached.
+    /// Segment boundaries that the recycler has not reached.
     pub(super) seals: VecDeque<Checkpoint>,
     pub(super) restart: Option<Checkpoint>,
     /// Installed checkpoint that is in no file yet.

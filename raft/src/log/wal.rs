@@ -55,7 +55,7 @@ pub(super) struct Wal {
     /// Sequence below which no file is needed. The last of them may still be in `common.files` for a moment.
     pub(super) retired: u64,
     pub(super) cache: Cache,
-    /// Bytes written since the retirer was last asked, without its own records.
+    /// Bytes written since the recycler was last asked, without its own records.
     pub(super) fresh: u64,
     /// Groups with entries that are not applied yet, as far as the WAL knows.
     pub(super) applying: BTreeMap<GroupId, Weak<Shared>>,
@@ -164,7 +164,7 @@ impl Wal {
         }
     }
 
-    /// Delays a flush while too many files wait for the retirer.
+    /// Delays a flush while too many files wait for the recycler.
     async fn slow_down(&self) {
         let (files, _) = self.common.files.totals();
         let excess = files.saturating_sub(self.common.options.wal_files_max + 1);
@@ -299,7 +299,7 @@ impl Wal {
         Raw::of(None, &Record::Table(table))
     }
 
-    /// Asks the retirer to free the oldest files: at each new file, or as soon as there are too many, since each
+    /// Asks the recycler to free the oldest files: at each new file, or as soon as there are too many, since each
     /// start leaves one. Half a file must have been written since the last time.
     fn written(&mut self, rotated: bool) {
         let is_due = rotated || self.common.files.totals().0 > self.common.options.wal_files_max;
@@ -316,7 +316,7 @@ impl Wal {
         }
     }
 
-    /// Bytes of a frame that count towards the next round of the retirer. Its own records do not, nor do seals behind
+    /// Bytes of a frame that count towards the next round of the recycler. Its own records do not, nor do seals behind
     /// nothing else: a round would set off the next one, and a long tail that is not applied would be copied for ever.
     fn fresh_in(&self, pieces: &[Piece<'_>], len: u64) -> u64 {
         if pieces.is_empty() {

@@ -1,4 +1,4 @@
-//! The retirer thread: recycles WAL files, and does all other work that no append should wait for.
+//! The recycler thread: recycles WAL files, and does all other work that no append should wait for.
 //!
 //! A WAL file goes in this order: applied entries to segments (synced) → restart checkpoint of each group that had
 //! some → the rest carried forward → a `Retired` record, synced → recycled. A crash in between repeats work, loses none.
@@ -38,13 +38,13 @@ const CARRY_BYTES: usize = 1 << 20;
 /// Attempts to empty a file before it is left for the next time.
 const ROUNDS: usize = 4;
 
-pub(super) struct Retirer {
+pub(super) struct WalRecycler {
     common: Arc<Common>,
     core: Weak<Core>,
     spares_made: u64,
 }
 
-impl Retirer {
+impl WalRecycler {
     pub(super) fn new(common: Arc<Common>, core: Weak<Core>) -> Self {
         Self { common, core, spares_made: 0 }
     }

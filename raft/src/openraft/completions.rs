@@ -23,17 +23,17 @@ pub(super) struct Completions(Mutex<HashMap<ThreadId, mpsc::WeakUnboundedSender<
 
 /// The completion channel to one runtime. Clones share it; it closes with the last one.
 #[derive(Clone)]
-pub(super) struct Way(mpsc::UnboundedSender<Completed>);
+pub(super) struct CompletionSender(mpsc::UnboundedSender<Completed>);
 
 impl Completions {
     /// Returns the channel to the current runtime, which is single-threaded.
-    pub(super) fn here(&self, env: &Env) -> Way {
+    pub(super) fn here(&self, env: &Env) -> CompletionSender {
         let mut ways = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let way = ways.entry(thread::current().id());
         if let std::collections::hash_map::Entry::Occupied(way) = &way
             && let Some(sender) = way.get().upgrade()
         {
-            return Way(sender);
+            return CompletionSender(sender);
         }
         let (sender, mut completed) = mpsc::unbounded_channel::<Completed>();
         let vital = env.clone();
@@ -48,11 +48,11 @@ impl Completions {
             Ok(())
         });
         way.insert_entry(sender.downgrade());
-        Way(sender)
+        CompletionSender(sender)
     }
 }
 
-impl Way {
+impl CompletionSender {
     /// Wraps `done` so that it runs on this channel's runtime.
     pub(super) fn back(&self, done: impl FnOnce(io::Result<()>) + Send + 'static) -> Done {
         let way = self.clone();

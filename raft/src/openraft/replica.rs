@@ -2,7 +2,7 @@
 
 use super::{
     apply::Applier,
-    completions::Way,
+    completions::CompletionSender,
     driver::{self, Command},
     network::Factory,
     node::Net,
@@ -51,7 +51,7 @@ pub(crate) struct Shared {
     pub(super) net: Arc<Net>,
     pub(super) tail: Tail,
     /// Channel for the log's flush completions.
-    pub(super) way: Way,
+    pub(super) way: CompletionSender,
     pub(super) applied: watch::Sender<Option<log::LogId>>,
     contact: Mutex<Option<Contact>>,
     /// Per follower, the term and the highest index that it acknowledged to this replica as leader.
@@ -127,7 +127,7 @@ impl Replica {
         net: Arc<Net>,
         env: Env,
         messages: mpsc::UnboundedReceiver<Inbound>,
-        way: Way,
+        way: CompletionSender,
     ) -> io::Result<Arc<Replica>> {
         runtime::seed(&env);
         let shared = Arc::new(Shared {

@@ -75,7 +75,7 @@ impl Shared {
                 }
             }
             // The client knows the topic from metadata that are newer than this node's.
-            Code::UnknownTopic if self.is_homes_matter() || self.inner.cluster.has(want.partition.topic) => {
+            Code::UnknownTopic if self.is_for_coordinator() || self.inner.cluster.has(want.partition.topic) => {
                 cursors.postpone(want.partition, want.version, now + PAUSE);
                 drop(cursors);
                 self.inner.cluster.ask();
@@ -112,14 +112,14 @@ impl Shared {
 
     /// Whether the coordinator decides about topics: a member of a group consumes what it is assigned. The coordinator may know a topic
     /// before this client does, and takes away one that was deleted.
-    fn is_homes_matter(&self) -> bool {
+    fn is_for_coordinator(&self) -> bool {
         self.membership.is_some()
     }
 
     /// Handles a partition that no node serves, where waiting does not help.
     pub(super) fn unserved(&self, want: Want, refused: &Refused) {
         match refused.code {
-            Code::UnknownTopic if self.is_homes_matter() => {}
+            Code::UnknownTopic if self.is_for_coordinator() => {}
             Code::UnknownTopic => self.give_up(want, refused),
             _ => self.offline(want, refused),
         }

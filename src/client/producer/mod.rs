@@ -30,7 +30,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{Notify, OnceCell, Semaphore};
-use window::{Identity, Settings, Timed, Window};
+use window::{ProducerIdentity, Settings, Timed, Window};
 use worker::{Lot, Worker};
 
 /// Most batches of an idempotent producer under way per partition: as many as a partition remembers.
@@ -364,12 +364,12 @@ impl fmt::Debug for Producer {
 /// Producer id, which is asked for when it is first needed.
 #[derive(Default)]
 struct Idempotence {
-    first: OnceCell<Identity>,
+    first: OnceCell<ProducerIdentity>,
 }
 
 impl Idempotence {
     /// Returns the producer's id and epoch; new ones for a partition that gave up the first.
-    async fn identity(&self, inner: &Inner, renewed: bool) -> Result<Identity, RequestError> {
+    async fn identity(&self, inner: &Inner, renewed: bool) -> Result<ProducerIdentity, RequestError> {
         if renewed {
             return init(inner).await;
         }
@@ -377,11 +377,11 @@ impl Idempotence {
     }
 }
 
-async fn init(inner: &Inner) -> Result<Identity, RequestError> {
+async fn init(inner: &Inner) -> Result<ProducerIdentity, RequestError> {
     let (node, answer) = inner.cluster.any(InitProducer {}).await?;
     match answer.message {
         Message::ProducerReady(ready) => {
-            Ok(Identity { id: ready.producer, epoch: u16::try_from(ready.epoch).unwrap_or(0) })
+            Ok(ProducerIdentity { id: ready.producer, epoch: u16::try_from(ready.epoch).unwrap_or(0) })
         }
         other => Err(unexpected(&format!("node {node}"), "InitProducer", &other)),
     }

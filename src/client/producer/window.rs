@@ -48,7 +48,7 @@ pub(super) struct Settings {
 
 /// Id and epoch of an idempotent producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Identity {
+pub(super) struct ProducerIdentity {
     pub(super) id: ProducerId,
     pub(super) epoch: u16,
 }
@@ -70,7 +70,7 @@ pub(super) enum Hold {
 
 /// Result of a produce request.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Answer {
+pub(super) enum BatchOutcome {
     Acked(Produced),
     Refused(Refused),
     Lost(String),
@@ -135,7 +135,7 @@ pub(super) struct Window {
     ended: bool,
     entries: VecDeque<Entry>,
     next_id: u64,
-    identity: Option<Identity>,
+    identity: Option<ProducerIdentity>,
     next_sequence: u32,
     /// Whether an identity was given up, so that the next one must be new.
     renewed: bool,
@@ -270,7 +270,7 @@ impl Window {
         self.renewed
     }
 
-    pub(super) fn identify(&mut self, identity: Identity) {
+    pub(super) fn identify(&mut self, identity: ProducerIdentity) {
         debug_assert!(self.entries.iter().all(|entry| entry.sequence.is_none()), "numbers belong to one identity");
         self.identity = Some(identity);
     }
@@ -316,7 +316,7 @@ impl Window {
 
     fn seal(&mut self, at: usize) -> Result<(), BuildError> {
         let sequence = self.next_sequence;
-        let producer = self.identity.map(|Identity { id, epoch }| Producer { id, epoch, sequence });
+        let producer = self.identity.map(|ProducerIdentity { id, epoch }| Producer { id, epoch, sequence });
         let entry = &mut self.entries[at];
         entry.closed = true;
         match &mut entry.content {
@@ -339,13 +339,13 @@ impl Window {
     }
 
     /// Takes the answer to a batch. Answers to batches that were given up are ignored.
-    pub(super) fn answered(&mut self, id: u64, from: Route, answer: Answer) -> Option<Noted> {
+    pub(super) fn answered(&mut self, id: u64, from: Route, answer: BatchOutcome) -> Option<Noted> {
         let at = self.entries.iter().position(|entry| entry.id == id && entry.in_flight)?;
         let first = at == 0;
         let entry = &mut self.entries[at];
         entry.in_flight = false;
         match answer {
-            Answer::Acked(produced) => {
+            BatchOutcome::Acked(produced) => {
                 (self.misordered, self.setbacks) = (0, 0);
                 let duplicate = produced.duplicate;
                 if let Some(entry) = self.entries.remove(at) {
@@ -353,12 +353,12 @@ impl Window {
                 }
                 Some(Noted::Acked { duplicate })
             }
-            Answer::Lost(why) => {
+            BatchOutcome::Lost(why) => {
                 self.lose(at, why);
                 self.hold(Hold::Reconnect);
                 None
             }
-            Answer::Refused(refused) => {
+            BatchOutcome::Refused(refused) => {
                 entry.last.clone_from(&refused.message);
                 match refused.code {
                     Code::NotLeader | Code::UnknownPartition | Code::OutcomeUnknown => {
@@ -468,7 +468,7 @@ impl Window {
         let (first, second) = records.split_at(cut);
         let cut = u32::try_from(cut).expect("fewer than a batch has");
         let producer = |skipped: u32| {
-            let (Identity { id, epoch }, sequence) = (self.identity?, entry.sequence?);
+            let (ProducerIdentity { id, epoch }, sequence) = (self.identity?, entry.sequence?);
             Some(Producer { id, epoch, sequence: sequence.wrapping_add(skipped) & SEQUENCE_MAX })
         };
         let compression = self.settings.compression.unwrap_or_default();

@@ -4,7 +4,7 @@
 use super::{
     Idempotence,
     receipt::Place,
-    window::{Answer, Due, Hold, Noted, Window},
+    window::{BatchOutcome, Due, Hold, Noted, Window},
 };
 use crate::{
     api::{Code, Message, Produce, Produced},
@@ -281,13 +281,13 @@ impl Worker {
 
     fn take_answer(&mut self, id: u64, from: Route, answer: Result<Frame, Lost>) {
         let answer = match answer {
-            Ok(Frame { message: Message::Produced(produced), .. }) => Answer::Acked(Produced { ..produced }),
-            Ok(Frame { message: Message::Refused(refused), .. }) => Answer::Refused(refused),
-            Ok(frame) => Answer::Lost(format!("a {:?} came as an answer to Produce", frame.message.kind())),
-            Err(Lost(why)) => Answer::Lost(why),
+            Ok(Frame { message: Message::Produced(produced), .. }) => BatchOutcome::Acked(Produced { ..produced }),
+            Ok(Frame { message: Message::Refused(refused), .. }) => BatchOutcome::Refused(refused),
+            Ok(frame) => BatchOutcome::Lost(format!("a {:?} came as an answer to Produce", frame.message.kind())),
+            Err(Lost(why)) => BatchOutcome::Lost(why),
         };
         let refused = match &answer {
-            Answer::Refused(refused) => Some(refused.clone()),
+            BatchOutcome::Refused(refused) => Some(refused.clone()),
             _ => None,
         };
         if refused.as_ref().is_some_and(|refused| refused.code == Code::BatchTooLarge) {

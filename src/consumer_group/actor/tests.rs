@@ -156,7 +156,7 @@ async fn clients_make_no_groups_with_names_of_the_brokers_own() {
         start: None,
     };
     let mut ask = |machine: &CoordinatorMachine| {
-        let (slot, answer) = Answer::channel();
+        let (slot, answer) = AnswerSlot::channel();
         let World { coordinator, status, term, .. } = &mut world;
         coordinator.lead(term, machine, status, Request::Join(join.clone(), slot), &mut Outbox::default());
         futures_util::FutureExt::now_or_never(answer).and_then(Result::err).map(|refused| refused.code)
@@ -199,7 +199,10 @@ fn commits_above_what_a_home_keeps_of_clients_words_are_taken_without() {
         );
     }
     let kept = machine.metadata_bytes();
-    assert!((limits::HOME_METADATA_BYTES_MAX..2 * limits::HOME_METADATA_BYTES_MAX).contains(&kept), "{kept}");
+    assert!(
+        (limits::COORDINATOR_METADATA_BYTES_MAX..2 * limits::COORDINATOR_METADATA_BYTES_MAX).contains(&kept),
+        "{kept}"
+    );
     assert!(machine.groups().values().all(|group| {
         group.committed(TopicPartition { topic, partition: 999 }).is_some_and(|committed| committed.offset == 7)
     }));
@@ -243,7 +246,7 @@ async fn a_group_that_members_of_kafkas_protocol_use_is_not_forgotten_though_nob
         is_asked_twice: false,
         may_skip: false,
     };
-    world.term.classic.join(join, clock::now(), Answer::channel().0);
+    world.term.classic.join(join, clock::now(), AnswerSlot::channel().0);
     let used = Command::Reset(machine::Reset { group, offsets: Vec::new() }).encode();
     assert_eq!(proposed(&mut world, 900, 1_100), std::slice::from_ref(&used), "long before it would be forgotten");
     assert_eq!(proposed(&mut world, 1_100, 1_300), [used]);
@@ -280,21 +283,21 @@ async fn a_group_has_native_members_or_those_of_kafkas_protocol() {
         let World { coordinator, status, term, .. } = &mut world;
         coordinator.lead(term, machine, status, request, &mut Outbox::default());
     };
-    let (slot, joined) = Answer::channel();
+    let (slot, joined) = AnswerSlot::channel();
     lead(&machine, Request::Classic(classic::Request::Join(kafkas.clone(), slot)));
-    let (slot, answer) = Answer::channel();
+    let (slot, answer) = AnswerSlot::channel();
     lead(&machine, Request::Join(native.clone(), slot));
     let refused = answer.await.unwrap_err();
     assert_eq!(refused.code, Code::GroupNotEmpty);
     assert!(refused.message.starts_with("group billing has 1 members that speak Kafka's protocol"), "{refused:?}");
-    let (slot, answer) = Answer::channel();
+    let (slot, answer) = AnswerSlot::channel();
     lead(&machine, Request::Delete(native.group.clone(), slot));
     assert_eq!(answer.await.unwrap_err().code, Code::GroupNotEmpty);
     drop(joined);
 
     let at = highwater_raft::machine::At { index: 1, term: 1, stamp_ms: 0 };
     machine.apply(at, &Command::Join(convert::join(native)).encode(), &mut Vec::new());
-    let (slot, answer) = Answer::channel();
+    let (slot, answer) = AnswerSlot::channel();
     lead(&machine, Request::Classic(classic::Request::Join(kafkas, slot)));
     assert_eq!(answer.await, Ok(Err(classic::Wrong::InconsistentProtocol)));
 }

@@ -2,14 +2,14 @@
 
 use crate::{
     api::{self, Refused},
-    consumer_group::handle::{Answer, CommittedOffset},
+    consumer_group::handle::{AnswerSlot, CommittedOffset},
     types::GroupName,
 };
 use bytes::Bytes;
 use std::time::Duration;
 
 /// The reply slot of a member's request, which either the coordinator or the protocol's rules may refuse.
-pub(in crate::consumer_group) type Reply<T> = Answer<Result<T, Wrong>>;
+pub(in crate::consumer_group) type Reply<T> = AnswerSlot<Result<T, Wrong>>;
 
 /// A request to a coordinator's replica on this node.
 #[derive(Debug)]
@@ -17,12 +17,12 @@ pub(in crate::consumer_group) enum Request {
     Join(Join, Reply<Joined>),
     Sync(Sync, Reply<Synced>),
     Heartbeat(Who, Reply<()>),
-    Leave(GroupName, Vec<(String, Option<String>)>, Answer<Vec<Result<(), Wrong>>>),
+    Leave(GroupName, Vec<(String, Option<String>)>, AnswerSlot<Vec<Result<(), Wrong>>>),
     Commit(Who, Vec<api::CommitOffset>, Reply<api::Committed>),
     /// Asks for all committed offsets of a group.
-    Offsets(GroupName, Answer<Vec<CommittedOffset>>),
-    Describe(GroupName, Answer<Option<Description>>),
-    Overview(Answer<Vec<Overview>>),
+    Offsets(GroupName, AnswerSlot<Vec<CommittedOffset>>),
+    Describe(GroupName, AnswerSlot<Option<Description>>),
+    Overview(AnswerSlot<Vec<Overview>>),
 }
 
 impl Request {

@@ -1,7 +1,7 @@
 //! Members by the protocol's rules, without a clock.
 
 use super::{Classic, Join, Joined, Sync, Synced, Who, Wrong};
-use crate::{api::Refused, consumer_group::handle::Answer, limits};
+use crate::{api::Refused, consumer_group::handle::AnswerSlot, limits};
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
 use std::time::Duration;
@@ -40,13 +40,13 @@ impl World {
             may_skip: false,
         };
         change(&mut join);
-        let (reply, told) = Answer::channel();
+        let (reply, told) = AnswerSlot::channel();
         self.classic.join(join, self.now, reply);
         told.boxed()
     }
 
     fn sync(&mut self, who: Who, assignments: &[(&str, &'static str)]) -> Told<Synced> {
-        let (reply, told) = Answer::channel();
+        let (reply, told) = AnswerSlot::channel();
         let assignments = assignments.iter().map(|(member, said)| ((*member).to_owned(), Bytes::from(*said))).collect();
         self.classic.sync(Sync { who, kind: None, protocol: None, assignments }, self.now, reply);
         told.boxed()

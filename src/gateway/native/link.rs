@@ -39,12 +39,12 @@ impl From<Refused> for Reply {
 }
 
 /// An answer, or the wait for it. A wait is polled when it is the link's oldest.
-pub(super) enum Answer {
+pub(super) enum PendingAnswer {
     Now(Reply),
     Later(LocalBoxFuture<'static, Reply>),
 }
 
-impl<T: Into<Reply>> From<T> for Answer {
+impl<T: Into<Reply>> From<T> for PendingAnswer {
     fn from(reply: T) -> Self {
         Self::Now(reply.into())
     }
@@ -79,7 +79,7 @@ impl Judged {
 /// A request whose answer has not left.
 pub(super) struct Pending {
     correlation: u32,
-    answer: Answer,
+    answer: PendingAnswer,
     /// Permits that count the request against the link's and the connection's limits.
     _counted: [OwnedSemaphorePermit; 2],
 }
@@ -91,7 +91,7 @@ pub(super) async fn read(
     of_connection: Arc<Semaphore>,
     pending: mpsc::UnboundedSender<Pending>,
     mut over: watch::Receiver<bool>,
-    mut take: impl FnMut(Frame, Result<BytePermit, Refused>) -> Option<Answer>,
+    mut take: impl FnMut(Frame, Result<BytePermit, Refused>) -> Option<PendingAnswer>,
 ) {
     let of_link = Arc::new(Semaphore::new(REQUESTS_PER_LINK_MAX));
     let requests = async {
@@ -144,14 +144,15 @@ impl Outgoing {
 async fn oldest(waiting: &mut VecDeque<Pending>) -> (Pending, Reply) {
     let reply = match waiting.front_mut() {
         None => std::future::pending().await,
-        Some(Pending { answer: Answer::Later(reply), .. }) => Some(reply.await),
+        Some(Pending { answer: PendingAnswer::Later(reply), .. }) => Some(reply.await),
         Some(_) => None,
     };
     let mut pending = waiting.pop_front().expect("looked at above");
-    let reply = match (reply, std::mem::replace(&mut pending.answer, Answer::Later(Box::pin(std::future::pending())))) {
-        (Some(reply), _) | (None, Answer::Now(reply)) => reply,
-        (None, Answer::Later(_)) => unreachable!("a wait was awaited above"),
-    };
+    let reply =
+        match (reply, std::mem::replace(&mut pending.answer, PendingAnswer::Later(Box::pin(std::future::pending())))) {
+            (Some(reply), _) | (None, PendingAnswer::Now(reply)) => reply,
+            (None, PendingAnswer::Later(_)) => unreachable!("a wait was awaited above"),
+        };
     (pending, reply)
 }
 
@@ -221,6 +222,6 @@ pub(super) async fn write(
 }
 
 /// Wraps a future as a pending answer.
-pub(super) fn later<T: Into<Reply> + 'static>(reply: impl Future<Output = T> + 'static) -> Answer {
-    Answer::Later(Box::pin(reply.map(Into::into)))
+pub(super) fn later<T: Into<Reply> + 'static>(reply: impl Future<Output = T> + 'static) -> PendingAnswer {
+    PendingAnswer::Later(Box::pin(reply.map(Into::into)))
 }

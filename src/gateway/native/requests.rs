@@ -1,6 +1,6 @@
 //! Dispatch of native requests to their handlers.
 
-use super::link::{Answer, Reply, later};
+use super::link::{PendingAnswer, Reply, later};
 use crate::{
     advice::Advice,
     api::{Code, Message, Refused},
@@ -38,7 +38,7 @@ pub(super) struct Requests {
 
 impl Requests {
     /// Answers a frame that was not admitted.
-    pub(super) fn refuse(&self, frame: &Frame, refused: Refused) -> Answer {
+    pub(super) fn refuse(&self, frame: &Frame, refused: Refused) -> PendingAnswer {
         if matches!(frame.message, Message::Produce(_)) {
             self.broker.produce_refused(&refused);
         }
@@ -46,7 +46,7 @@ impl Requests {
     }
 
     /// Starts what a frame asks for; `None` for what is not answered.
-    pub(super) fn take(&mut self, frame: Frame, permit: BytePermit) -> Option<Answer> {
+    pub(super) fn take(&mut self, frame: Frame, permit: BytePermit) -> Option<PendingAnswer> {
         let correlation = frame.correlation;
         let body = frame.body();
         if let Err(refused) = self.broker.allow(&frame.message) {
@@ -136,7 +136,7 @@ fn within(
     wait: Duration,
     permit: Option<BytePermit>,
     answer: impl Future<Output = Result<Reply, Refused>> + 'static,
-) -> Answer {
+) -> PendingAnswer {
     later(async move {
         let _permit = permit;
         match timeout(wait, answer).await {

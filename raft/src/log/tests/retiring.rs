@@ -1,4 +1,4 @@
-//! The retirer beside other work: the next start needs nothing that it took away, wherever a crash comes.
+//! The recycler beside other work: the next start needs nothing that it took away, wherever a crash comes.
 
 use super::{
     super::{io::waiter, record::Record, segment_writer},
@@ -27,7 +27,7 @@ async fn rotate(node: &Node, group: &Group, then: fn(&SimDisk)) {
     }
 }
 
-/// The retirer has recorded that a file retires and still lists it when the next file begins.
+/// The recycler has recorded that a file retires and still lists it when the next file begins.
 #[tokio::test(start_paused = true)]
 async fn a_file_that_has_retired_is_in_no_later_table() {
     local(async {
@@ -44,9 +44,9 @@ async fn a_file_that_has_retired_is_in_no_later_table() {
     .await;
 }
 
-/// An entry that the retirer copies is damaged.
+/// An entry that the recycler copies is damaged.
 #[tokio::test(start_paused = true)]
-async fn damage_that_the_retirer_finds_costs_one_replica() {
+async fn damage_that_the_recycler_finds_costs_one_replica() {
     local(async {
         let mut node = Node::new(4);
         let directory = node.open_with(Options { cache_bytes: 0, ..small() }).await;

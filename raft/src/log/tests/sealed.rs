@@ -88,7 +88,7 @@ fn checkpoint(index: u64) -> Checkpoint {
 async fn start_with(segments: u64) -> (Count, u64) {
     const PER_SEGMENT: u64 = 8;
     let mut node = Node::new(18);
-    // One file of the write-ahead log: the retirer moves nothing by itself.
+    // One file of the write-ahead log: the recycler moves nothing by itself.
     let options = Options { wal_file_bytes: 8 << 20, ..small() };
     let directory = node.open_with(options.clone()).await;
     let group = create(&directory, G).await;

@@ -101,7 +101,7 @@ async fn a_start_keeps_the_newer_of_two_checkpoints() {
         append(&group, (11..20).map(|i| entry(i, 1, 100)).collect()).await.unwrap();
         sealed().await;
         node.kill();
-        // The retirer writes it so before it comes to the record of the install.
+        // The recycler writes it so before it comes to the record of the install.
         let owner = Owner { group: G, replica: group.replica() };
         let path = files::restart_path(owner);
         files::write(&*node.disk, owner, &path, &checkpoint(15)).await.unwrap();

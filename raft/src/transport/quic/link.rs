@@ -51,7 +51,7 @@ pub(super) struct LaneLink {
     pub(super) redial: Notify,
     /// The handles by which connections are ended from outside. Never held while the inbox is called.
     handles: Mutex<Handles>,
-    gate: Mutex<Gate>,
+    status: Mutex<LaneStatus>,
     /// Why there is no connection.
     trouble: Mutex<Option<String>>,
 }
@@ -63,7 +63,7 @@ struct Handles {
 }
 
 #[derive(Default)]
-struct Gate {
+struct LaneStatus {
     outbound: Option<BootId>,
     inbound: Option<(u64, BootId)>,
     arrivals: u64,
@@ -93,7 +93,7 @@ impl Link {
             ),
             redial: Notify::new(),
             handles: Mutex::default(),
-            gate: Mutex::default(),
+            status: Mutex::default(),
             trouble: Mutex::default(),
         };
         Arc::new(Link {
@@ -143,7 +143,7 @@ impl Link {
 
     /// Whether any inbound connection is established.
     pub(super) fn is_visited(&self) -> bool {
-        self.lanes.iter().any(|lane| lock(&lane.gate).inbound.is_some())
+        self.lanes.iter().any(|lane| lock(&lane.status).inbound.is_some())
     }
 
     /// Detects two processes with this node id, on two machines or on one. Returns the addresses of another boot that was heard just now,
@@ -152,8 +152,8 @@ impl Link {
         let mut known = lock(&self.listens);
         let heard = || {
             let lane = self.lane(Lane::Control);
-            let gate = lock(&lane.gate);
-            let ((_, other), heard) = (gate.inbound?, gate.heard?);
+            let status = lock(&lane.status);
+            let ((_, other), heard) = (status.inbound?, status.heard?);
             let at = lock(&lane.handles).inbound.as_ref()?.remote_address().ip().to_canonical();
             (other != boot && clock::now() - heard < GONE).then_some(at)
         };
@@ -184,7 +184,7 @@ impl Link {
     /// Redials outbound connections that lead to another boot than the one that just sent HELLO.
     pub(super) fn end_other_lives(&self, boot: BootId) {
         for lane in &self.lanes {
-            let outbound = lock(&lane.gate).outbound;
+            let outbound = lock(&lane.status).outbound;
             if outbound.is_some_and(|other| other != boot) {
                 lane.end_outbound(&Close::Replaced);
                 lane.redial.notify_one();
@@ -221,27 +221,27 @@ impl LaneLink {
 
     /// Opens the outbox, once HELLO was sent.
     pub(super) fn outbound_begins(&self, connection: &Connection) {
-        let mut gate = lock(&self.gate);
+        let mut status = lock(&self.status);
         lock(&self.handles).outbound = Some(connection.clone());
-        gate.begun = true;
+        status.begun = true;
         self.outbox.open();
     }
 
     /// Marks the outbound connection as established, once HELLO was answered.
     pub(super) fn outbound_stands(&self, boot: BootId, inbox: &dyn Inbox) {
-        let mut gate = lock(&self.gate);
-        gate.outbound = Some(boot);
-        self.tell_up(&mut gate, inbox);
+        let mut status = lock(&self.status);
+        status.outbound = Some(boot);
+        self.tell_up(&mut status, inbox);
     }
 
     /// Drops the queued messages and tells the inbox, after the outbound connection ended or failed to come up.
     pub(super) fn outbound_lost(&self, inbox: &dyn Inbox) {
-        let mut gate = lock(&self.gate);
+        let mut status = lock(&self.status);
         lock(&self.handles).outbound = None;
         let (waited, waiting) = self.outbox.close();
-        let stood = gate.outbound.take().is_some();
-        if waited | std::mem::take(&mut gate.begun) {
-            gate.up = false;
+        let stood = status.outbound.take().is_some();
+        if waited | std::mem::take(&mut status.begun) {
+            status.up = false;
             inbox.down(self.node, self.lane);
         }
         if !stood {
@@ -251,48 +251,48 @@ impl LaneLink {
 
     /// Registers an inbound connection after a valid HELLO. Returns the number under which its messages are delivered.
     pub(super) fn inbound_stands(&self, connection: &Connection, boot: BootId, inbox: &dyn Inbox) -> u64 {
-        let mut gate = lock(&self.gate);
+        let mut status = lock(&self.status);
         let before = lock(&self.handles).inbound.replace(connection.clone());
         before.iter().for_each(|connection| Close::Replaced.close(connection));
-        let answers_lost = gate.arrivals > 0 && !sabotage::on(Bug::AnswersIntoNothing);
-        if gate.inbound.is_some() || answers_lost {
-            gate.up = false;
+        let answers_lost = status.arrivals > 0 && !sabotage::on(Bug::AnswersIntoNothing);
+        if status.inbound.is_some() || answers_lost {
+            status.up = false;
             inbox.down(self.node, self.lane);
         }
-        gate.arrivals += 1;
-        gate.inbound = Some((gate.arrivals, boot));
-        let number = gate.arrivals;
-        self.tell_up(&mut gate, inbox);
+        status.arrivals += 1;
+        status.inbound = Some((status.arrivals, boot));
+        let number = status.arrivals;
+        self.tell_up(&mut status, inbox);
         number
     }
 
     pub(super) fn inbound_lost(&self, number: u64, inbox: &dyn Inbox) {
-        let mut gate = lock(&self.gate);
-        if gate.inbound.is_some_and(|(current, _)| current == number) {
+        let mut status = lock(&self.status);
+        if status.inbound.is_some_and(|(current, _)| current == number) {
             lock(&self.handles).inbound = None;
-            gate.inbound = None;
-            gate.up = false;
+            status.inbound = None;
+            status.up = false;
             inbox.down(self.node, self.lane);
         }
     }
 
     /// Delivers a message unless its connection has been replaced.
     pub(super) fn deliver(&self, number: u64, message: Bytes, inbox: &dyn Inbox) {
-        let mut gate = lock(&self.gate);
-        if let Some((current, boot)) = gate.inbound
+        let mut status = lock(&self.status);
+        if let Some((current, boot)) = status.inbound
             && current == number
         {
             if self.lane == Lane::Control {
-                gate.heard = Some(clock::now());
+                status.heard = Some(clock::now());
             }
             inbox.message(self.node, boot, self.lane, message.into());
         }
     }
 
-    fn tell_up(&self, gate: &mut Gate, inbox: &dyn Inbox) {
-        let (Some(to), Some((_, from))) = (gate.outbound, gate.inbound) else { return };
-        if to == from && !gate.up {
-            gate.up = true;
+    fn tell_up(&self, status: &mut LaneStatus, inbox: &dyn Inbox) {
+        let (Some(to), Some((_, from))) = (status.outbound, status.inbound) else { return };
+        if to == from && !status.up {
+            status.up = true;
             inbox.up(self.node, to, self.lane);
         }
     }

@@ -27,7 +27,7 @@ fn window(idempotent: bool) -> Window {
     };
     let mut window = Window::new(settings, Arc::new(Place { topic: Arc::new(topic), partition: 0 }), Arc::default());
     if idempotent {
-        window.identify(Identity { id: ProducerId(9), epoch: 0 });
+        window.identify(ProducerIdentity { id: ProducerId(9), epoch: 0 });
     }
     window
 }
@@ -45,7 +45,7 @@ fn refused(mut window: Window, codes: &[Code]) -> (Window, Receipt) {
     let (receipt, _) = window.push(&record, permit, now).unwrap();
     for code in codes {
         let shipment = window.take(now).expect("it is due");
-        window.answered(shipment.id, NODE, Answer::Refused(Refused::new(*code, "no")));
+        window.answered(shipment.id, NODE, BatchOutcome::Refused(Refused::new(*code, "no")));
         window.release();
     }
     (window, receipt)
@@ -106,15 +106,15 @@ fn a_late_answer_is_of_no_batch_that_was_split_off() {
     receipts.push(push(&mut window, later));
     let sent: Vec<_> = std::iter::from_fn(|| window.take(later)).map(|shipment| shipment.id).collect();
     assert_eq!(sent.len(), 3);
-    window.answered(sent[1], NODE, Answer::Refused(Refused::new(Code::BatchTooLarge, "no")));
+    window.answered(sent[1], NODE, BatchOutcome::Refused(Refused::new(Code::BatchTooLarge, "no")));
     // The first batch's time is up, and the last one fails with it.
     window.expire(begun + window.settings.delivery_timeout);
     window.release();
-    window.identify(Identity { id: ProducerId(10), epoch: 0 });
+    window.identify(ProducerIdentity { id: ProducerId(10), epoch: 0 });
     let again: Vec<_> = std::iter::from_fn(|| window.take(later)).map(|shipment| shipment.id).collect();
     assert_eq!(again.len(), 2);
     for late in sent {
-        assert_eq!(window.answered(late, NODE, Answer::Acked(Produced::default())), None);
+        assert_eq!(window.answered(late, NODE, BatchOutcome::Acked(Produced::default())), None);
     }
     assert!(receipts[1].clone().now_or_never().is_none() && receipts[2].clone().now_or_never().is_none());
 }

@@ -83,7 +83,7 @@ def install(name, work):
         build(work, "go", "go build -buildvcs=false -o interop .")
         return [work / "go/interop"]
     if name == "kcat":
-        if not shutil.which("kcat") and os.getuid() == 0:
+        if not shutil.which("kcat") and os.getuid() == 0 and os.environ.get("CI"):
             subprocess.run("apt-get install -y kcat || { apt-get update && apt-get install -y kcat; }", shell=True, capture_output=True)
         need("kcat")
         return [SOURCES / "kcat.sh"]

@@ -56,6 +56,8 @@ mod tests {
             Ok(())
         };
         let written = async {
+            // Halfway between two looks: the files are read on another thread, which would race with a write at the same instant.
+            tokio::time::sleep(LOOK_AGAIN / 2).await;
             for (certificate, key) in [("a", "a"), ("b", "a"), ("b", "b")] {
                 tokio::time::sleep(LOOK_AGAIN).await;
                 write(certificate, key);

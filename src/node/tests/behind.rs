@@ -2,9 +2,9 @@
 
 use super::{repair::fill, *};
 use crate::{
-    batch::Producer,
+    batch::{Compression, Producer},
     limits,
-    partition::machine::{PartitionMachine, Trim},
+    partition::machine::{Change, PartitionMachine, Step, Steps, Trim},
     replica::ProposalSequence,
     types::ProducerId,
 };
@@ -33,6 +33,25 @@ async fn produce_as_many(handle: &Handle, producers: u32) -> Vec<u64> {
         }
     }
     offsets
+}
+
+/// Appends a million records and fails them in a queue, in runs of a hundred.
+async fn fail_a_million(handle: &Handle, queue: u64) {
+    let mut records = crate::batch::Builder::new(Compression::None);
+    (0..10_000).for_each(|_| records.push(0, None, None, &[]).unwrap());
+    let records = records.build().unwrap();
+    for _ in 0..100 {
+        let ((slot, answer), batches) = (ReplySlot::channel(), vec![records.clone()]);
+        handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::internal(), slot });
+        let base = within(20, answer).await.unwrap().base_offset.unwrap();
+        let fail = |first| Step {
+            first,
+            end: first + 100,
+            change: Change::Release { not_before_ms: first, reason: "x".into() },
+        };
+        let steps = (base..base + 10_000).step_by(100).map(fail).collect();
+        assert_eq!(handle.enter(Steps { queue, steps }.command()).await, Ok(10_000));
+    }
 }
 
 /// The batch of a producer once more, to a node's replica, which is made to lead. To whom the lead belongs gets it back soon, so
@@ -68,11 +87,11 @@ async fn whole_log(handle: &Handle, end: u64) -> Vec<Served> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_producers() {
+async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_producers_and_unsettled_records() {
     local(async {
         let mut world = World::new(3, 31).await;
         // The batches are as old as time: their age must not take them away.
-        let topic = world.topic_with("alpha", 1, 3, &[("retention.ms", "-1")]).await;
+        let topic = world.topic_with("alpha", 1, 3, &[("retention.ms", "-1"), ("queue.workers", "")]).await;
         let partition = TopicPartition { topic, partition: 0 };
         let mut expected = fill(&world, partition, 0, 3, 10).await;
         let (leader, _) = world.leader(partition).await;
@@ -82,6 +101,9 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
         let producers = limits::PRODUCERS_PER_PARTITION_MAX;
         let (_, handle) = world.leader(partition).await;
         let offsets = produce_as_many(&handle, producers).await;
+        let metadata = world.node(leader).controller().metadata();
+        let queue = metadata.topic(topic).unwrap().settings.queues().next().unwrap().1.id;
+        fail_a_million(&handle, queue).await;
         let group: GroupId = world.node(leader).controller().metadata().group_of(partition).unwrap();
         let raft = |world: &World, n: usize| world.node(n).0.manager.all()[&group].raft.clone();
         let filled = raft(&world, there[0]).log().last().unwrap().index;
@@ -141,6 +163,8 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             let mut restored = PartitionMachine::default();
             restored.restore(&machine).unwrap();
             assert_eq!(restored.producers_len(), producers as usize, "in the checkpoint of node {n}");
+            let cursor = &restored.queues()[&queue];
+            assert!(cursor.unsettled(restored.next_offset()) > 1_000_000 && cursor.runs_len() == 10_000);
             bases.push(base);
         }
         assert!(bases.iter().all(|base| base == &bases[0]), "checkpoints differ");

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_home_moves_only_to_another_node() {
+    fn a_coordinator_moves_only_to_another_node() {
         let mut last = LastCoordinator::default();
         let mut moves = |leader: Option<u32>, leading| {
             last.moves_here(&Status { leader: leader.map(NodeId), leading, ..Status::default() })

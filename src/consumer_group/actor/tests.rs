@@ -100,7 +100,7 @@ fn topics_are_proposed_again_when_a_proposal_came_to_nothing() {
 }
 
 #[test]
-fn a_home_is_told_of_a_cluster_without_topics_and_not_before_there_is_a_cluster() {
+fn a_coordinator_is_told_of_a_cluster_without_topics_and_not_before_there_is_a_cluster() {
     let proposed =
         |version| World::new(PartitionContext { version, ..PartitionContext::default() }).term.topics_proposed;
     assert_eq!((proposed(0), proposed(5)), (0, 5));
@@ -169,7 +169,7 @@ async fn clients_make_no_groups_with_names_of_the_brokers_own() {
 }
 
 #[test]
-fn commits_above_what_a_home_keeps_of_clients_words_are_taken_without() {
+fn commits_above_what_a_coordinator_keeps_of_clients_words_are_taken_without() {
     let (topic, stamp_ms) = (TopicId([1; 16]), 0);
     let mut machine = CoordinatorMachine::default();
     let apply = |machine: &mut CoordinatorMachine, command: Command| {

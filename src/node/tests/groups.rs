@@ -133,7 +133,7 @@ fn consume(mut consumer: Consumer, given: &Given, over: &Rc<RefCell<bool>>) -> t
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_live_on_while_each_of_their_homes_is_killed() {
+async fn members_live_on_while_each_of_their_coordinators_is_killed() {
     local(async {
         let mut world = World::new(3, 29).await;
         world.topic("alpha", 4, 3).await;
@@ -203,7 +203,7 @@ async fn members_live_on_while_each_of_their_homes_is_killed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_a_group_starts_outlives_its_home_and_its_first_member() {
+async fn where_a_group_starts_outlives_its_coordinator_and_its_first_member() {
     local(async {
         let mut world = World::new(3, 31).await;
         world.topic("alpha", 4, 3).await;
@@ -413,7 +413,7 @@ async fn a_silent_member_is_waited_for_as_long_as_the_config_says() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_draining_home_sends_its_members_away_at_once() {
+async fn a_draining_coordinator_sends_its_members_away_at_once() {
     local(async {
         let world = World::new(3, 37).await;
         world.topic("alpha", 2, 3).await;

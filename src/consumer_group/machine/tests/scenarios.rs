@@ -482,7 +482,7 @@ fn a_new_leader_watches_all_members() {
 }
 
 #[test]
-fn homes_of_groups_never_change() {
+fn coordinators_of_groups_never_change() {
     let coordinators = ["orders", "a", "billing-eu"].map(|name| coordinator_of(&name.parse().unwrap(), 16));
     insta::assert_snapshot!(format!("{coordinators:?}"), @"[10, 0, 1]");
 }

@@ -366,6 +366,7 @@ async fn dial(
     let mut options = quic::Options::new(identity, boot, config.node.peer_bind, config.node.control_bind);
     options.advertised = Some((peer.to_string(), control.to_string()));
     options.directory = Some((directory.id(), directory.starts()));
+    options.boots = super::older_copies::note_boot(directory, boot).await.map_err(NodeError::Storage)?;
     if !accept_older_copies {
         options.peer_starts = super::older_copies::remembered(directory);
     }

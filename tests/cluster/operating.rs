@@ -54,6 +54,31 @@ fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in(
 }
 
 #[test]
+fn an_older_copy_is_refused_after_starts_that_no_peer_saw() {
+    let _turn = support::turn();
+    let mut cluster = Cluster::three("\n[log]\nwal_file_bytes = 8388608\n");
+    let data = cluster.data_of(2);
+    let older = data.with_extension("older");
+    cluster.stop(2, Signal::INT);
+    assert!(Command::new("cp").arg("-a").args([&data, &older]).status().unwrap().success());
+    // Without node 3, node 2 gets ready only by what node 1 writes after it has seen this start.
+    cluster.kill(3);
+    cluster.start(2);
+    cluster.ready();
+    cluster.stop(1, Signal::INT);
+    cluster.kill(2);
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&older, &data).unwrap();
+    for _ in 0..2 {
+        cluster.kill(2);
+        cluster.start(2);
+        support::wait("node 2 has started", || support::http(cluster.node(2).http, "/health"));
+    }
+    cluster.start(1);
+    support::wait("node 2 is refused", || cluster.log_of(2).contains("a restart does not change that").then_some(()));
+}
+
+#[test]
 fn a_start_says_what_is_empty_or_open_and_raises_the_limit_of_files() {
     let _turn = support::turn();
     let mut cluster = Cluster::one("");

@@ -219,6 +219,7 @@ impl Dialler {
             address: shared.advertised.address.clone(),
             control_address: shared.advertised.control_address.clone(),
             directory: shared.options.directory,
+            boots: shared.options.boots.clone(),
         }
     }
 

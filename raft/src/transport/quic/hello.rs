@@ -2,6 +2,7 @@
 //!
 //! `length u32 │ MessagePack map with one-letter names`: fields that are not known are skipped.
 
+use super::{BOOTS_MAX, Boots};
 use crate::{BootId, DirectoryId, NodeId, transport::Lane};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -9,6 +10,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 /// The version of the protocol between nodes.
 pub(super) const VERSION: u16 = 1;
 const HELLO_BYTES_MAX: usize = 4096;
+// Two numbers of up to nine bytes for each boot; the other half is for names and addresses.
+const _: () = assert!(BOOTS_MAX * 18 <= HELLO_BYTES_MAX / 2);
 /// Maximum nesting of maps and lists in a message.
 const NESTED_MAX: usize = 32;
 /// Code of [`Close::OlderCopy`].
@@ -39,6 +42,9 @@ pub(super) struct Hello {
     /// Its data directory, and how often that was opened.
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     pub(super) directory: Option<(DirectoryId, u64)>,
+    /// The last starts of that directory.
+    #[serde(rename = "s", default, skip_serializing_if = "Boots::is_empty")]
+    pub(super) boots: Boots,
 }
 
 /// The acceptor's answer.
@@ -95,10 +101,10 @@ pub(super) enum Close {
     )]
     Double { node: NodeId, one: String, other: String },
     #[error(
-        "node {node} has an older copy of its data directory, of start {start}, and was here with start {known}: what it acknowledged \
+        "node {node} has an older copy of its data directory, from before its start number {known}: what it acknowledged \
          since is not there. Start it with an empty one, which the other nodes fill"
     )]
-    OlderCopy { node: NodeId, start: u64, known: u64 },
+    OlderCopy { node: NodeId, known: u64 },
 }
 
 impl Close {
@@ -197,6 +203,7 @@ mod tests {
             address: "host:7421".into(),
             control_address: "host:7422".into(),
             directory: None,
+            boots: Boots::new(),
         };
         golden("peers/hello-v1.hex", &encode(&hello).unwrap());
         golden("peers/welcome-v1.hex", &encode(&Welcome { version: VERSION, cluster_id, node, boot }).unwrap());

@@ -8,7 +8,7 @@
 
 use super::{Shared, hello::Close, outbox::Outbox, stream_count};
 use crate::{
-    BootId, DirectoryId, NodeId, clock,
+    BootId, NodeId, clock,
     sabotage::{self, Bug},
     transport::{Inbox, Lane, Peer},
 };
@@ -39,8 +39,6 @@ pub(super) struct Link {
     stop: watch::Sender<bool>,
     /// Listen address of the peer's most recently admitted process.
     listens: Mutex<Option<String>>,
-    /// The peer's data directory as last seen: its id, the boot, and how often it was opened.
-    directory: Mutex<Option<(DirectoryId, BootId, u64)>>,
 }
 
 pub(super) struct LaneLink {
@@ -103,7 +101,6 @@ impl Link {
             lanes: Lane::ALL.map(lane),
             stop: watch::Sender::new(false),
             listens: Mutex::default(),
-            directory: Mutex::default(),
         })
     }
 
@@ -163,21 +160,6 @@ impl Link {
             return Some((at, former.clone()));
         }
         *known = Some(listens.to_owned());
-        None
-    }
-
-    /// Detects a data directory restored from an older copy, which may have lost votes and acknowledged entries. Returns its start count
-    /// and the highest one seen.
-    pub(super) fn older_copy(&self, boot: BootId, (directory, start): (DirectoryId, u64)) -> Option<(u64, u64)> {
-        let mut newest = lock(&self.directory);
-        if let Some((known, of, at)) = *newest
-            && known == directory
-            && !sabotage::on(Bug::OldDiskVotes)
-            && (start < at || (start == at && boot != of))
-        {
-            return Some((start, at));
-        }
-        *newest = Some((directory, boot, start));
         None
     }
 

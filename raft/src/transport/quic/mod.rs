@@ -21,8 +21,10 @@ mod dialler;
 mod hello;
 mod link;
 mod outbox;
+mod starts;
 
 pub use config::Mtu;
+pub use starts::{BOOTS_MAX, Boots};
 
 use super::{
     Inbox, Lane, Network, Peer, SendError,
@@ -31,6 +33,7 @@ use super::{
 use crate::{
     BootId, DirectoryId, NodeId, Payload,
     env::{Env, Socket, vital},
+    sabotage::{self, Bug},
 };
 use arc_swap::ArcSwap;
 use config::Profile;
@@ -65,6 +68,8 @@ pub struct Options {
     pub cluster_id: Option<[u8; 16]>,
     /// The data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)): peers refuse an older copy of it.
     pub directory: Option<(DirectoryId, u64)>,
+    /// The directory's last starts, at most [`BOOTS_MAX`]. This one must be among them, and durable.
+    pub boots: Boots,
     /// Peers' starts as an earlier life of this node saw them ([`QuicNetwork::changed_starts`]).
     pub peer_starts: PeerStarts,
     /// Listen address for data and bulk connections.
@@ -95,6 +100,7 @@ impl Options {
             boot,
             cluster_id: None,
             directory: None,
+            boots: Boots::new(),
             peer_starts: PeerStarts::new(),
             address,
             control_address,
@@ -376,16 +382,22 @@ impl Shared {
     }
 
     /// Refuses a peer whose data directory is older than it was here before, and notes the start of any other.
-    fn check_start(&self, link: &Link, boot: BootId, (directory, start): (DirectoryId, u64)) -> Result<(), Close> {
-        let mut starts = self.peer_starts.lock().unwrap_or_else(PoisonError::into_inner);
-        // A link knows only the starts since it was made.
-        if let Some(&(boot, directory, start)) = starts.get(&link.node) {
-            link.older_copy(boot, (directory, start));
+    fn check_start(
+        &self,
+        node: NodeId,
+        boot: BootId,
+        (directory, start): (DirectoryId, u64),
+        boots: &Boots,
+    ) -> Result<(), Close> {
+        let said = (boot, directory, start);
+        let mut newest = self.peer_starts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(&known) = newest.get(&node)
+            && !sabotage::on(Bug::OldDiskVotes)
+            && starts::is_older_copy(known, said, boots)
+        {
+            return Err(Close::OlderCopy { node, known: known.2 });
         }
-        if let Some((start, known)) = link.older_copy(boot, (directory, start)) {
-            return Err(Close::OlderCopy { node: link.node, start, known });
-        }
-        if starts.insert(link.node, (boot, directory, start)) != Some((boot, directory, start)) {
+        if newest.insert(node, said) != Some(said) {
             self.starts_changed.notify_one();
         }
         Ok(())
@@ -550,6 +562,7 @@ pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
         address: "host:7421".into(),
         control_address: "host:7422".into(),
         directory: Some((DirectoryId(7), 3)),
+        boots: [(3, BootId(99))].into(),
     };
     let answer = hello::Welcome { version: hello::VERSION, cluster_id: None, node: NodeId(1), boot: BootId(5) };
     let encoded = [rmp_serde::to_vec_named(&said), rmp_serde::to_vec_named(&answer)];

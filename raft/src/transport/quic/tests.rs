@@ -339,6 +339,7 @@ async fn told(node: &Node, liar: &Identity, lie: impl FnOnce(&mut hello::Hello),
         address: "127.0.0.1:1".into(),
         control_address: "127.0.0.1:1".into(),
         directory: None,
+        boots: super::Boots::new(),
     };
     lie(&mut said);
     let (mut stream, _answer) = connection.open_bi().await.unwrap();

@@ -1,0 +1,40 @@
+//! The rule by which a peer's data directory is an older copy, which may have lost votes and acknowledged entries.
+
+use crate::{BootId, DirectoryId};
+use std::collections::BTreeMap;
+
+/// Boot ids of a data directory's last starts, by the number of the start. Starts that failed before any HELLO may be missing.
+pub type Boots = BTreeMap<u64, BootId>;
+
+/// Maximum length of [`Boots`]: they must fit into a HELLO.
+pub const BOOTS_MAX: usize = 64;
+
+/// A boot id, the data directory, and how often that was opened.
+type Start = (BootId, DirectoryId, u64);
+
+/// Checks whether a peer's directory lacks the start that is `known` of it. Restarts raise the count of an older copy, so a higher
+/// count is trusted only if `boots` have the known start, or do not reach back to it.
+pub(super) fn is_older_copy(known: Start, (boot, directory, start): Start, boots: &Boots) -> bool {
+    let (known_boot, known_directory, known_start) = known;
+    let has_forked = boots.range(..=known_start).next_back().is_some_and(|(_, then)| *then != known_boot);
+    directory == known_directory && (start < known_start || (start == known_start && boot != known_boot) || has_forked)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_higher_count_does_not_hide_a_missing_start() {
+        let is_refused = |directory, boots: &[(u64, u64)]| {
+            let boots: Boots = boots.iter().map(|&(start, boot)| (start, BootId(boot))).collect();
+            is_older_copy((BootId(50), DirectoryId(7), 5), (BootId(70), DirectoryId(directory), 7), &boots)
+        };
+        assert!(!is_refused(7, &[(4, 40), (5, 50), (7, 70)]));
+        assert!(is_refused(7, &[(4, 40), (5, 51), (7, 70)]));
+        assert!(is_refused(7, &[(4, 40), (7, 70)]), "the copy's fifth start failed early");
+        assert!(!is_refused(8, &[(5, 51), (7, 70)]), "another directory");
+        assert!(!is_refused(7, &[(6, 60), (7, 70)]), "too long ago to tell");
+        assert!(!is_refused(7, &[]), "a peer that sends none");
+    }
+}

@@ -5,6 +5,7 @@ use super::{
     client::Client,
     wire,
 };
+use crate::limits;
 use std::rc::Rc;
 
 /// A request that clients may send, with its oldest and newest version.
@@ -86,19 +87,39 @@ apis! {
 }
 
 pub(super) const PRODUCE: i16 = 0;
+const SASL_HANDSHAKE: i16 = 17;
 const API_VERSIONS: i16 = 18;
+const SASL_AUTHENTICATE: i16 = 36;
 /// The oldest accepted version of Produce. Version 0 is advertised, because clients infer from it that they may compress.
 const PRODUCE_OLDEST: i16 = 3;
+/// Bytes of a request that opens a conversation or is not understood. A client id alone may have 32 KiB.
+const SMALL_FRAME_BYTES_MAX: u32 = 64 << 10;
+
+fn is_answered(key: i16, version: i16) -> bool {
+    SERVED.iter().chain(REFUSED).find(|served| served.key == key).is_some_and(|served| match key {
+        PRODUCE => (PRODUCE_OLDEST..=served.newest).contains(&version),
+        // Of a newer version clients are told what there is.
+        API_VERSIONS => version >= served.oldest,
+        _ => (served.oldest..=served.newest).contains(&version),
+    })
+}
+
+/// The longest frame of a request. It does not depend on earlier requests: a client that knows the versions from another connection
+/// may begin with any request, and would repeat a refused one for ever.
+pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
+    match key {
+        _ if !is_answered(key, version) => SMALL_FRAME_BYTES_MAX,
+        API_VERSIONS | SASL_HANDSHAKE | SASL_AUTHENTICATE => SMALL_FRAME_BYTES_MAX,
+        PRODUCE => limits::FRAME_BODY_BYTES_MAX,
+        _ => limits::FRAME_HEAD_BYTES_MAX,
+    }
+}
 
 /// Dispatches a request to its handler.
 pub(super) async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
     let Call { key, version, .. } = call;
-    let served = SERVED.iter().chain(REFUSED).find(|served| served.key == key);
-    let oldest = |served: &Served| if key == PRODUCE { PRODUCE_OLDEST } else { served.oldest };
-    match served {
-        // Of a newer version clients are told what there is.
-        Some(served) if key == API_VERSIONS && version > served.newest => begin_served(client, call).await,
-        Some(served) if (oldest(served)..=served.newest).contains(&version) => begin_served(client, call).await,
-        _ => failed(format!("request {key} of version {version} is not served")),
+    match is_answered(key, version) {
+        true => begin_served(client, call).await,
+        false => failed(format!("request {key} of version {version} is not served")),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     answer::{Call, Ended},
-    apis::PRODUCE,
+    apis::{PRODUCE, frame_bytes_max},
 };
 use crate::{
     limits,
@@ -63,14 +63,11 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         let field = |at: usize| i16::from_be_bytes([bytes[at], bytes[at + 1]]);
         let (key, version) = (field(0), field(2));
         let correlation = i32::from_be_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
-        let (pool, max) = match key {
-            PRODUCE => (&self.pools.produce, limits::FRAME_BODY_BYTES_MAX as usize),
-            _ => (&self.pools.control, limits::FRAME_HEAD_BYTES_MAX as usize),
-        };
+        let max = frame_bytes_max(key, version) as usize;
         if len > max {
             return Err(format!("request {key} has {len} bytes, at most {max} are taken").into());
         }
-        let pool = pool.clone();
+        let pool = if key == PRODUCE { self.pools.produce.clone() } else { self.pools.control.clone() };
         let mut permit = room(&pool, len.min(FIRST_BYTES), 0).await?;
         self.fill(&mut bytes, len.min(FIRST_BYTES)).await?;
         while bytes.len() < len {
@@ -130,6 +127,18 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test(start_paused = true)]
+    async fn only_a_served_request_beyond_the_handshake_may_be_large() {
+        for (key, version, is_read) in
+            [(18, 3, false), (36, 1, false), (200, 0, false), (0, 0, false), (0, 3, true), (3, 1, true)]
+        {
+            let mut frame = vec![0_u8; 4 + 0x1_0001];
+            frame[..8].copy_from_slice(&[0, 1, 0, 1, 0, key, 0, version]);
+            let mut frames = Frames::new(&frame[..], Pools::new(&config::Pools::default()));
+            assert_eq!(frames.next().await.is_ok(), is_read, "request {key} of version {version}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn one_connection_does_not_fill_a_pool_by_a_length_or_by_pipelining() {
         let pools = Pools::new(&config::Pools::default());
         let mut frame = vec![0; 4 + (1 << 20)];
@@ -157,7 +166,9 @@ mod tests {
             let mut frames = Frames::new(there, pools);
             let sent = async {
                 client.write_i32(i32::try_from(LEN).unwrap()).await.unwrap();
-                client.write_all(&vec![0; LEN]).await.unwrap();
+                // Produce of version 3.
+                client.write_all(&[0, 0, 0, 3]).await.unwrap();
+                client.write_all(&vec![0; LEN - 4]).await.unwrap();
                 std::future::pending().await
             };
             tokio::select! {

@@ -21,7 +21,7 @@ use axum::{
     extract::State,
     http::{HeaderMap, StatusCode, header},
     response::{Html, IntoResponse, Response},
-    routing::get,
+    routing::{MethodRouter, get},
 };
 use std::{net::SocketAddr, sync::Arc};
 use tokio::net::TcpListener;
@@ -76,14 +76,26 @@ const INDEX: &str = "<!doctype html><title>Highwater</title><h1>Highwater</h1><u
 <li><a href=\"/health/ready\">/health/ready</a>: 503 when it does not serve now\
 <li><a href=\"/metrics\">/metrics</a>: for Prometheus</ul>\n";
 
+/// A path with its handler.
+type Page = (&'static str, MethodRouter<Arc<dyn Health>>);
+
+/// All pages of this kind of listener. They see [`Health`] only, so none can read records or change the cluster.
+fn pages() -> Vec<Page> {
+    vec![
+        ("/", get(async || Html(INDEX))),
+        ("/health", get(|State(facts): State<Arc<dyn Health>>| async move { overall(&*facts) })),
+        ("/health/live", get(|State(facts): State<Arc<dyn Health>>| async move { health(facts.live()) })),
+        ("/health/ready", get(|State(facts): State<Arc<dyn Health>>| async move { health(facts.ready()) })),
+        ("/metrics", get(metrics)),
+    ]
+}
+
 fn routes(facts: Arc<dyn Health>) -> Router {
-    Router::new()
-        .route("/", get(async || Html(INDEX)))
-        .route("/health", get(|State(facts): State<Arc<dyn Health>>| async move { overall(&*facts) }))
-        .route("/health/live", get(|State(facts): State<Arc<dyn Health>>| async move { health(facts.live()) }))
-        .route("/health/ready", get(|State(facts): State<Arc<dyn Health>>| async move { health(facts.ready()) }))
-        .route("/metrics", get(metrics))
-        .with_state(facts)
+    let mut router = Router::<Arc<dyn Health>>::new();
+    for (path, page) in pages() {
+        router = router.route(path, page);
+    }
+    router.with_state(facts)
 }
 
 fn health(state: Result<(), String>) -> Response {
@@ -204,6 +216,13 @@ mod tests {
         for oldest in &mut idle[..10] {
             assert!(matches!(oldest.read(&mut [0; 1]).await, Ok(0) | Err(_)), "it made room");
         }
+    }
+
+    #[test]
+    fn an_upgrade_opens_no_new_page_on_listeners_for_monitors() {
+        let paths: Vec<_> = pages().into_iter().map(|(path, _)| path).collect();
+        let allowed = ["/", "/health", "/health/live", "/health/ready", "/metrics"];
+        assert_eq!(paths, allowed, "these listeners are often anonymous: a console needs one of its own");
     }
 
     #[tokio::test]

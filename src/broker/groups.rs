@@ -4,9 +4,9 @@ use super::Broker;
 use crate::{
     api::{self, Code, Refused},
     clock,
-    consumer_group::Listed,
+    consumer_group::{Listed, classic},
     limits,
-    types::{NodeId, TopicName},
+    types::{GroupName, NodeId, TopicId, TopicName, TopicPartition},
 };
 use std::time::Duration;
 
@@ -25,9 +25,8 @@ impl Broker {
 
     /// Refuses a member that would read a topic as the group of a work queue there: it would see all records, and settle none.
     pub(super) fn is_queue(&self, join: &api::Join) -> Option<Refused> {
-        let metadata = self.controller.metadata();
         let has_queue = |topic: &&TopicName| {
-            metadata.topics.get(*topic).is_some_and(|topic| topic.settings.queue(&join.group).is_some())
+            self.topic_named(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group))
         };
         let (topic, group) = (join.topics.iter().find(has_queue)?, &join.group);
         let said = format!(
@@ -37,8 +36,28 @@ impl Broker {
         Some(Refused::new(Code::Unsupported, said))
     }
 
-    /// Deletes committed offsets of a group, once all nodes can: replicas of earlier releases would keep them.
+    /// Whether a topic has a work queue with the name of this group.
+    pub fn has_queue(&self, topic: TopicId, group: &GroupName) -> bool {
+        self.controller.metadata().topic(topic).is_some_and(|topic| topic.settings.queue(group).is_some())
+    }
+
     pub(super) async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
+        self.check_offset_deletion()?;
+        self.groups.delete_offsets(delete).await
+    }
+
+    /// Deletes committed offsets for a Kafka client that commits "no offset".
+    pub async fn uncommit(
+        &self,
+        who: classic::Who,
+        partitions: Vec<TopicPartition>,
+    ) -> Result<Result<api::Committed, classic::Wrong>, Refused> {
+        self.check_offset_deletion()?;
+        self.groups.uncommit_classic(who, partitions).await
+    }
+
+    /// Checks that all nodes can delete committed offsets: replicas of earlier releases would keep them.
+    fn check_offset_deletion(&self) -> Result<(), Refused> {
         let health = self.controller.replica_health();
         let level = |node: &NodeId| if *node == self.node() { limits::FEATURE_LEVEL } else { health.level_of(*node) };
         let metadata = self.controller.metadata();
@@ -47,7 +66,7 @@ impl Broker {
                 format!("node {node} is of an earlier release, or has not been heard yet: bring all nodes to this one");
             return Err(Refused::new(Code::Unsupported, said));
         }
-        self.groups.delete_offsets(delete).await
+        Ok(())
     }
 
     pub(super) fn find_group(&self, find: &api::FindGroup) -> api::GroupFound {

@@ -309,6 +309,13 @@ impl CoordinatorLogic {
                     out.propose(Command::Commit(commit).encode(), Slot::CommitClassic(reply));
                 }
             },
+            R::Uncommit(who, partitions, reply) => match classic.commit(&who, now) {
+                Err(wrong) => reply.answer(Ok(Err(wrong))),
+                Ok(()) => {
+                    let delete = machine::DeleteOffsets { group: who.group, partitions };
+                    out.propose(Command::DeleteOffsets(delete).encode(), Slot::CommitClassic(reply));
+                }
+            },
             R::Offsets(group, reply) => out.barrier(Slot::Offsets(group, reply)),
             R::Describe(group, reply) => {
                 let known = classic.describe(&group);

@@ -301,6 +301,17 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Commit(who, offsets, slot))).await
     }
 
+    /// Deletes committed offsets of an existing group, for a client that may commit by Kafka's protocol.
+    pub async fn uncommit_classic(
+        &self,
+        who: classic::Who,
+        partitions: Vec<TopicPartition>,
+    ) -> Result<Result<api::Committed, classic::Wrong>, Refused> {
+        let group = who.group.clone();
+        self.ask(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Uncommit(who, partitions, slot)))
+            .await
+    }
+
     /// Returns all committed offsets of a group, none if it does not exist. The answer is never stale.
     pub async fn committed(&self, group: GroupName) -> Result<Vec<CommittedOffset>, Refused> {
         let of = group.clone();

@@ -3,7 +3,7 @@
 use crate::{
     api::{self, Refused},
     consumer_group::handle::{AnswerSlot, CommittedOffset},
-    types::GroupName,
+    types::{GroupName, TopicPartition},
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -19,6 +19,8 @@ pub(in crate::consumer_group) enum Request {
     Heartbeat(Who, Reply<()>),
     Leave(GroupName, Vec<(String, Option<String>)>, AnswerSlot<Vec<Result<(), Wrong>>>),
     Commit(Who, Vec<api::CommitOffset>, Reply<api::Committed>),
+    /// Deletes committed offsets, under the rules for a commit.
+    Uncommit(Who, Vec<TopicPartition>, Reply<api::Committed>),
     /// Asks for all committed offsets of a group.
     Offsets(GroupName, AnswerSlot<Vec<CommittedOffset>>),
     Describe(GroupName, AnswerSlot<Option<Description>>),
@@ -33,7 +35,7 @@ impl Request {
             Self::Sync(_, reply) => reply.answer(Err(why.clone())),
             Self::Heartbeat(_, reply) => reply.answer(Err(why.clone())),
             Self::Leave(_, _, reply) => reply.answer(Err(why.clone())),
-            Self::Commit(_, _, reply) => reply.answer(Err(why.clone())),
+            Self::Commit(_, _, reply) | Self::Uncommit(_, _, reply) => reply.answer(Err(why.clone())),
             Self::Offsets(_, reply) => reply.answer(Err(why.clone())),
             Self::Describe(_, reply) => reply.answer(Err(why.clone())),
             Self::Overview(reply) => reply.answer(Err(why.clone())),

@@ -33,6 +33,14 @@ impl Serve for JoinGroupRequest {
         let Ok(group) = group_id::parse(&self.group_id) else {
             return refused(ErrorCode::InvalidGroupId, self.member_id);
         };
+        let has_queue =
+            |topic: &&str| client.broker.topic_named(topic).is_some_and(|topic| client.broker.has_queue(topic, &group));
+        let subscription = self.protocols.first().filter(|_| *self.protocol_type == *"consumer");
+        let topics = subscription.and_then(|protocol| subscribed(&protocol.metadata)).unwrap_or_default();
+        if let Some(topic) = topics.into_iter().find(has_queue) {
+            tracing::info!(%group, topic, "a client of Kafka's cannot join: the group is a work queue of the topic");
+            return refused(ErrorCode::InconsistentGroupProtocol, self.member_id);
+        }
         let ms = |ms: i32| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
         let session = ms(self.session_timeout_ms);
         let name = if client.broker.caller().client.is_empty() { "member" } else { &client.broker.caller().client };
@@ -78,4 +86,19 @@ impl Serve for JoinGroupRequest {
             members: joined.members.into_iter().map(member).collect(),
         })
     }
+}
+
+/// Reads the topics with which a consumer's metadata begin in every version. Metadata of another shape are no error: only members
+/// need to understand them.
+fn subscribed(metadata: &[u8]) -> Option<Vec<&str>> {
+    let (_version, rest) = metadata.split_first_chunk::<2>()?;
+    let (count, mut rest) = rest.split_first_chunk::<4>()?;
+    let mut topics = Vec::new();
+    for _ in 0..i32::from_be_bytes(*count) {
+        let (len, after) = rest.split_first_chunk::<2>()?;
+        let (name, after) = after.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
+        topics.push(std::str::from_utf8(name).ok()?);
+        rest = after;
+    }
+    Some(topics)
 }

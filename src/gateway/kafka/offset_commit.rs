@@ -1,4 +1,6 @@
 //! OffsetCommit: into the same log as the commits of native members.
+//!
+//! A negative offset means "none", and deletes the committed one. kafkajs commits it to start anew when its offset is out of range.
 
 use super::{
     answer::Serve,
@@ -9,7 +11,10 @@ use super::{
         offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
     },
 };
-use crate::{api, limits, types::TopicId};
+use crate::{
+    api, limits,
+    types::{TopicId, TopicPartition},
+};
 
 /// The first version that names topics by their ids.
 const BY_ID: i16 = 10;
@@ -17,6 +22,8 @@ const BY_ID: i16 = 10;
 impl Serve for OffsetCommitRequest {
     async fn serve(self, client: &Client, version: i16) -> OffsetCommitResponse {
         let (mut topics, mut offsets, mut places) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut deleted, mut deleted_places) = (Vec::new(), Vec::new());
+        let who = who(&self.group_id, &self.member_id, self.group_instance_id, self.generation_id_or_member_epoch);
         for topic in self.topics {
             let (id, unknown) = match version {
                 ..BY_ID => (client.broker.topic_named(&topic.name), ErrorCode::UnknownTopicOrPartition),
@@ -25,6 +32,7 @@ impl Serve for OffsetCommitRequest {
                     (client.broker.name_of(id).map(|_| id), ErrorCode::UnknownTopicId)
                 }
             };
+            let is_queue = id.zip(who.as_ref().ok()).is_some_and(|(id, who)| client.broker.has_queue(id, &who.group));
             let mut partitions = Vec::new();
             for partition in topic.partitions {
                 let metadata = partition.committed_metadata.unwrap_or_default();
@@ -32,7 +40,12 @@ impl Serve for OffsetCommitRequest {
                 let code = match (id, numbers) {
                     (None, _) => unknown,
                     (_, (Err(_), _)) => ErrorCode::UnknownTopicOrPartition,
-                    (_, (_, Err(_))) => ErrorCode::OffsetOutOfRange,
+                    _ if is_queue => ErrorCode::InvalidGroupId,
+                    (Some(topic), (Ok(index), Err(_))) => {
+                        deleted_places.push((topics.len(), partitions.len()));
+                        deleted.push(TopicPartition { topic, partition: index });
+                        ErrorCode::None
+                    }
                     _ if metadata.len() > limits::COMMIT_METADATA_BYTES_MAX as usize => {
                         ErrorCode::OffsetMetadataTooLarge
                     }
@@ -49,10 +62,13 @@ impl Serve for OffsetCommitRequest {
             }
             topics.push(message!(OffsetCommitResponseTopic { name: topic.name, topic_id: topic.topic_id, partitions }));
         }
-        let generation = self.generation_id_or_member_epoch;
-        let committed = match who(&self.group_id, &self.member_id, self.group_instance_id, generation) {
-            Ok(who) => match client.broker.groups().commit_classic(who, offsets).await {
-                Ok(Ok(committed)) => Ok(committed),
+        if places.is_empty() && deleted_places.is_empty() {
+            // An empty commit would create the group.
+            return message!(OffsetCommitResponse { topics });
+        }
+        let committed = match who {
+            Ok(who) => match client.broker.groups().commit_classic(who.clone(), offsets).await {
+                Ok(Ok(committed)) => Ok((who, committed)),
                 other => Err(group_code(other)),
             },
             Err(code) => Err(code),
@@ -61,14 +77,18 @@ impl Serve for OffsetCommitRequest {
             topics[topic].partitions[partition].error_code = code.into();
         };
         match committed {
-            Ok(committed) => {
+            Ok((who, committed)) => {
+                if !deleted.is_empty() {
+                    let code = group_code(client.broker.uncommit(who, deleted).await);
+                    deleted_places.into_iter().for_each(|place| tell(place, code));
+                }
                 for (place, refused) in committed.refused {
                     if let Some(place) = places.get(place as usize) {
                         tell(*place, ErrorCode::of(&refused, About::Partition));
                     }
                 }
             }
-            Err(code) => places.into_iter().for_each(|place| tell(place, code)),
+            Err(code) => places.into_iter().chain(deleted_places).for_each(|place| tell(place, code)),
         }
         message!(OffsetCommitResponse { topics })
     }

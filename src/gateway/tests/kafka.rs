@@ -2,6 +2,7 @@
 
 mod admin;
 mod bad_input;
+mod groups;
 mod records;
 
 use super::{

@@ -87,12 +87,17 @@ impl Client {
 
 /// Builds the identity of the member that sends a group request.
 pub(super) fn who(
+    client: &Client,
     group: &str,
     member: &StrBytes,
     instance: Option<StrBytes>,
     generation: i32,
 ) -> Result<Who, ErrorCode> {
     let group = group_id::parse(group).map_err(|_| ErrorCode::InvalidGroupId)?;
+    if !client.broker.may_act_as(member) {
+        // On this code a client whose certificate was replaced joins anew.
+        return Err(ErrorCode::UnknownMemberId);
+    }
     Ok(Who { group, member: member.to_string(), instance: instance.map(StrBytes::into_string), generation })
 }
 

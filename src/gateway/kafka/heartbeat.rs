@@ -8,7 +8,7 @@ use super::{
 
 impl Serve for HeartbeatRequest {
     async fn serve(self, client: &Client, _: i16) -> HeartbeatResponse {
-        let code = match who(&self.group_id, &self.member_id, self.group_instance_id, self.generation_id) {
+        let code = match who(client, &self.group_id, &self.member_id, self.group_instance_id, self.generation_id) {
             Ok(who) => group_code(client.broker.groups().heartbeat_classic(who).await),
             Err(code) => code,
         };

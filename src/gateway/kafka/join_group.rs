@@ -33,6 +33,9 @@ impl Serve for JoinGroupRequest {
         let Ok(group) = group_id::parse(&self.group_id) else {
             return refused(ErrorCode::InvalidGroupId, self.member_id);
         };
+        if !client.broker.may_act_as(&self.member_id) {
+            return refused(ErrorCode::UnknownMemberId, self.member_id);
+        }
         let has_queue =
             |topic: &&str| client.broker.topic_named(topic).is_some_and(|topic| client.broker.has_queue(topic, &group));
         let subscription = self.protocols.first().filter(|_| *self.protocol_type == *"consumer");
@@ -44,10 +47,11 @@ impl Serve for JoinGroupRequest {
         let ms = |ms: i32| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
         let session = ms(self.session_timeout_ms);
         let name = if client.broker.caller().client.is_empty() { "member" } else { &client.broker.caller().client };
+        let owner = client.broker.owner_suffix().unwrap_or_default();
         let join = Join {
             group,
             member: self.member_id.to_string(),
-            fresh: format!("{}-{}", self.group_instance_id.as_deref().unwrap_or(name), client.fresh_id()),
+            fresh: format!("{}-{}{owner}", self.group_instance_id.as_deref().unwrap_or(name), client.fresh_id()),
             instance: self.group_instance_id.map(StrBytes::into_string),
             client: client.broker.caller().client.clone(),
             host: format!("/{}", client.broker.caller().address.rsplit_once(':').map_or("", |(host, _)| host)),

@@ -15,7 +15,7 @@ impl Serve for LeaveGroupRequest {
     async fn serve(self, client: &Client, version: i16) -> LeaveGroupResponse {
         let refused = |code: ErrorCode| message!(LeaveGroupResponse { error_code: code.into() });
         let Ok(group) = group_id::parse(&self.group_id) else { return refused(ErrorCode::InvalidGroupId) };
-        let members: Vec<_> = match version {
+        let members: Vec<(String, Option<String>)> = match version {
             ..MANY => vec![(self.member_id.into_string(), None)],
             MANY.. => {
                 let name = |instance: &StrBytes| instance.to_string();
@@ -25,6 +25,11 @@ impl Serve for LeaveGroupRequest {
                     .collect()
             }
         };
+        // Removing a member of another client, or one by its instance id alone, is administration.
+        let are_own = members.iter().all(|(member, _)| !member.is_empty() && client.broker.may_act_as(member));
+        if !are_own && !client.broker.caller().manages {
+            return refused(ErrorCode::GroupAuthorizationFailed);
+        }
         let left = match client.broker.groups().leave_classic(group, members).await {
             Ok(left) => left,
             Err(error) => return refused(ErrorCode::of(&error, About::Group)),

@@ -23,7 +23,8 @@ impl Serve for OffsetCommitRequest {
     async fn serve(self, client: &Client, version: i16) -> OffsetCommitResponse {
         let (mut topics, mut offsets, mut places) = (Vec::new(), Vec::new(), Vec::new());
         let (mut deleted, mut deleted_places) = (Vec::new(), Vec::new());
-        let who = who(&self.group_id, &self.member_id, self.group_instance_id, self.generation_id_or_member_epoch);
+        let who =
+            who(client, &self.group_id, &self.member_id, self.group_instance_id, self.generation_id_or_member_epoch);
         for topic in self.topics {
             let (id, unknown) = match version {
                 ..BY_ID => (client.broker.topic_named(&topic.name), ErrorCode::UnknownTopicOrPartition),

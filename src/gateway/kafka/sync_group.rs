@@ -13,7 +13,7 @@ impl Serve for SyncGroupRequest {
 
     async fn serve(self, client: &Client, version: i16) -> SyncGroupResponse {
         let refused = |code: ErrorCode| message!(SyncGroupResponse { error_code: code.into() });
-        let who = match who(&self.group_id, &self.member_id, self.group_instance_id, self.generation_id) {
+        let who = match who(client, &self.group_id, &self.member_id, self.group_instance_id, self.generation_id) {
             Ok(who) => who,
             Err(code) => return refused(code),
         };

@@ -36,9 +36,13 @@ impl Client {
     }
 
     fn of(gateway: Gateway) -> Self {
+        Self::for_caller(gateway, Caller::in_process())
+    }
+
+    fn for_caller(gateway: Gateway, caller: Caller) -> Self {
         let (stream, there) = tokio::io::duplex(1 << 20);
         let seat = gateway.0.clients.admit(None).ok().unwrap();
-        tokio::task::spawn_local(gateway.serve_kafka(there, seat, Caller::in_process(), 0));
+        tokio::task::spawn_local(gateway.serve_kafka(there, seat, caller, 0));
         Self { stream, next: 0 }
     }
 

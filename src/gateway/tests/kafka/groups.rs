@@ -2,7 +2,8 @@
 
 use super::{Client, World, local, world};
 use crate::{
-    api,
+    api::{self, Code, Message},
+    auth::Caller,
     gateway::{
         kafka::wire::{
             self,
@@ -13,7 +14,7 @@ use crate::{
         tests::host,
     },
     replica::{Identity, Leaders},
-    types::GroupName,
+    types::{Generation, GroupName, MemberId},
 };
 use bytes::Bytes;
 use highwater_raft::{GroupId, ReplicaId};
@@ -106,6 +107,71 @@ async fn a_work_queue_is_no_group_for_its_topic() {
         let joined = client.join("", b"\0\0\0\0\0\x01\0\x05other").await;
         assert_eq!(joined.error_code, 0, "another topic");
         assert_eq!(client.join(&joined.member_id, b"\0\0\x7f\xff\xff\xff\0").await.error_code, 0, "opaque metadata");
+    })
+    .await;
+}
+
+fn caller(certificate: Option<&str>) -> Caller {
+    Caller { certificate: certificate.map(str::to_owned), manages: false, ..Caller::in_process() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kafka_member_belongs_to_its_certificate() {
+    local(async {
+        let world = with_coordinator().await;
+        let connect = |certificate: Option<&str>| Client::for_caller(world.gateway.clone(), caller(certificate));
+        let member = connect(Some("shop")).become_member().await;
+        let id = member.as_str();
+        let leave = || message!(wire::LeaveGroupRequest { group_id: "billing".into(), member_id: id.into() });
+        for certificate in [Some("other"), None] {
+            let mut other = connect(certificate);
+            assert_eq!(other.join(id, SUBSCRIPTION).await.error_code, 25);
+            assert_eq!(other.commit(id, [1, 1]).await, [25, 25]);
+            assert_eq!(other.ask(1, leave()).await.error_code, 30);
+        }
+        let mut again = connect(Some("shop"));
+        assert_eq!(again.commit(id, [1, 1]).await, [0, 0]);
+        assert_eq!(again.ask(1, leave()).await.error_code, 0);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_native_member_belongs_to_its_certificate() {
+    local(async {
+        let world = with_coordinator().await;
+        let broker = |certificate: Option<&str>| world.gateway.0.broker.for_caller(caller(certificate));
+        let requests = |id: &str| -> [Message; 3] {
+            let (member, generation) = (id.parse::<MemberId>().unwrap(), Generation::default());
+            [
+                api::Heartbeat { group: BILLING, member: member.clone(), generation, owned: vec![], wait_ms: 0 }.into(),
+                api::Commit { group: BILLING, member: Some(member.clone()), generation, n: 0, offsets: vec![] }.into(),
+                api::Leave { group: BILLING, member }.into(),
+            ]
+        };
+        let join = api::Join {
+            group: BILLING,
+            member: Some("one".parse().unwrap()),
+            topics: Vec::new(),
+            session_ms: 60_000,
+            kind: api::GroupKind::Offset,
+            start: None,
+        };
+        broker(Some("shop")).ask(join.into()).await.unwrap();
+        let described = broker(None).ask(api::DescribeGroup { group: BILLING }.into()).await;
+        let Ok(Message::GroupDescription(group)) = described else { panic!("no description") };
+        assert_eq!(group.members[0].0.as_str(), "one");
+        let stored = format!("one{}", broker(Some("shop")).owner_suffix().unwrap());
+        for certificate in [Some("other"), None] {
+            for (id, code) in [("one", Code::UnknownMember), (stored.as_str(), Code::Denied)] {
+                for request in requests(id) {
+                    assert_eq!(broker(certificate).ask(request).await.unwrap_err().code, code);
+                }
+            }
+        }
+        for request in requests("one") {
+            broker(Some("shop")).ask(request).await.unwrap();
+        }
     })
     .await;
 }

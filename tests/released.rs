@@ -38,6 +38,18 @@ const _: () = {
     shared::<(node::Node, node::Builder, embed::LocalCluster)>();
 };
 
+/// Expects the compiler's warning for each type whose value a program drops unused; a missing one fails the lints.
+macro_rules! dropped_values_are_warned_of {
+    ($($kind:ty),*) => {$(
+        #[expect(unused_must_use, reason = "the warning is what is tested")]
+        const _: fn(fn() -> $kind) = |make| {
+            make();
+        };
+    )*};
+}
+dropped_values_are_warned_of!(Admin, Producer, Receipt, Consumer, client::consumer::Listening);
+dropped_values_are_warned_of!(client::Builder, client::producer::Builder, client::consumer::Builder, node::Builder);
+
 #[cfg(feature = "testing")]
 #[test]
 fn an_unknown_topic_has_one_code_whatever_is_asked() {

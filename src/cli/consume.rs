@@ -115,8 +115,13 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
         }
         _ => output::tell(output::counted(given, "record")),
     }
+    Ok(first_error(ended, closed)?.map_or(ExitCode::SUCCESS, stopped))
+}
+
+/// Combines the results of reading and closing. If both failed, the error of reading is returned and the other one printed.
+fn first_error<T>(ended: anyhow::Result<T>, closed: anyhow::Result<()>) -> anyhow::Result<T> {
     match (ended, closed) {
-        (Ok(code), Ok(())) => Ok(code.map_or(ExitCode::SUCCESS, stopped)),
+        (Ok(ended), Ok(())) => Ok(ended),
         (Ok(_), Err(error)) => Err(error),
         (Err(error), closed) => {
             if let Err(closed) = closed {
@@ -363,4 +368,17 @@ fn firsts<'a>(records: impl Iterator<Item = &'a Delivery>) -> Vec<&'a Delivery> 
         firsts.entry(record.partition).or_insert(record);
     }
     firsts.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::first_error;
+    use anyhow::anyhow;
+
+    #[test]
+    fn a_failed_close_hides_no_error_of_reading() {
+        let error = |ended: anyhow::Result<()>| first_error(ended, Err(anyhow!("closing"))).unwrap_err().to_string();
+        assert_eq!(error(Err(anyhow!("reading"))), "reading");
+        assert_eq!(error(Ok(())), "closing");
+    }
 }

@@ -1,7 +1,7 @@
 //! Gossip of leaderships, replica health and shutdowns. When its own state changes, a node sends it to all others and gets theirs.
 
 use crate::{
-    controller::{Controller, ReplicaTrouble},
+    controller::{Controller, ReplicaTrouble, machine::Placement},
     limits,
     runtime::{Env, PeerClient, Service},
     types::{NodeId, decode},
@@ -81,14 +81,16 @@ fn note(controller: &Controller, from: NodeId, told: &Bytes) {
     controller.replica_health().note_kafka(from, kafka);
     controller.replica_health().note_rack(from, rack);
     let metadata = controller.metadata();
-    // A wrong number would be believed for as long as this node lives: clients would be sent to the wrong leader.
-    let can_be = |group: u64, epoch: u64| {
-        let placement = metadata.groups.get(&GroupId(group));
-        epoch <= limits::TERM_MAX && placement.is_none_or(|placement| placement.hosted_by(from).is_some())
-    };
-    for (group, epoch) in groups.into_iter().filter(|(group, epoch)| can_be(*group, *epoch)) {
-        controller.leaders().note(GroupId(group), Some(from), epoch);
+    for (group, epoch) in groups {
+        if can_lead(from, epoch, metadata.groups.get(&GroupId(group))) {
+            controller.leaders().note(GroupId(group), Some(from), epoch);
+        }
     }
+}
+
+/// Checks a claim to lead a group. A wrong one would be believed for as long as this node lives, and send clients to the wrong leader.
+fn can_lead(node: NodeId, epoch: u64, placement: Option<&Placement>) -> bool {
+    epoch <= limits::TERM_MAX && placement.is_none_or(|placement| placement.hosted_by(node).is_some())
 }
 
 /// Serves [`Service::Leaders`]: takes what `from` leads, gives what this node leads.
@@ -157,6 +159,14 @@ mod tests {
         assert_eq!(tell(2, u64::MAX), None);
         assert_eq!(tell(3, 7), Some(NodeId(3)));
         assert_eq!(controller.replica_health().room_of(NodeId(3)), Some(300));
+    }
+
+    #[test]
+    fn a_node_without_a_replica_is_not_believed_to_lead() {
+        let purpose = crate::controller::machine::Purpose::Controller;
+        let placement = Placement { purpose, founders: [].into(), replicas: Vec::new() };
+        assert!(!can_lead(NodeId(2), 7, Some(&placement)));
+        assert!(can_lead(NodeId(2), 7, None), "the group may be newer than this node's metadata");
     }
 
     #[tokio::test]

@@ -206,23 +206,32 @@ fn a_line_is_sent_before_the_next_one_is_typed() {
 }
 
 #[test]
-fn produce_shows_on_a_terminal_how_far_it_is() {
+fn produce_and_consume_show_on_a_terminal_how_far_they_are() {
     if Command::new("script").arg("--version").output().is_err() {
         // Where the output of tests is captured too: that is what macros print, not what is written.
-        let line = "NOT SHOWN HERE: produce on a terminal; `script` of util-linux is not installed\n";
+        let line = "NOT SHOWN HERE: produce and consume on a terminal; `script` of util-linux is not installed\n";
         return std::io::stderr().write_all(line.as_bytes()).unwrap();
     }
     let _turn = support::turn();
     let cluster = Cluster::one("");
     cluster.run(&["topic", "create", "orders"]);
     fs::write(cluster.dir.path().join("lines"), "x\n".repeat(1_000)).unwrap();
-    let mut command = Command::new("script");
-    command.args(["-qec", &format!("'{BINARY}' produce orders --file lines"), "/dev/null"]);
-    command.current_dir(cluster.dir.path()).env("HIGHWATER_CLUSTER", "node-1.toml").env("TERM", "xterm");
-    let output = command.stdin(Stdio::null()).output().unwrap();
-    let shown = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.status.success(), "{}: {shown:?}", output.status);
+    let on_terminal = |words: &str| {
+        let mut command = Command::new("script");
+        command.args(["-qec", &format!("'{BINARY}' {words}"), "/dev/null"]);
+        command.current_dir(cluster.dir.path()).env("HIGHWATER_CLUSTER", "node-1.toml").env("TERM", "xterm");
+        let output = command.stdin(Stdio::null()).output().unwrap();
+        let shown = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "{}: {shown:?}", output.status);
+        shown
+    };
+    let shown = on_terminal("produce orders --file lines");
     assert!(shown.contains("/1.95 KiB") && shown.contains("1,000 records acknowledged"), "{shown:?}");
+    // A bar between the records would garble them.
+    for (words, has_bar) in [("consume orders --count 3 > out", true), ("consume orders --count 3", false)] {
+        let shown = on_terminal(words);
+        assert_eq!(shown.contains("/3 records"), has_bar, "{shown:?}");
+    }
     // Whoever reads a file later wants no bar in it.
     let said = String::from_utf8(cluster.try_run(&["produce", "orders", "--file", "lines"]).stderr).unwrap();
     assert!(!said.contains("KiB") && said.contains("1,000 records acknowledged"), "{said:?}");

@@ -85,6 +85,17 @@ fn commands_end_well_without_stderr_and_leave_no_connections() {
 }
 
 #[test]
+fn a_bench_says_what_it_measures_before_it_has_figures() {
+    let _turn = support::turn();
+    let cluster = Cluster::one("");
+    let error = cluster.dir.path().join("error");
+    let mut command = cluster.command(&["bench", "produce", "--inflight", "1,2", "--seconds", "600", "--warm", "0"]);
+    let _bench = Program(command.stderr(fs::File::create(&error).unwrap()).spawn().unwrap());
+    let hint = "load 1 of 2: 1 record in flight, for 600 s";
+    support::wait(hint, || fs::read_to_string(&error).unwrap().contains(hint).then_some(()));
+}
+
+#[test]
 fn the_template_is_a_config_without_problems() {
     let folder = tempfile::tempdir().unwrap();
     let config = |words: &[&str]| Command::new(BINARY).arg("config").args(words).current_dir(&folder).output().unwrap();

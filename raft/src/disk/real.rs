@@ -34,7 +34,7 @@ impl RealDisk {
     /// Uses `root`, which is made when it is not there. Fails while another process (or another disk of this one) uses it.
     pub fn new(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
-        make_root(&root).map_err(|e| named(e, "create", &root))?;
+        make_root(&root, sync_folder).map_err(|e| named(e, "create", &root))?;
         let path = root.join("lock");
         let lock = fs::File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|e| named(e, "open", &path))?;
@@ -83,7 +83,7 @@ impl RealDisk {
 
 /// Creates the data directory and its parents, durably: if its name were lost, all data synced in it would be too. Other users of the
 /// machine get no access.
-fn make_root(root: &Path) -> io::Result<()> {
+fn make_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
     let missing = root.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
     let missing: Vec<&Path> = missing.collect();
     if missing.is_empty() {
@@ -96,7 +96,7 @@ fn make_root(root: &Path) -> io::Result<()> {
     private().create(root)?;
     for made in missing {
         let above = made.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        match sync_folder(above) {
+        match sync(above) {
             // It may be written and not read: its own file system decides when the name is durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 tracing::warn!(path = %above.display(), %error, "a new data directory's name may not survive a loss of power now");
@@ -396,6 +396,16 @@ mod tests {
     fn a_named_error_keeps_its_number() {
         let error = named(io::Error::from_raw_os_error(24), "open", Path::new("wal/1"));
         assert_eq!((code_of(&error), error.to_string().starts_with("open wal/1: ")), (Some(24), true));
+    }
+
+    #[test]
+    fn a_parent_that_cannot_be_read_stops_no_start() {
+        let folder = tempfile::tempdir().unwrap();
+        // Modes do not bind root, so the error is given.
+        let make = |name: &str, kind: io::ErrorKind| make_root(&folder.path().join(name), |_| Err(kind.into()));
+        make("unreadable", io::ErrorKind::PermissionDenied).unwrap();
+        assert!(folder.path().join("unreadable").is_dir());
+        assert_eq!(make("full", io::ErrorKind::StorageFull).unwrap_err().kind(), io::ErrorKind::StorageFull);
     }
 
     #[test]

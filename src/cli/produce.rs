@@ -159,7 +159,15 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
         producer = producer.compression(codec.into());
     }
     let producer = producer.build();
-    let mut lines = read_lines(args.file.clone(), args.raw)?;
+    // Opening a named pipe may wait, and a signal ends that. Once lines are taken, a signal must be heard.
+    let open = |path: &PathBuf| std::fs::File::open(path).with_context(|| format!("could not read {}", path.display()));
+    let input: Box<dyn Read + Send> = match &args.file {
+        Some(path) => Box::new(open(path)?),
+        None => Box::new(std::io::stdin()),
+    };
+    let mut signals = Signals::heard()?;
+    let name = args.file.as_ref().map_or_else(|| "stdin".to_owned(), |path| path.display().to_string());
+    let mut lines = read_lines(input, name, args.raw)?;
     let start = clock::now();
     // Drawn only on a terminal, and not between the lines that somebody types there.
     let is_typed = args.file.is_none() && std::io::stdin().is_terminal();
@@ -170,7 +178,6 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
     let mut load = Load::new(progress(total, target));
     let bar = load.progress.clone();
     let slow = || producer.stalled(SLOW).map(|error| format!("waits: {}", why(&error)));
-    let mut signals = Signals::heard()?;
     let (stopped, taken) = tokio::select! {
         biased;
         code = signals.next() => (Some(code), Ok(())),
@@ -385,16 +392,12 @@ impl Load {
 }
 
 /// Reads the lines of a file or stdin on a separate thread, because stdin blocks.
-fn read_lines(file: Option<PathBuf>, raw: bool) -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<Input>>>> {
+fn read_lines(
+    input: Box<dyn Read + Send>,
+    name: String,
+    raw: bool,
+) -> anyhow::Result<mpsc::Receiver<anyhow::Result<Vec<Input>>>> {
     let (sender, receiver) = mpsc::channel(4);
-    let name = file.as_ref().map_or_else(|| "stdin".into(), |path| path.display().to_string());
-    let input: Box<dyn Read + Send> = match file {
-        Some(path) => {
-            let open = std::fs::File::open(&path).with_context(|| format!("could not read {}", path.display()))?;
-            Box::new(open)
-        }
-        None => Box::new(std::io::stdin()),
-    };
     Env::real().spawn_thread("input", move || {
         Box::pin(async move {
             let mut lines = Lines::open(input, raw);

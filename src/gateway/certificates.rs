@@ -104,12 +104,29 @@ impl Gateway {
     }
 
     /// Warns of the certificate's end, and takes the listener's files anew when they have changed, until the node drains.
-    pub(super) async fn renew(self, certificates: Certificates, listener: Listener, take: impl Fn(ServerConfig)) {
-        let mut draining = std::pin::pin!(self.0.phases.reached(Phase::Draining));
-        let files = certificates.files(&listener);
+    pub(super) fn renew(
+        self,
+        certificates: Certificates,
+        listener: Listener,
+        take: impl Fn(ServerConfig),
+    ) -> impl Future<Output = ()> {
         // In a simulation time stands still while another thread reads.
-        let reads = !self.0.env.is_simulated() && !files.is_empty();
-        let mut used = if reads { read(files.clone()).await } else { Vec::new() };
+        let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.files(&listener) };
+        // Read at once: files that change before the task first runs would pass for those in use.
+        let used = files.iter().map(|file| std::fs::read(file).unwrap_or_default()).collect();
+        self.renew_from(used, certificates, listener, take)
+    }
+
+    /// `used` has the contents of the files in use; without any, no files are watched.
+    async fn renew_from(
+        self,
+        mut used: Vec<Vec<u8>>,
+        certificates: Certificates,
+        listener: Listener,
+        take: impl Fn(ServerConfig),
+    ) {
+        let mut draining = std::pin::pin!(self.0.phases.reached(Phase::Draining));
+        let (files, reads) = (certificates.files(&listener), !used.is_empty());
         let mut last = used.clone();
         let mut warned = None;
         loop {

@@ -92,6 +92,12 @@ fn no_node_outlives_a_run_that_is_stopped() {
         // Of clients, node by node.
         let serving = || [0, 10, 20].map(|node| UdpSocket::bind(("127.0.0.1", port + node)).is_err());
         let run = chaos(&typed.split(' ').collect::<Vec<_>>(), dir.path()).spawn().unwrap();
+        // Trying a port takes it for a moment: not while nodes start.
+        wait("all nodes have their ports", || {
+            let table = std::fs::read_to_string("/proc/net/udp").unwrap();
+            let is_bound = |node: u16| table.contains(&format!(":{:04X} 00000000:0000 ", port + node));
+            [0, 10, 20].into_iter().all(is_bound).then_some(())
+        });
         wait("all nodes serve", || (serving() == [true; 3]).then_some(()));
         kill_process(Pid::from_raw(i32::try_from(run.id()).unwrap()).unwrap(), signal).unwrap();
         let output = run.wait_with_output().unwrap();
@@ -251,7 +257,8 @@ fn nodes_of_config_files_are_killed_and_judged() {
     assert!(stdout.contains(&format!("kill of a leader {ended}\n")), "{stdout}");
     assert_eq!(asks.block_on(left(dir.path())), (0, 0), "topics and groups that stay");
 
-    // One that is stopped leaves nothing either.
+    // One that is stopped leaves nothing either. However late that is, it has not killed or ended by then.
+    let kills = ["run", "--cluster", "config/node-2.toml", "--kill", "leader", "--every", "200s", "--for", "400s"];
     let mut storm = chaos(&[&kills[..], &load].concat(), dir.path()).spawn().unwrap();
     wait("a run has its group", || (asks.block_on(left(dir.path())) == (1, 1)).then_some(()));
     kill_process(Pid::from_raw(i32::try_from(storm.id()).unwrap()).unwrap(), Signal::INT).unwrap();

@@ -223,8 +223,10 @@ fn a_node_behind_the_log_start_is_given_a_checkpoint_with_all_its_producers() {
     });
     let state = |file: &[u8]| file[FILE_HEAD..file.len() - FILE_TAIL].to_vec();
     eprintln!("a checkpoint file of {} bytes; the log of node 3 begins at entry {index}", bases[0].len());
-    let first = files(&cluster.data_of(3), ".seg").keys().next().copied();
-    assert!(index > FEW && first.is_none_or(|first| first >= index), "its log begins with a segment from {first:?} on");
+    let first = || files(&cluster.data_of(3), ".seg").keys().next().copied();
+    assert!(index > FEW && first().is_none_or(|first| first > FEW), "its first segment is from {:?} on", first());
+    // The log start may have moved again, and each node removes files at a time of its own.
+    support::wait("its log begins at the checkpoint", || first().is_none_or(|first| first >= index).then_some(()));
     assert!(bases.iter().all(|base| state(base) == state(&bases[0])), "checkpoints differ");
 
     // Who was given the checkpoint knows the producers of before: what they sent is not taken again.

@@ -16,6 +16,7 @@ use std::{
 };
 
 type Acked = BTreeMap<(u32, u64), String>;
+type Seen = Arc<Mutex<BTreeSet<(u32, u64)>>>;
 
 /// Sends until told to stop; gives what was acknowledged.
 async fn write(client: Client, name: TopicName, partitions: u32, acked: Arc<Mutex<Acked>>, over: Arc<AtomicBool>) {
@@ -44,17 +45,16 @@ async fn write(client: Client, name: TopicName, partitions: u32, acked: Arc<Mute
 }
 
 /// A consumer at the end must never hear that its offset does not exist.
-async fn follow(client: Client, name: TopicName, partitions: u32, over: Arc<AtomicBool>) -> BTreeSet<(u32, u64)> {
+async fn follow(client: Client, name: TopicName, partitions: u32, seen: Seen, over: Arc<AtomicBool>) {
     let all = (0..partitions).map(|partition| (name.clone(), partition, Position::Earliest));
     let mut consumer = client.consumer().out_of_range(OutOfRange::Error).assign(all).await.unwrap();
-    let mut seen = BTreeSet::new();
     while !over.load(Relaxed) {
         let records = consumer.poll(Duration::from_millis(100)).await.expect("never out of range");
         for record in records {
-            assert!(seen.insert((record.partition, record.offset)), "{}/{} twice", record.partition, record.offset);
+            let is_new = seen.lock().unwrap().insert((record.partition, record.offset));
+            assert!(is_new, "{}/{} twice", record.partition, record.offset);
         }
     }
-    seen
 }
 
 /// Ends never go back, whoever answers.
@@ -87,7 +87,8 @@ fn what_was_acknowledged_survives_the_kill_of_all_nodes() {
         (Arc::<Mutex<Acked>>::default(), Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
     let writing = runtime.spawn(write(client.clone(), name.clone(), PARTITIONS, acked.clone(), over.clone()));
     // Readers of their own: what one connection waits for must not hold up another.
-    let reading = runtime.spawn(follow(runtime.block_on(cluster.client()), name.clone(), PARTITIONS, read.clone()));
+    let (reader, seen) = (runtime.block_on(cluster.client()), Seen::default());
+    let reading = runtime.spawn(follow(reader, name.clone(), PARTITIONS, seen.clone(), read.clone()));
     let watching = runtime.spawn(watch(runtime.block_on(cluster.client()), name.clone(), read.clone()));
     for round in 1..=2 {
         let before = acked.lock().unwrap().len();
@@ -119,9 +120,13 @@ fn what_was_acknowledged_survives_the_kill_of_all_nodes() {
     assert!(lost.is_empty(), "acknowledged and not there: {lost:?}");
     assert_eq!(records.len(), acked.len(), "nothing is there twice");
     // Both go on to the end before they are told to stop.
+    support::wait("the consumer at the end has all", || {
+        (reading.is_finished() || seen.lock().unwrap().len() >= records.len()).then_some(())
+    });
     std::thread::sleep(Duration::from_secs(1));
     read.store(true, Relaxed);
-    let seen = runtime.block_on(reading).unwrap();
+    runtime.block_on(reading).unwrap();
+    let seen = seen.lock().unwrap().clone();
     assert_eq!(
         support::missing(&records.keys().copied().collect(), &seen),
         [],

@@ -141,7 +141,11 @@ fn no_node_outlives_a_dev_that_is_killed() {
     // The second life finds all ports free.
     for _ in 0..2 {
         let mut command = desk.shell(&format!("exec highwater dev --port {port}"));
-        let mut dev = Program(command.stdout(Stdio::null()).stderr(Stdio::inherit()).spawn().unwrap());
+        let out = desk.dir.path().join("out");
+        command.stdout(fs::File::create(&out).unwrap()).stderr(Stdio::inherit());
+        let mut dev = Program(command.spawn().unwrap());
+        // Trying a port takes it for a moment: not while nodes start.
+        support::wait("dev is ready", || fs::read_to_string(&out).unwrap().contains("Ctrl-C stops it").then_some(()));
         support::wait("all nodes serve", || (free() == 0).then_some(()));
         let pids = support::pids(&file);
         let begun = Instant::now();

@@ -79,7 +79,8 @@ mod tests {
         assert_eq!(at_address(&format!("127.0.0.1:{port}")), own);
         assert_eq!(at_address(&format!("127.0.0.2:{port}")), None, "another address of this machine");
         drop(socket);
-        assert_eq!(at_address(&format!("127.0.0.1:{port}")), None);
+        // A process that another test starts has a copy of the socket until it runs its program.
+        assert!((0..1_000).any(|_| at_address(&format!("127.0.0.1:{port}")).is_none()));
         let all = UdpSocket::bind("0.0.0.0:0").unwrap();
         assert_eq!(at_address(&format!("127.0.0.2:{}", all.local_addr().unwrap().port())), own);
         assert_eq!(ip_of("00000000000000000000000001000000"), Some(Ipv6Addr::LOCALHOST.into()));

@@ -63,6 +63,9 @@ impl Write for Log {
 
 #[tokio::test]
 async fn the_log_says_who_administers_and_a_listener_may_deny_it() {
+    // With one subscriber alone, tracing lets the first thread that reaches a line decide for all whether it is logged.
+    let silent = tracing_subscriber::fmt().with_max_level(tracing::level_filters::LevelFilter::OFF).finish();
+    let _second = tracing::Dispatch::new(silent);
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();

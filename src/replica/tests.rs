@@ -279,6 +279,27 @@ async fn a_run_refused_in_the_middle_is_proposed_again_in_order() {
     .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn proposals_without_a_majority_fail_at_a_pace() {
+    local(async {
+        let mut world = World::new().await;
+        world.lead(3, true).await;
+        for body in ["a", "b"] {
+            world.ask(&[body]).await;
+            let (proposal, ..) = world.proposed().remove(0);
+            world.event(Event::Refused { proposal, why: Refusal::NotNow });
+            world.settle().await;
+            let barrier = world.raft.barriers.lock().unwrap().pop().unwrap();
+            barrier.send(Err(BarrierError::NoQuorum { after: std::time::Duration::ZERO })).unwrap();
+            world.settle().await;
+        }
+        assert_eq!(world.said(), ["leads 3", "a: NoQuorum"], "an expired lease is proposed again at once");
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        assert_eq!(world.said(), ["b: NoQuorum"]);
+    })
+    .await;
+}
+
 async fn continue_after_refusal(world: &mut World, payloads: &[(u64, Payload)]) {
     world.ask(&["d"]).await;
     assert!(world.proposed().is_empty());

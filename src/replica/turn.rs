@@ -19,6 +19,10 @@ use highwater_raft::{
 use std::{collections::VecDeque, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
+/// Pause after a barrier failed, before refused proposals get the next one. Without a majority Raft refuses both at once, so logic that
+/// proposes again when it is refused would spin.
+const REFUSED_PAUSE: Duration = Duration::from_millis(10);
+
 /// A leader's state for one term.
 pub(super) struct Leading<D: ReplicaLogic> {
     pub(super) term: u64,
@@ -34,6 +38,8 @@ pub(super) struct Leading<D: ReplicaLogic> {
 struct Barriers<D: ReplicaLogic> {
     round: u64,
     running: bool,
+    /// The end of the [`REFUSED_PAUSE`], if the last round failed proposals.
+    not_before: Option<Instant>,
     /// The barriers that the running round will answer.
     asked: Vec<D::Slot>,
     /// The barriers that arrived after the round began.
@@ -81,7 +87,7 @@ impl<D: ReplicaLogic> Leading<D> {
         let mut out = Outbox::default();
         let _ = replica.events.flushed();
         let state = replica.logic.promoted(&replica.machine, &replica.status, &mut out);
-        let barriers = Barriers { round: 0, running: false, asked: Vec::new(), waiting: Vec::new() };
+        let barriers = Barriers { round: 0, running: false, not_before: None, asked: Vec::new(), waiting: Vec::new() };
         let proposals = ProposalQueue::default();
         let mut leading =
             Self { term: replica.status.term, state, proposals, flush_wanted: false, flushed: None, barriers };
@@ -361,7 +367,11 @@ impl<D: ReplicaLogic> Replica<D> {
         barriers.round = self.rounds;
         barriers.asked = std::mem::take(&mut barriers.waiting);
         let (round, events, shown) = (barriers.round, self.events.clone(), consensus.barrier());
+        let not_before = barriers.not_before.take().filter(|at| clock::now() < *at);
         self.env.spawn_local(async move {
+            if let Some(at) = not_before {
+                tokio::time::sleep_until(at).await;
+            }
             let result = shown.await;
             events.push(Note::Barrier { round, result });
         });
@@ -382,6 +392,7 @@ impl<D: ReplicaLogic> Replica<D> {
             Ok(_) => leading.proposals.mend(),
             // All that wants to be proposed again is surely in no log, and what waits behind it keeps its order.
             Err(_) if leading.proposals.wants_barrier() => {
+                barriers.not_before = Some(clock::now() + REFUSED_PAUSE);
                 let (surely_not, open) = leading.proposals.drain();
                 work.answers.extend(surely_not.into_iter().map(|slot| (slot, outcome())));
                 work.answers.extend(open.into_iter().map(|slot| (slot, Outcome::Unknown)));

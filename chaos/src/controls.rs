@@ -3,7 +3,7 @@
 //!
 //! A control is a script in `chaos/controls`, named like its bug: the storm that goes for the weakness, or the faults one by one. Seeds
 //! are tried until a history shows the bug; that seed must be clean without it. A control runs in a process of its own, since a bug is
-//! planted in all of it. It says which run it begins, so that one without an end is told, as a livelock, and killed.
+//! planted in all of it. It says which run it begins, so that one without an end is killed, and fails the control.
 
 use crate::sim::{self, LIVELOCK, Options, Script};
 use anyhow::Context as _;
@@ -15,7 +15,10 @@ use std::{
     io::{self, BufRead as _, BufReader},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus},
-    sync::mpsc::{self, RecvTimeoutError},
+    sync::{
+        Mutex,
+        mpsc::{self, RecvTimeoutError},
+    },
     time::Duration,
 };
 
@@ -120,11 +123,9 @@ impl Found {
     fn without_end(self, Run { seed, planted }: Run) -> Self {
         let why = format!("{LIVELOCK}: no end within the wall limit of {} s, killed", RUN_MAX.as_secs());
         let found = Self { run: None, seconds: self.seconds + RUN_MAX.as_secs_f64(), ..self };
-        if planted {
-            Self { seed: Some(seed), runs: found.runs + 1, evidence: vec![why], ..found }
-        } else {
-            Self { wrong: [found.wrong, vec![format!("seed {seed}: {why}")]].concat(), ..found }
-        }
+        // Also with the bug it proves nothing: the run without it is never made.
+        let run = if planted { "with" } else { "without" };
+        Self { wrong: [found.wrong, vec![format!("{run} the bug, seed {seed}: {why}")]].concat(), ..found }
     }
 }
 
@@ -192,7 +193,7 @@ pub fn one(args: &One, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     for seed in clean {
         let outcome = run(&mut found, seed, false)?;
         let lines = outcome.verdict.lines().chain(outcome.stuck.clone()).chain(outcome.failures.clone());
-        found.wrong.extend(lines.map(|line| format!("seed {seed}: {line}")));
+        found.wrong.extend(lines.map(|line| format!("without the bug, seed {seed}: {line}")));
         if args.clean {
             last = Some(outcome);
         }
@@ -250,21 +251,27 @@ pub fn all(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::null()).spawn()
     };
     let (mut caught, mut good) = (Vec::new(), 0);
-    for some in chosen.chunks(args.jobs.max(1)) {
-        let running = some.iter().map(|bug| start(*bug)).collect::<Result<Vec<_>, _>>()?;
-        let ended: Vec<_> = std::thread::scope(|scope| {
-            let watched: Vec<_> = running.into_iter().map(|child| scope.spawn(|| last_word(child, RUN_MAX))).collect();
-            watched.into_iter().map(|watch| watch.join().expect("a watch does not panic")).collect()
-        });
-        for (bug, ended) in some.iter().zip(ended) {
+    let (waiting, (done, results)) = (Mutex::new(chosen.iter()), mpsc::channel());
+    let next = || waiting.lock().expect("taking one does not panic").next();
+    std::thread::scope(|scope| {
+        for done in std::iter::repeat_n(done, args.jobs.max(1)) {
+            scope.spawn(move || {
+                while let Some(bug) = next()
+                    && done.send((bug, start(*bug).and_then(|child| last_word(child, RUN_MAX)))).is_ok()
+                {
+                }
+            });
+        }
+        for (bug, ended) in results {
             let (word, status) = ended?;
             let found = Found::of(&word, status).with_context(|| bug.name())?;
             say(line(*bug, &found, args.clean.is_some()));
-            found.wrong.iter().for_each(|wrong| say(format!("  without the bug, {wrong}")));
+            found.wrong.iter().for_each(|wrong| say(format!("  {wrong}")));
             caught.extend(found.seed.map(|_| found.runs));
             good += usize::from(found.wrong.is_empty() && (args.clean.is_some() || found.seed.is_some()));
         }
-    }
+        anyhow::Ok(())
+    })?;
     caught.sort_unstable();
     let median = caught.get(caught.len() / 2).copied().unwrap_or(0);
     let (of, seconds) = (chosen.len(), begun.elapsed().as_secs());
@@ -355,20 +362,19 @@ mod tests {
     }
 
     #[test]
-    fn a_run_without_an_end_is_a_livelock_of_what_was_planted() {
+    fn a_run_without_an_end_catches_no_bug() {
         let ended = process("exit 0").wait().unwrap();
         let found = Found { runs: 2, seconds: 1.5, ..Found::default() };
         let word = |found: &Found| serde_json::to_string(found).unwrap();
         let begun = |planted| word(&Found { run: Some(Run { seed: 7, planted }), ..found.clone() });
         let why = "livelock: no end within the wall limit of 60 s, killed";
-        let planted = Found::of(&begun(true), None).unwrap();
-        let caught = Found { seed: Some(7), runs: 3, evidence: vec![why.into()], seconds: 61.5, ..Found::default() };
-        assert_eq!(planted, caught);
-        let told = line(Bug::RecycledEarly, &planted, false);
-        assert!(told.starts_with("caught ") && told.ends_with(why), "{told}");
-        let clean = Found::of(&begun(false), None).unwrap();
-        let wrong = vec![format!("seed 7: {why}")];
-        assert_eq!(clean, Found { wrong, runs: 2, seconds: 61.5, ..Found::default() }, "not caught");
+        for (planted, run) in [(true, "with"), (false, "without")] {
+            let wrong = vec![format!("{run} the bug, seed 7: {why}")];
+            assert_eq!(
+                Found::of(&begun(planted), None).unwrap(),
+                Found { wrong, runs: 2, seconds: 61.5, ..Found::default() }
+            );
+        }
         assert_eq!(Found::of(&word(&found), None).unwrap(), found, "all is said: it only does not go");
         Found::of(&begun(true), Some(ended)).unwrap_err();
         Found::of("", None).unwrap_err();

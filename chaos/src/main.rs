@@ -81,7 +81,7 @@ struct Sim {
     /// Nodes; default: three, every fourth seed five
     #[arg(long)]
     nodes: Option<u32>,
-    /// With a work queue of this mode: any, keyed or exclusive
+    /// With a work queue of this mode: any, keyed, exclusive or failover
     #[arg(long, value_name = "MODE")]
     queue: Option<highwater::types::QueueMode>,
     /// Plant a bug, one of those of `controls`

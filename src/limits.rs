@@ -56,6 +56,8 @@ pub const REPLICATION_FACTOR_DEFAULT: u32 = 3;
 pub const REPLICATION_FACTOR_MAX: u32 = 7;
 /// Retention by age, in milliseconds: 7 days, as Kafka's users expect.
 pub const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
+/// A partition with no more producers than this forgets none: some Kafka clients never recover from being forgotten.
+pub const PRODUCERS_KEPT: u32 = 1_000;
 /// Interval at which a leader looks for records to remove, in milliseconds.
 pub const RETENTION_CHECK_MS_DEFAULT: u64 = 30_000;
 /// Largest lead of a record's timestamp over the broker's clock, in milliseconds, where the topic sets none: 1 hour, as Kafka's since

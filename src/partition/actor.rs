@@ -11,6 +11,7 @@ use super::{
     serve::{self, Item},
 };
 use crate::{
+    limits,
     metrics::Metrics,
     partition::{Waiters, Why},
     replica::{Entry, Noted, Outbox, Outcome, ReplicaLogic, Status},
@@ -238,7 +239,9 @@ impl ReplicaLogic for PartitionLogic {
             Request::Producers(slot) => slot.answer(Ok(machine.producers())),
             Request::Propose(command) => out.propose(command, Slot::Own),
             Request::Tidy(expire) => {
-                if machine.oldest_producer_stamp_ms().is_some_and(|oldest| oldest < expire.before_ms) {
+                if machine.producers_len() > limits::PRODUCERS_KEPT as usize
+                    && machine.oldest_producer_stamp_ms().is_some_and(|oldest| oldest < expire.before_ms)
+                {
                     out.propose(expire.command(), Slot::Own);
                 }
             }

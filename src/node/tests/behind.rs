@@ -16,7 +16,7 @@ fn only_batch(producer: u32) -> Batch {
 }
 
 /// One record of each of so many producers; gives their offsets.
-async fn produce_as_many(handle: &Handle, producers: u32) -> Vec<u64> {
+pub(super) async fn produce_as_many(handle: &Handle, producers: u32) -> Vec<u64> {
     let mut offsets = Vec::new();
     for chunk in (0..producers).collect::<Vec<_>>().chunks(500) {
         let answers: Vec<_> = chunk

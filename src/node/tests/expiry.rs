@@ -1,4 +1,4 @@
-//! Producers that were silent for a day are forgotten, by an entry, on all replicas.
+//! Among many producers those that were silent for a day are forgotten, by an entry, on all replicas.
 
 use super::*;
 use crate::{batch::Producer, limits, partition::machine::Refusal, types::ProducerId};
@@ -28,9 +28,7 @@ async fn who_was_silent_for_a_day_is_forgotten_everywhere_and_who_was_not_goes_o
         let topic = world.topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
         let (n, leader) = world.leader(partition).await;
-        for id in [1, 2] {
-            produce_numbered(&leader, id, 0).await.unwrap();
-        }
+        behind::produce_as_many(&leader, limits::PRODUCERS_KEPT + 1).await;
         let day = i64::try_from(limits::PRODUCER_EXPIRY_MS).unwrap();
         // Half a day passes, the second producer speaks; then a bit more than half a day.
         world.jump_clocks(day / 2);
@@ -47,6 +45,11 @@ async fn who_was_silent_for_a_day_is_forgotten_everywhere_and_who_was_not_goes_o
         assert!(matches!(forgotten, Err(ProduceError::Refused(Refusal::UnknownProducer { .. }))), "{forgotten:?}");
         assert!(produce_numbered(&next, 2, 2).await.unwrap().duplicate, "the other one is remembered");
         produce_numbered(&next, 1, 0).await.unwrap();
+        world.start(n).await;
+        world.jump_clocks(2 * day);
+        tokio::time::sleep(secs(30)).await;
+        let (_, last) = world.leader(partition).await;
+        produce_numbered(&last, 1, 1).await.expect("a few producers are kept for good");
     })
     .await;
 }
@@ -64,9 +67,7 @@ async fn a_replica_that_applies_an_expiry_again_half_a_day_later_comes_to_the_sa
         let partition = TopicPartition { topic, partition: 0 };
         let (n, leader) = world.leader(partition).await;
         let day = i64::try_from(limits::PRODUCER_EXPIRY_MS).unwrap();
-        for id in [1, 2] {
-            produce_numbered(&leader, id, 0).await.unwrap();
-        }
+        behind::produce_as_many(&leader, limits::PRODUCERS_KEPT + 1).await;
         world.jump_clocks(day / 2);
         produce_numbered(&leader, 2, 1).await.unwrap();
         world.jump_clocks(day / 2 + 60_000);

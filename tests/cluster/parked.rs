@@ -115,7 +115,7 @@ fn fetch(topic: highwater::types::TopicId, partition: u32, offset: u64, wait_ms:
 fn ten_thousand_waits_cost_next_to_nothing_and_wake_alone() {
     let _turn = support::turn();
     let parked = support::number("HIGHWATER_PARKED", 10_000);
-    let time = support::number("HIGHWATER_IDLE_SECONDS", if cfg!(debug_assertions) { 4 } else { 60 });
+    let time = support::number("HIGHWATER_IDLE_SECONDS", if cfg!(debug_assertions) { 4 } else { 45 });
     let time = Duration::from_secs(time.min(u64::from(WAIT_MS) / 1_000 - WAKING));
     let cluster = Cluster::three("");
     let runtime = support::runtime();

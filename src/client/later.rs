@@ -37,7 +37,7 @@ impl Admin {
             let refused = crate::api::Refused::new(Code::BadName, error.to_string());
             AdminError::Request(RequestError::Refused { refused })
         };
-        let schedule: TopicName = format!("{topic}.later").parse().map_err(invalid)?;
+        let schedule = topic.schedule().map_err(invalid)?;
         let spec = QueueSpec { mode: QueueMode::Schedule, dead_letter: Some(topic.clone()), ..QueueSpec::default() };
         // With equal numbers of partitions a key's records wait in the partition that they will have.
         let partitions = u32::try_from(described.partitions.len()).unwrap_or(u32::MAX);
@@ -48,13 +48,18 @@ impl Admin {
             .setting("retention.ms", "3600000")
             .setting("retention.hold.bytes", "unlimited")
             .setting(format!("{QUEUE_SETTING}{SCHEDULE}"), spec.to_string());
-        if self.inner().cluster.known(&schedule).is_none() {
-            match self.create_topic(new).await {
-                Err(error) if error.code() == Some(Code::TopicExists) => {}
+        // The look-up of a topic that does not exist takes long, and a known one may have been deleted since.
+        let known = match self.inner().cluster.known(&schedule) {
+            Some(_) => self.describe_topic(&schedule).await.ok(),
+            None => None,
+        };
+        let known = match known {
+            Some(known) => known,
+            None => match self.create_topic(new).await {
+                Err(error) if error.code() == Some(Code::TopicExists) => self.describe_topic(&schedule).await?,
                 made => return made.map(|_| schedule),
-            }
-        }
-        let known = self.describe_topic(&schedule).await?;
+            },
+        };
         let queues = known.settings.iter().filter(|(name, _)| name.starts_with(QUEUE_SETTING));
         let mut queues = queues.filter_map(|(_, queue)| queue.parse::<QueueSpec>().ok());
         if !queues.any(|queue| queue.mode == spec.mode && queue.dead_letter == spec.dead_letter) {

@@ -79,18 +79,20 @@ pub(super) async fn run(
         let (mut pause, metadata) = (LOOK_SELDOM, undertaker.controller.metadata());
         let mut led = BTreeSet::new();
         for handle in manager.all().into_values().filter_map(|hosted| hosted.handle) {
-            let marks = handle.marks();
+            let (marks, partition) = (handle.marks(), handle.partition());
+            let queues = || metadata.topic(partition.topic).into_iter().flat_map(|topic| topic.settings.queues());
+            // Also as a follower, and before the queue is attached: nothing tells this task when either changes.
+            if queues().next().is_some() {
+                pause = pause.min(LOOK_EVERY);
+            }
             if marks.role != Role::Leader || handle.unsettled().is_none() {
                 continue;
             }
-            pause = pause.min(LOOK_EVERY);
-            let partition = handle.partition();
             led.insert(partition);
             if !marks.ready || at_work.contains(&partition) {
                 continue;
             }
-            let queues = metadata.topic(partition.topic).into_iter().flat_map(|topic| topic.settings.queues());
-            let schedule = queues.map(|(_, queue)| queue).find(|queue| queue.mode == QueueMode::Schedule);
+            let schedule = queues().map(|(_, queue)| queue).find(|queue| queue.mode == QueueMode::Schedule);
             let due_ms = schedule.as_ref().map(|_| agendas.get(&partition).map_or(0, |agenda| agenda.next_ms(&handle)));
             let wait_ms = due_ms.map(|due_ms| due_ms.saturating_sub(undertaker.env.now_ms()));
             if (handle.has_dying() || wait_ms == Some(0)) && at_work.insert(partition) {

@@ -92,6 +92,13 @@ pub struct QueueSpec {
     pub dead_letter: Option<TopicName>,
 }
 
+impl TopicName {
+    /// Returns the name of the topic in which this one's scheduled records wait.
+    pub(crate) fn schedule(&self) -> Result<Self, NameError> {
+        format!("{self}.later").parse()
+    }
+}
+
 impl QueueSpec {
     /// Dead-letter topic of this queue on `topic`.
     pub fn dead_letter_of(&self, topic: &TopicName, group: &GroupName) -> Result<TopicName, NameError> {

@@ -337,7 +337,15 @@ fn give_back_partition(said: &AcquiredPartition, settles: &mpsc::UnboundedSender
     for lease in &said.leased {
         let until = clock::now() + PATIENCE_MIN;
         let (lease, verdict) = (*lease, Verdict::Return);
-        let _ = settles.send(Settling { partition, lease, verdict, until, answer: None, _credit: None });
+        let _ = settles.send(Settling {
+            partition,
+            lease,
+            verdict,
+            until,
+            answer: None,
+            is_repeated: false,
+            _credit: None,
+        });
     }
 }
 

@@ -111,7 +111,15 @@ impl Hold {
         let until = clock::now() + self.patience;
         let (partition, lease, verdict) = (self.partition, self.lease, verdict.brief());
         // Without a settler the client is gone, and the broker knows.
-        let _ = self.settles.send(Settling { partition, lease, verdict, until, answer, _credit: Some(credit) });
+        let _ = self.settles.send(Settling {
+            partition,
+            lease,
+            verdict,
+            until,
+            answer,
+            is_repeated: false,
+            _credit: Some(credit),
+        });
     }
 }
 

@@ -45,6 +45,8 @@ pub(super) struct Settling {
     /// Then the lease is over anyway.
     pub(super) until: Instant,
     pub(super) answer: Option<oneshot::Sender<Result<(), WorkError>>>,
+    /// Whether it was sent before, and may have been applied then.
+    pub(super) is_repeated: bool,
     /// Free again once the broker knows.
     pub(super) _credit: Option<Share>,
 }
@@ -252,7 +254,8 @@ fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<No
                         if let Some((refused, route)) = said.and_then(|it| it.refused).zip(routes.get(&partition)) {
                             shared.inner.cluster.refused(partition, *route, &refused);
                         }
-                        open.entry(partition).or_default().splice(0..0, settlings);
+                        let repeated = settlings.into_iter().map(|settling| Settling { is_repeated: true, ..settling });
+                        open.entry(partition).or_default().splice(0..0, repeated);
                     }
                 }
             }
@@ -274,8 +277,9 @@ fn answer(shared: &Shared, settling: Settling, standing: Result<Standing, Option
     let topic = topic.expect("only records of these topics are given").name.clone();
     let (partition, offset) = (settling.partition.partition, settling.lease.first);
     let _ = answer.send(match standing {
-        Ok(Standing::Done | Standing::Before) => Ok(()),
+        Ok(Standing::Done) => Ok(()),
+        Ok(Standing::Before) if settling.is_repeated => Ok(()),
         Err(Some(refused)) => Err(WorkError::Refused { topic, partition, refused }),
-        Ok(Standing::Lost) | Err(None) => Err(WorkError::Lost { topic, partition, offset }),
+        Ok(Standing::Lost | Standing::Before) | Err(None) => Err(WorkError::Lost { topic, partition, offset }),
     });
 }

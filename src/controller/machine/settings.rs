@@ -30,7 +30,7 @@ const KAFKA: &str = "kafka.NAME";
 const KAFKA_SETTINGS_MAX: usize = 32;
 /// Bytes of the name and value of each.
 const KAFKA_SETTING_BYTES_MAX: usize = 256;
-/// The hold on records past their retention: `queues` keeps those that a queue has not settled, `none` keeps none.
+/// The hold on records past their retention: `groups` keeps those that a queue has not settled, `none` keeps none.
 const RETENTION_HOLD: &str = "retention.hold";
 /// The partition size in bytes up to which queues hold records back, or `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
@@ -260,8 +260,8 @@ fn checked(name: &'static str, value: &str) -> Result<String, SettingError> {
         }
         TIMESTAMP_TYPE if ["CreateTime", LOG_APPEND_TIME].contains(&value) => Ok(value.into()),
         TIMESTAMP_TYPE => Err(refused(format!("CreateTime or {LOG_APPEND_TIME}"))),
-        RETENTION_HOLD if ["queues", "none"].contains(&value) => Ok(value.into()),
-        RETENTION_HOLD => Err(refused("queues or none".into())),
+        RETENTION_HOLD if ["groups", "none"].contains(&value) => Ok(value.into()),
+        RETENTION_HOLD => Err(refused("groups or none".into())),
         _ if value == UNLIMITED || value == "-1" => Ok(UNLIMITED.into()),
         _ => match number.filter(|n| *n > 0) {
             Some(n) => Ok(n.to_string()),

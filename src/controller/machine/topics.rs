@@ -6,7 +6,7 @@ use super::{
 use crate::{
     controller::placement::{loads, place},
     limits,
-    types::{NodeId, TopicId, TopicPartition},
+    types::{NodeId, QueueMode, TopicId, TopicName, TopicPartition},
 };
 use highwater_raft::GroupId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,13 +65,27 @@ impl ControllerMachine {
         if !self.metadata.topics.get(&command.name).is_some_and(meant) {
             return Err(Refusal::UnknownTopic { name: command.name.clone() });
         }
+        // Its schedule goes with it, or a new topic of this name would get those records.
+        let is_schedule = |topic: &Topic| {
+            let mut queues = topic.settings.queues().map(|(_, queue)| queue);
+            queues.any(|queue| queue.mode == QueueMode::Schedule && queue.dead_letter.as_ref() == Some(&command.name))
+        };
+        if let Ok(schedule) = command.name.schedule()
+            && self.metadata.topics.get(&schedule).is_some_and(is_schedule)
+        {
+            self.remove_topic(&schedule);
+        }
+        Ok(Reply::TopicDeleted { id: self.remove_topic(&command.name) })
+    }
+
+    fn remove_topic(&mut self, name: &TopicName) -> TopicId {
         let metadata = self.change();
-        let topic = metadata.topics.remove(&command.name).expect("looked up above");
+        let topic = metadata.topics.remove(name).expect("the caller looked it up");
         metadata.names.remove(&topic.id);
         for group in &topic.partitions {
             metadata.groups.remove(group);
         }
-        Ok(Reply::TopicDeleted { id: topic.id })
+        topic.id
     }
 
     fn copies(&self, asked: u32) -> Result<u32, Refusal> {

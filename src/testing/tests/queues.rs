@@ -458,6 +458,24 @@ fn what_is_scheduled_comes_once_when_it_is_due_though_leaders_die() {
 }
 
 #[test]
+fn a_schedule_goes_with_its_topic_and_a_plain_topic_of_that_name_stays() {
+    TestCluster::builder().seed(33).run(|cluster| async move {
+        let client = begin(&cluster, 1, "", 0).await;
+        let admin = client.admin();
+        let names = async || admin.topics().await.unwrap().into_iter().map(|topic| topic.name).collect::<Vec<_>>();
+        let schedule = admin.ensure_schedule(&jobs()).await.unwrap();
+        admin.delete_topic(&jobs()).await.unwrap();
+        assert_eq!(names().await, [], "a new topic of that name would get its records");
+        admin.create_topic(NewTopic::new(jobs())).await.unwrap();
+        admin.ensure_schedule(&jobs()).await.expect("it is made again");
+        admin.delete_topic(&schedule).await.unwrap();
+        admin.create_topic(NewTopic::new(schedule.clone()).setting("queue.w", "dead=jobs")).await.unwrap();
+        admin.delete_topic(&jobs()).await.unwrap();
+        assert_eq!(names().await, [schedule]);
+    });
+}
+
+#[test]
 fn long_work_is_done_once_though_its_leader_dies() {
     TestCluster::builder().seed(31).run(|cluster| async move {
         let client = begin(&cluster, 1, "lease=3s", 1).await;

@@ -112,6 +112,31 @@ fn a_worker_that_is_cut_off_ends_its_job_before_the_key_goes_to_another() {
 }
 
 #[test]
+fn a_job_that_became_a_dead_letter_behind_its_workers_back_is_not_done() {
+    TestCluster::builder().seed(49).run(|cluster| async move {
+        let client = begin(&cluster, 1, "mode=keyed lease=3s attempts=1", 1).await;
+        let mut job = next(&mut worker(&client, 1).await).await;
+        cluster.deafen_clients(Duration::from_secs(4));
+        job.lost().await;
+        state_when(&client, |state| state.dead == 1).await;
+        assert!(matches!(job.done().await, Err(WorkError::Lost { offset: 0, .. })));
+    });
+}
+
+#[test]
+fn a_new_queue_and_a_new_leader_bury_within_two_seconds() {
+    TestCluster::builder().seed(50).run(|cluster| async move {
+        let client = begin(&cluster, 1, "", 2).await;
+        let mut jobs = worker(&client, 1).await;
+        for dead in 1..=2 {
+            next(&mut jobs).await.fail(Failure::dead("poison")).await.unwrap();
+            timeout(Duration::from_secs(2), state_when(&client, |state| state.dead == dead)).await.unwrap();
+            replace_leader(&cluster).await;
+        }
+    });
+}
+
+#[test]
 fn in_mode_failover_one_worker_gets_all_until_it_goes_away_or_takes_no_more() {
     TestCluster::builder().seed(43).run(|cluster| async move {
         let client = begin(&cluster, 1, "mode=failover lease=6s", 10).await;

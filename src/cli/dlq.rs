@@ -16,9 +16,11 @@ use serde::Serialize;
 use std::{collections::BTreeMap, io::Write as _, process::ExitCode};
 
 /// The queue that tracks which records of a dead-letter topic remain.
-const DLQ: &str = "dlq";
+pub(super) const DLQ: &str = "dlq";
 /// The prefix of the headers that describe a dead record's history.
 const PREFIX: &str = "dead-letter-";
+/// The number of characters that a table shows of a key.
+const KEY_CHARS: usize = 60;
 
 /// `highwater dlq …`
 #[derive(clap::Subcommand)]
@@ -29,6 +31,8 @@ pub(super) enum Command {
     /// Print dead records as they were
     Show(Which),
     /// Produce dead records again, to their topic or another one, and take them off the list
+    ///
+    /// They are new records there: every group that reads that topic gets them.
     Replay {
         #[command(flatten)]
         which: Which,
@@ -64,16 +68,21 @@ pub(super) struct Which {
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     /// Only those with this key
-    #[arg(long = "with-key", value_name = "KEY")]
-    key: Option<String>,
+    // Not `key`: clap would take it for the global option of that name.
+    #[arg(long, value_name = "KEY")]
+    with_key: Option<String>,
 }
 
 impl Which {
     fn has(&self, letter: &Letter) -> bool {
-        let Self { numbers, reason, key, .. } = self;
+        let Self { numbers, reason, with_key, .. } = self;
         (numbers.is_empty() || numbers.contains(&letter.n))
             && reason.as_ref().is_none_or(|reason| letter.reason.contains(reason))
-            && key.as_ref().is_none_or(|key| letter.key.as_ref() == Some(key))
+            && with_key.as_ref().is_none_or(|key| letter.key.as_ref() == Some(key))
+    }
+
+    fn is_all(&self) -> bool {
+        self.numbers.is_empty() && self.reason.is_none() && self.with_key.is_none()
     }
 }
 
@@ -105,7 +114,11 @@ impl Letter {
 impl Row for Letter {
     const COLUMNS: &'static [&'static str] = &["N", "FROM", "KEY", "ATTEMPTS", "DIED", "REASON"];
     fn cells(&self) -> Vec<String> {
-        let key = self.key.as_deref().map_or_else(|| "-".into(), |key| output::harmless(key.as_bytes()));
+        let key = match self.key.as_deref().unwrap_or("-") {
+            key if key.chars().count() > KEY_CHARS => key.chars().take(KEY_CHARS).chain(['…']).collect::<String>(),
+            key => key.to_owned(),
+        };
+        let key = output::harmless(key.as_bytes());
         let reason = output::harmless(self.reason.as_bytes());
         vec![self.n.to_string(), self.from.clone(), key, self.attempts.to_string(), self.died.clone(), reason]
     }
@@ -170,15 +183,17 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
         Some(group) => group.clone(),
         None => only_queue_of(client, &which.topic).await?,
     };
-    let nothing = format!("queue {group} of topic {} has no dead records like that", which.topic);
-    let Some(dead) = topic_of(client, &which.topic, &group).await? else {
-        return context.output.rows::<Letter>(&[], &nothing);
+    let like = if which.is_all() { "" } else { " like that" };
+    let nothing = format!("queue {group} of topic {} has no dead records{like}", which.topic);
+    let browse = match topic_of(client, &which.topic, &group).await? {
+        Some(dead) => Some(client.browse(&DLQ.parse()?, &dead).await.map_err(super::advise)?),
+        None => None,
     };
-    let mut left = client.browse(&DLQ.parse()?, &dead).await.map_err(super::advise)?;
+    let mut left = Pages { browse, which, group: &group, unseen: which.numbers.clone(), count: 0 };
     match &command {
         Command::List(_) | Command::Replay { dry_run: true, .. } | Command::Purge { dry_run: true, .. } => {
             let mut letters = Vec::new();
-            while let Some(page) = page(&mut left, which, &group).await? {
+            while let Some(page) = left.read().await? {
                 if context.output == Output::Json {
                     // A line for each: there may be many.
                     page.iter().try_for_each(|(letter, _)| output::say(serde_json::to_string(letter)?))?;
@@ -186,12 +201,12 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
                 }
                 letters.extend(page.into_iter().map(|(letter, _)| letter));
             }
-            if context.output == Output::Table {
-                context.output.rows(&letters, &nothing)?;
+            if !letters.is_empty() {
+                context.output.rows(&letters, "")?;
             }
         }
         Command::Show(_) => {
-            while let Some(page) = page(&mut left, which, &group).await? {
+            while let Some(page) = left.read().await? {
                 for (letter, record) in page {
                     if context.output == Output::Json {
                         output::say(serde_json::to_string(&Consumed::from(&record))?)?;
@@ -209,8 +224,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
         Command::Replay { to, .. } => {
             let to = to.as_ref().unwrap_or(&which.topic);
             let producer = client.producer().build();
-            let mut count = 0;
-            while let Some(page) = page(&mut left, which, &group).await? {
+            while let Some(page) = left.read().await? {
                 let mut receipts = Vec::new();
                 for (_, record) in &page {
                     receipts.push(producer.send(again(record, to)).await.map_err(super::advise)?);
@@ -219,48 +233,74 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
                     receipt.await.map_err(super::advise)?;
                 }
                 // Behind the acknowledgements: what is off the list is surely there.
-                forget(client, &dead, &page).await?;
-                count += page.len() as u64;
+                forget(client, &page).await?;
             }
-            let said = || format!("{} produced to {to} again", output::counted(count, "record"));
-            context.output.value(&serde_json::json!({ "replayed": count, "to": to.as_str() }), said)?;
+            let said = || format!("{} produced to {to} again", output::counted(left.count, "record"));
+            context.output.value(&serde_json::json!({ "replayed": left.count, "to": to.as_str() }), said)?;
+            if left.count > 0 {
+                context.hint(|| format!("every group that reads {to} gets them as new records"));
+            }
         }
         Command::Purge { .. } => {
-            let mut count = 0;
-            while let Some(page) = page(&mut left, which, &group).await? {
-                forget(client, &dead, &page).await?;
-                count += page.len() as u64;
+            while let Some(page) = left.read().await? {
+                forget(client, &page).await?;
             }
-            let said = || format!("{} removed", output::counted(count, "dead record"));
-            context.output.value(&serde_json::json!({ "purged": count }), said)?;
+            let said = || format!("{} removed", output::counted(left.count, "dead record"));
+            context.output.value(&serde_json::json!({ "purged": left.count }), said)?;
         }
+    }
+    let unseen: Vec<_> = left.unseen.iter().map(u64::to_string).collect();
+    anyhow::ensure!(
+        unseen.is_empty(),
+        "not on the list: {}; `highwater dlq list {} -g {group}` shows what is",
+        unseen.join(", "),
+        which.topic
+    );
+    if left.count == 0 {
+        context.hint(|| nothing);
     }
     Ok(())
 }
 
-/// Reads the next page of dead records that match `which`.
-async fn page(left: &mut Browse, which: &Which, group: &GroupName) -> anyhow::Result<Option<Vec<(Letter, Delivery)>>> {
-    while let Some(records) = left.next().await.map_err(super::advise)? {
-        let letters = records.into_iter().map(|record| (Letter::from(&record), record));
-        let meant: Vec<_> =
-            letters.filter(|(letter, _)| letter.is_from(&which.topic, group) && which.has(letter)).collect();
-        if !meant.is_empty() {
-            return Ok(Some(meant));
-        }
-    }
-    Ok(None)
+/// Reader of the dead records that a command is about.
+struct Pages<'a> {
+    /// Absent until the first dead record makes the dead-letter topic.
+    browse: Option<Browse>,
+    which: &'a Which,
+    group: &'a GroupName,
+    /// Numbers that were asked for and not met so far.
+    unseen: Vec<u64>,
+    /// Records given so far.
+    count: u64,
 }
 
-async fn forget(client: &Client, dead: &TopicName, page: &[(Letter, Delivery)]) -> anyhow::Result<()> {
-    let mut by_partition: BTreeMap<u32, Vec<(u64, u64)>> = BTreeMap::new();
+impl Pages<'_> {
+    async fn read(&mut self) -> anyhow::Result<Option<Vec<(Letter, Delivery)>>> {
+        let Self { browse: Some(browse), which, group, unseen, count } = self else { return Ok(None) };
+        while let Some(records) = browse.next().await.map_err(super::advise)? {
+            let letters = records.into_iter().map(|record| (Letter::from(&record), record));
+            let mut page: Vec<_> = letters.filter(|(letter, _)| letter.is_from(&which.topic, group)).collect();
+            unseen.retain(|n| page.iter().all(|(letter, _)| letter.n != *n));
+            page.retain(|(letter, _)| which.has(letter));
+            if !page.is_empty() {
+                *count += page.len() as u64;
+                return Ok(Some(page));
+            }
+        }
+        Ok(None)
+    }
+}
+
+async fn forget(client: &Client, page: &[(Letter, Delivery)]) -> anyhow::Result<()> {
+    let mut by_partition: BTreeMap<_, Vec<(u64, u64)>> = BTreeMap::new();
     for (_, record) in page {
-        let records = by_partition.entry(record.partition).or_default();
+        let records = by_partition.entry((&record.topic, record.partition)).or_default();
         match records.last_mut() {
             Some(last) if last.1 == record.offset => last.1 += 1,
             _ => records.push((record.offset, record.offset + 1)),
         }
     }
-    for (partition, records) in by_partition {
+    for ((dead, partition), records) in by_partition {
         let purged = client.admin().purge_queue(&DLQ.parse()?, dead, partition, records).await;
         purged.map_err(super::advise)?;
     }

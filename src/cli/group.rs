@@ -2,12 +2,14 @@
 
 use super::{
     Context,
+    dlq::DLQ,
     output::{self, Output, Row},
     time,
+    topic::queues_in,
 };
 use crate::{
-    client::{Admin, GroupDetails, GroupKind, QueueState},
-    types::{GroupName, Position, QUEUE_SETTING, QueueSpec, TopicName},
+    client::{Admin, AdminError, Code, GroupDetails, GroupKind, QueueState, TopicMetadata},
+    types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
 };
 use serde::Serialize;
 use std::{
@@ -18,10 +20,10 @@ use std::{
 /// `highwater group …`
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// All groups
+    /// All groups and work queues
     #[command(alias = "ls")]
     List,
-    /// One group: members, committed offsets, lag
+    /// One group: members, committed offsets, lag; of a work queue: what is left, failed and blocked
     Describe {
         /// Its name
         group: GroupName,
@@ -59,15 +61,48 @@ fn kind(kind: GroupKind) -> &'static str {
 struct GroupRow {
     group: String,
     kind: &'static str,
-    members: u32,
-    generation: u64,
+    /// Absent for a work queue, whose workers join nothing.
+    members: Option<u32>,
+    generation: Option<u64>,
 }
 
 impl Row for GroupRow {
     const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "MEMBERS", "GENERATION"];
     fn cells(&self) -> Vec<String> {
-        vec![self.group.clone(), self.kind.into(), self.members.to_string(), self.generation.to_string()]
+        let or_dash = |n: Option<u64>| n.map_or_else(|| "-".into(), |n| n.to_string());
+        vec![self.group.clone(), self.kind.into(), or_dash(self.members.map(u64::from)), or_dash(self.generation)]
     }
+}
+
+/// Names of the work queues, without those that keep the lists of `highwater schedule` and `highwater dlq`.
+fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
+    let queues = topics.iter().flat_map(queues_in).filter(|(_, queue)| queue.mode != QueueMode::Schedule);
+    let dead: BTreeSet<_> = queues.filter_map(|(_, queue)| queue.dead_letter).collect();
+    let mut names = BTreeSet::new();
+    for topic in topics {
+        let has_letters = topic.name.as_str().ends_with(".dead") || dead.contains(&topic.name);
+        for (group, queue) in queues_in(topic) {
+            let is_internal = queue.mode == QueueMode::Schedule || (has_letters && group.as_str() == DLQ);
+            if !is_internal {
+                names.insert(group.to_string());
+            }
+        }
+    }
+    names
+}
+
+/// Explains a refused reset or deletion. Coordinators know no work queues, and say that there is no such group.
+async fn explained(admin: &Admin, group: &GroupName, error: AdminError) -> anyhow::Error {
+    if error.code() != Some(Code::UnknownGroup) {
+        return super::advise(error);
+    }
+    let queues = admin.queues_of(group).await.unwrap_or_default();
+    let Some((topic, queue)) = queues.into_iter().next() else { return super::advise(error) };
+    let anew = QueueSpec { id: 0, ..queue };
+    anyhow::anyhow!(
+        "{group} is a work queue of topic {topic}; `highwater topic alter {topic} --unset {QUEUE_SETTING}{group}` removes it, \
+         and after that `highwater topic alter {topic} --set {QUEUE_SETTING}{group}='{anew}'` starts it anew"
+    )
 }
 
 #[derive(Serialize)]
@@ -122,8 +157,19 @@ struct QueueRow {
 }
 
 impl Row for QueueRow {
-    const COLUMNS: &'static [&'static str] =
-        &["TOPIC", "PARTITION", "LEFT", "AT WORK", "FAILED", "ATTEMPTS", "OLDEST", "DONE", "DEAD", "EXPIRED", "PURGED"];
+    const COLUMNS: &'static [&'static str] = &[
+        "TOPIC",
+        "PARTITION",
+        "LEFT",
+        "AT WORK",
+        "FAILED",
+        "ATTEMPTS",
+        "OLDEST OFFSET",
+        "DONE",
+        "DEAD",
+        "EXPIRED",
+        "PURGED",
+    ];
     fn cells(&self) -> Vec<String> {
         let oldest = self.oldest.map_or_else(|| "-".into(), |offset| offset.to_string());
         let (attempts, numbers) =
@@ -183,8 +229,8 @@ async fn describe_queue(
         let place = format!("{}/{}", row.topic, row.partition);
         output::say(format!("{place}: {keys} blocked, with {records} waiting; see `highwater why {place}:{worst}`"))?;
     }
-    if rows.iter().any(|row| row.dead > 0) {
-        context.hint(|| format!("dead records: `highwater dlq list {} -g {group}`", topics[0]));
+    if let Some(row) = rows.iter().find(|row| row.dead > 0) {
+        context.hint(|| format!("dead records: `highwater dlq list {} -g {group}`", row.topic));
     }
     Ok(())
 }
@@ -267,20 +313,18 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             }
             // Work queues are settings of their topics.
             let topics = admin.topics().await.map_err(super::advise)?;
-            let queues = topics.iter().flat_map(|topic| &topic.settings);
-            let queues: BTreeSet<_> = queues.filter_map(|(name, _)| name.strip_prefix(QUEUE_SETTING)).collect();
             let queue =
-                |group: &str| GroupRow { group: group.into(), kind: kind(GroupKind::Lease), members: 0, generation: 0 };
+                |group: String| GroupRow { group, kind: kind(GroupKind::Lease), members: None, generation: None };
             let rows: Vec<_> = found
                 .groups
                 .into_iter()
                 .map(|group| GroupRow {
                     group: group.group.to_string(),
                     kind: kind(group.kind),
-                    members: group.members,
-                    generation: group.generation.0,
+                    members: Some(group.members),
+                    generation: Some(group.generation.0),
                 })
-                .chain(queues.into_iter().map(queue))
+                .chain(work_queues(&topics).into_iter().map(queue))
                 .collect();
             context.output.rows(&rows, "no groups yet: `highwater consume TOPIC -g NAME` makes one")?;
         }
@@ -331,7 +375,10 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 true => admin.reset_group(&group, &topics, to).await,
                 false => admin.reset_partitions(&group, &places.collect::<Vec<_>>(), to).await,
             };
-            let moved = moved.map_err(super::advise)?;
+            let moved = match moved {
+                Ok(moved) => moved,
+                Err(error) => return Err(explained(&admin, &group, error).await),
+            };
             let rows: Vec<_> = moved
                 .into_iter()
                 .map(|(topic, partition, offset)| MovedRow { topic: topic.to_string(), partition, offset })
@@ -345,7 +392,9 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             }
         }
         Command::Delete { group } => {
-            admin.delete_group(&group).await.map_err(super::advise)?;
+            if let Err(error) = admin.delete_group(&group).await {
+                return Err(explained(&admin, &group, error).await);
+            }
             context
                 .output
                 .value(&serde_json::json!({ "deleted": group.as_str() }), || format!("group {group} is gone"))?;

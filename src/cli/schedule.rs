@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{
     client::{Admin, Client, Delivery},
-    types::{SCHEDULE_HEADER, TopicName},
+    types::{Position, SCHEDULE_HEADER, TopicName},
 };
 use jiff::Timestamp;
 use serde::Serialize;
@@ -78,22 +78,45 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     done
 }
 
+/// The topic's schedule, if it has one: looking makes none.
+async fn schedule_of(admin: &Admin, topic: &TopicName) -> anyhow::Result<Option<TopicName>> {
+    admin.describe_topic(topic).await.map_err(super::advise)?;
+    let name = format!("{topic}.later");
+    if admin.topics().await.map_err(super::advise)?.iter().all(|known| known.name.as_str() != name) {
+        return Ok(None);
+    }
+    admin.ensure_schedule(topic).await.map(Some).map_err(super::advise)
+}
+
 async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Result<ExitCode> {
     let admin = client.admin();
     match command {
         Command::List { topic } => {
-            let schedule = admin.ensure_schedule(&topic).await.map_err(super::advise)?;
-            let mut waiting = client.browse(&Admin::schedule_group(), &schedule).await.map_err(super::advise)?;
             let mut rows: Vec<Scheduled> = Vec::new();
-            while let Some(records) = waiting.next().await.map_err(super::advise)? {
-                rows.extend(records.iter().map(Scheduled::from));
+            if let Some(schedule) = schedule_of(&admin, &topic).await? {
+                let mut waiting = client.browse(&Admin::schedule_group(), &schedule).await.map_err(super::advise)?;
+                while let Some(records) = waiting.next().await.map_err(super::advise)? {
+                    rows.extend(records.iter().map(Scheduled::from));
+                }
             }
-            rows.sort_by(|a, b| a.at.cmp(&b.at));
+            rows.sort_by_cached_key(|row| row.at.parse::<Timestamp>().ok());
             context.output.rows(&rows, "nothing is scheduled: `highwater produce TOPIC --delay 30s` does that")?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Cancel { topic, ids } => {
-            let schedule = admin.ensure_schedule(&topic).await.map_err(super::advise)?;
+            let Some(schedule) = schedule_of(&admin, &topic).await? else {
+                anyhow::bail!("nothing is scheduled for topic {topic}");
+            };
+            // A partition whose leader is away has no known end, and must not fail the others.
+            let ends = admin.list_known_offsets(&schedule, Position::Latest).await.map_err(super::advise)?;
+            let partitions = admin.describe_topic(&schedule).await.map_err(super::advise)?.partitions.len();
+            for (partition, offset) in &ids {
+                let exists = (*partition as usize) < partitions && ends.get(partition).is_none_or(|end| offset < end);
+                anyhow::ensure!(
+                    exists,
+                    "there is no id {partition}:{offset}, so nothing was cancelled; see `highwater schedule list {topic}`"
+                );
+            }
             let (mut cancelled, mut late) = (Vec::new(), Vec::new());
             for (partition, offset) in ids {
                 let is_cancelled = admin.cancel(&schedule, partition, offset).await.map_err(super::advise)?;

@@ -62,14 +62,14 @@ pub(super) enum Command {
         /// back); may be given many times
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, String)>,
-        /// Back to the default; may be given many times
+        /// Back to the default; queue.GROUP removes that queue; may be given many times
         #[arg(long = "unset", value_name = "NAME")]
         unset: Vec<String>,
         /// So many partitions in all; there are never fewer than before
         #[arg(long, default_value_t = 0)]
         partitions: u32,
     },
-    /// Remove a topic with all its records
+    /// Remove a topic with all its records, its work queues and its schedule; dead-letter topics stay
     #[command(alias = "rm")]
     Delete {
         /// Its name
@@ -282,6 +282,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             say_times(context, &settings);
         }
         Command::Delete { topic } => {
+            let before = admin.topics().await.map_err(super::advise)?;
             admin.delete_topic(&topic).await.map_err(|error| match error.code() {
                 Some(Code::UnknownTopic) => {
                     anyhow::anyhow!("there is no topic {topic} (`highwater topic list` has all names)")
@@ -291,18 +292,36 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             context
                 .output
                 .value(&serde_json::json!({ "deleted": topic.as_str() }), || format!("topic {topic} is gone"))?;
-            for other in admin.topics().await.unwrap_or_default() {
-                let rest = other.name.as_str().strip_prefix(&format!("{topic}."));
-                if rest.is_some_and(|rest| rest == "later" || rest.ends_with(".dead")) {
-                    output::tell(format!(
-                        "topic {} stays, and a new {topic} would get its scheduled or dead records",
-                        other.name
-                    ));
-                }
-            }
+            left_behind(&before, &topic).into_iter().for_each(output::tell);
         }
     }
     Ok(())
+}
+
+/// The queues among a topic's settings.
+pub(super) fn queues_in(topic: &TopicMetadata) -> impl Iterator<Item = (GroupName, QueueSpec)> {
+    topic.settings.iter().filter_map(|(name, queue)| {
+        Some((name.strip_prefix(QUEUE_SETTING)?.parse::<GroupName>().ok()?, queue.parse::<QueueSpec>().ok()?))
+    })
+}
+
+/// Says what became of the schedule and the dead-letter topics of a deleted topic, given all topics as they were before.
+fn left_behind(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
+    let own = before.iter().filter(|known| known.name == *topic).flat_map(queues_in);
+    let own = own.filter(|(_, queue)| queue.mode != QueueMode::Schedule);
+    let dead: Vec<_> = own.filter_map(|(group, queue)| queue.dead_letter_of(topic, &group).ok()).collect();
+    let (schedule, mut said) = (format!("{topic}.later"), Vec::new());
+    for other in before {
+        let name = &other.name;
+        if dead.contains(name) {
+            said.push(format!(
+                "its dead records stay in topic {name}, and a new {topic} with the same queue would list them"
+            ));
+        } else if name.as_str() == schedule && queues_in(other).any(|(_, queue)| queue.mode == QueueMode::Schedule) {
+            said.push(format!("its schedule {name} is gone too, with the records that waited there"));
+        }
+    }
+    said
 }
 
 /// Changes the limits of a queue that are named, and keeps the others; `NAME=` brings back a default.

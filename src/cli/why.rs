@@ -6,7 +6,7 @@ use super::{
     output::{self, Row},
 };
 use crate::{
-    client::{Client, GroupKind, RecordState, Stage},
+    client::{Client, Delivery, GroupKind, QueuePartition, RecordState, Stage},
     types::{GroupName, Position, TopicName},
 };
 use jiff::{SignedDuration, Timestamp};
@@ -79,10 +79,8 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<Life>> {
     let described = admin.describe_topic(topic).await.map_err(super::advise)?;
     let groups = described.settings.iter().filter_map(|(name, _)| name.strip_prefix(crate::types::QUEUE_SETTING));
     for group in groups.filter_map(|group| group.parse::<GroupName>().ok()) {
-        let states = admin.describe_queue(&group, std::slice::from_ref(topic), Some(*offset)).await;
-        let states = states.map_err(super::advise)?;
-        let state = states.into_iter().find(|state| state.partition == *partition).and_then(|it| it.state.record);
-        lives.push(in_queue(client, record, group, state.unwrap_or_default()).await?);
+        let queue = state_of(client, record, &group).await?;
+        lives.push(in_queue(client, record, group, queue).await?);
     }
     for group in admin.groups().await.map_err(super::advise)?.groups {
         let committed = admin.committed(&group.group, topic).await.unwrap_or_default();
@@ -97,43 +95,62 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<Life>> {
     Ok(lives)
 }
 
-async fn in_queue(client: &Client, record: &Place, group: GroupName, state: RecordState) -> anyhow::Result<Life> {
-    let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = state;
+/// How a queue stands in the record's partition, and with the record.
+async fn state_of(client: &Client, record: &Place, group: &GroupName) -> anyhow::Result<QueuePartition> {
+    let Place { topic, partition, offset } = record;
+    let states = client.admin().describe_queue(group, std::slice::from_ref(topic), Some(*offset)).await;
+    let found = states.map_err(super::advise)?.into_iter().find(|state| state.partition == *partition);
+    found.map(|found| found.state).ok_or_else(|| anyhow::anyhow!("topic {topic} has no partition {partition}"))
+}
+
+async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: QueuePartition) -> anyhow::Result<Life> {
+    let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = queue.record.unwrap_or_default();
     let last = || format!("last {}: {reason}", ago(last_ms));
     let life = |state, attempts, said| Life { group: group.to_string(), kind: "queue", state, attempts, said };
+    let settled = || life("settled", 0, "a worker was done with it, or it expired or was purged".into());
     Ok(match stage {
         Stage::Unborn => life("not there yet", 0, String::new()),
         Stage::Fresh => match behind {
             Some(head) => life("waiting", 0, format!("its key is at {}/{}:{head}", record.topic, record.partition)),
-            None => life("waiting", 0, "no worker had it yet".into()),
+            None => life("waiting", 0, "it waits for a worker".into()),
         },
         Stage::Leased if attempts > 0 => life("at work", attempts, last()),
         Stage::Leased => life("at work", 0, "a worker has it for the first time".into()),
         Stage::Failed => life("failed", attempts, format!("{}; it is given again {}", last(), ago(not_before_ms))),
         Stage::Dying => life("dead", attempts, format!("{}; on its way to the dead letters", last())),
+        // Letters that name this record are then of an earlier topic or queue with the same name.
+        Stage::Settled if queue.dead == 0 => settled(),
         Stage::Settled => match dead(client, record, &group).await? {
-            Some(letter) => {
-                let said = format!("{}; see `highwater dlq list {} -g {group}`", letter.reason, record.topic);
-                life("dead", letter.attempts, said)
+            Some(dead) => {
+                let letter = Letter::from(&dead);
+                let place = Place { topic: dead.topic, partition: dead.partition, offset: dead.offset };
+                // A dead-letter topic that a person made may have no such queue.
+                let listed = state_of(client, &place, &dlq::DLQ.parse()?).await.ok().and_then(|list| list.record);
+                let then = match listed.map(|listed| listed.stage) {
+                    Some(Stage::Settled) => "it was replayed or purged since".to_owned(),
+                    _ => format!("see `highwater dlq list {} -g {group}`", record.topic),
+                };
+                life("dead", letter.attempts, format!("{}; {then}", letter.reason))
             }
-            None => life("settled", 0, "a worker was done with it, or it expired or was purged".into()),
+            None => settled(),
         },
     })
 }
 
-/// The dead letter of a record, also one that was replayed or purged.
-async fn dead(client: &Client, record: &Place, group: &GroupName) -> anyhow::Result<Option<Letter>> {
+/// The newest dead letter of a record, also one that was replayed or purged.
+async fn dead(client: &Client, record: &Place, group: &GroupName) -> anyhow::Result<Option<Delivery>> {
     let Some(dead) = dlq::topic_of(client, &record.topic, group).await? else { return Ok(None) };
     let from = format!("{}/{}:{}", record.topic, record.partition, record.offset);
     let mut all = client.read_all(&dead).await.map_err(super::advise)?;
+    let is_meant = |dead: &Delivery| {
+        let letter = Letter::from(dead);
+        letter.is_of(&from) && letter.is_from(&record.topic, group)
+    };
+    let mut newest = None;
     while let Some(records) = all.next().await.map_err(super::advise)? {
-        if let Some(letter) =
-            records.iter().map(Letter::from).find(|letter| letter.is_of(&from) && letter.is_from(&record.topic, group))
-        {
-            return Ok(Some(letter));
-        }
+        newest = records.into_iter().rfind(is_meant).or(newest);
     }
-    Ok(None)
+    Ok(newest)
 }
 
 /// `3 s ago`, `in 5 min`.

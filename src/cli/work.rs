@@ -43,12 +43,15 @@ const GIVE_BACK: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// How often a worker without `--drain` looks whether the queue is held up.
 const LOOK_SELDOM: Duration = Duration::from_secs(10);
+/// Looks in a row that find dead records waiting before that is told: a new dead-letter topic needs a moment for its election.
+const LOOKS_STUCK: u64 = 5;
 
 /// What to work on, and with what.
 #[derive(clap::Args)]
 #[command(
     after_help = "The record's value is the command's stdin. In its environment are HIGHWATER_KEY, HIGHWATER_ATTEMPT, HIGHWATER_TOPIC, \
-HIGHWATER_PARTITION, HIGHWATER_OFFSET, HIGHWATER_TIMESTAMP, HIGHWATER_GROUP, and each header as HIGHWATER_HEADER_NAME.\n\n\
+HIGHWATER_PARTITION, HIGHWATER_OFFSET, HIGHWATER_TIMESTAMP, HIGHWATER_GROUP, and each header as HIGHWATER_HEADER_NAME. \
+HIGHWATER_KEY is the record's key there; the file of --key is HIGHWATER_CLIENT_KEY.\n\n\
 Exit code 0: the record is done. 65: it can never be done, and goes to the dead letters. Any other: it is given again after the \
 queue's pause, until its attempts are used up."
 )]
@@ -98,6 +101,8 @@ enum Ended {
     Exited(ExitStatus, String),
     /// The record belongs to another worker by now.
     Lost,
+    /// The user ended it.
+    Interrupted,
     /// It could not start with this record.
     TooLarge,
 }
@@ -228,12 +233,16 @@ impl Task<'_> {
     /// Tells what holds up the queue where no worker can help. Ends only with `--drain`, when nothing is left.
     async fn drained(&self, client: &Client) -> anyhow::Result<()> {
         let (Args { group, topic, drain, .. }, admin, mut said) = (self.args, client.admin(), None::<String>);
+        let mut looks_stuck = 0;
         loop {
             let trouble = match admin.describe_queue(group, std::slice::from_ref(topic), None).await {
                 Ok(states) if *drain && states.iter().all(|partition| partition.state.unsettled == 0) => return Ok(()),
                 Ok(states) => {
                     let stuck = states.into_iter().map(|partition| partition.state.stuck).find(|why| !why.is_empty());
-                    stuck.map(|why| format!("dead records wait: {why}"))
+                    looks_stuck = if stuck.is_some() { looks_stuck + 1 } else { 0 };
+                    stuck
+                        .filter(|_| looks_stuck >= LOOKS_STUCK || said.is_some())
+                        .map(|why| format!("dead records wait: {why}"))
                 }
                 Err(error) if *drain && matches!(error.reaction(), Reaction::Reject | Reaction::Stop) => {
                     return Err(super::advise(error));
@@ -247,7 +256,8 @@ impl Task<'_> {
                 self.bar.suspend(|| output::tell("the queue goes on".to_owned()));
             }
             said = trouble;
-            tokio::time::sleep(if *drain { LOOK_EVERY } else { LOOK_SELDOM }).await;
+            let is_in_doubt = (1..LOOKS_STUCK).contains(&looks_stuck);
+            tokio::time::sleep(if *drain || is_in_doubt { LOOK_EVERY } else { LOOK_SELDOM }).await;
         }
     }
 
@@ -267,6 +277,7 @@ impl Task<'_> {
             Ended::Lost => {
                 say(format!("{place}: another worker has it by now, as the cluster was not reached for too long"))
             }
+            Ended::Interrupted => say(format!("{place}: its command was ended; it is given again")),
             Ended::TooLarge => {
                 tally.dead += 1;
                 say(format!("{place}: {TOO_LARGE}; to the dead letters"));
@@ -313,11 +324,11 @@ impl Task<'_> {
             }
             () = killed.notified() => {
                 end(&mut child, &mut ends).await;
-                return Ok((record, Ended::Lost, job.give_back().await));
+                return Ok((record, Ended::Interrupted, job.give_back().await));
             }
         };
         let told = match &ended {
-            Ended::Lost | Ended::TooLarge => Ok(()),
+            Ended::Lost | Ended::Interrupted | Ended::TooLarge => Ok(()),
             Ended::Exited(status, _) if status.success() => job.done().await,
             Ended::Exited(status, last) if status.code() == Some(HOPELESS) => {
                 job.fail(Failure::dead(reason(*status, last))).await

@@ -30,6 +30,7 @@ mod notices;
 mod operating;
 mod overload;
 mod parked;
+mod queues;
 mod quick_start;
 mod repair;
 mod retention;

@@ -160,7 +160,7 @@ pub struct OfGroup {
 /// Stands for all topics that metrics do not name: no topic can be called so.
 pub const OTHERS: &str = "(others)";
 
-/// One of the byte pools.
+/// Metric label that names a byte pool.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Pool {
     /// `produce`, `response` and `control` refuse when they are full; `tail` and `cache` drop what is oldest.

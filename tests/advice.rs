@@ -138,7 +138,7 @@ fn opening_a_group() -> Vec<group::OpenError> {
     ]
 }
 
-/// Who leads.
+/// Returns a leader hint.
 fn hint() -> Option<(ReplicaId, raft::NodeId)> {
     Some((ReplicaId(65_536), raft::NodeId(2)))
 }

@@ -1,4 +1,4 @@
-//! What replicated machines leave on disk, byte for byte: their commands and their checkpoints. A difference here is a new
+//! Stored formats of the replicated machines, byte for byte: their commands and their checkpoints. A difference here is a new
 //! format: raise the machine's version, or add a field that older releases skip and remove the file.
 //!
 //! `HIGHWATER_GOLDEN=write` writes files that are missing.
@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use highwater::{
     batch::{Builder, Compression, Producer},
-    consumer_group::machine as home,
+    consumer_group::machine as coordinator,
     controller::machine as controller,
     partition::machine as partition,
     types::{Generation, NodeId, Position, ProducerId, QueueMode, TopicId, TopicPartition},
@@ -118,7 +118,7 @@ fn partition_machine() {
     check::<partition::PartitionMachine>("partition-queues", version, "", &elsewhere, &commands);
 }
 
-/// What came with work queues.
+/// Command kinds of work queues.
 const QUEUES: [u8; 4] = [partition::ATTACH, partition::DETACH, partition::STEPS, partition::BURY_BY];
 
 #[test]
@@ -199,42 +199,42 @@ fn controller_machine() {
 }
 
 #[test]
-fn home_machine() {
-    use home::Command as C;
+fn coordinator_machine() {
+    use coordinator::Command as C;
     let (orders, gone) = (TopicId([1; 16]), TopicId([2; 16]));
     let at = |partition| TopicPartition { topic: orders, partition };
     let group = |name: &str| name.parse().unwrap();
     let member = |name: &str| name.parse().unwrap();
-    let facts = |name: &str, partitions| home::TopicFacts { name: name.parse().unwrap(), partitions };
+    let facts = |name: &str, partitions| coordinator::TopicFacts { name: name.parse().unwrap(), partitions };
     let join = |who: Option<&str>, start| {
-        C::Join(home::Join {
+        C::Join(coordinator::Join {
             group: group("billing"),
             member: who.map(member),
             topics: vec!["orders".parse().unwrap()],
             session_ms: 6_000,
-            kind: home::Kind::Offset,
+            kind: coordinator::Kind::Offset,
             start,
         })
     };
     let report = |who: &str, generation, owned: &[(u32, u64)]| {
         let owned = owned.iter().map(|(partition, delivered)| (at(*partition), *delivered)).collect();
         let generation = Generation(generation);
-        C::Reconciled(home::Reconciled { group: group("billing"), member: member(who), generation, owned })
+        C::Reconciled(coordinator::Reconciled { group: group("billing"), member: member(who), generation, owned })
     };
-    let offset = |partition, offset| home::CommitOffset {
+    let offset = |partition, offset| coordinator::CommitOffset {
         partition: at(partition),
         offset,
         leader_epoch: 4,
         metadata: "by hand".into(),
     };
     let commands = [
-        C::TopicsChanged(home::TopicsChanged {
+        C::TopicsChanged(coordinator::TopicsChanged {
             version: 3,
             set: vec![(orders, facts("orders", 3)), (gone, facts("gone", 1))],
             gone: Vec::new(),
         }),
         join(Some("one"), Some(Position::Earliest)),
-        C::Start(home::Start {
+        C::Start(coordinator::Start {
             group: group("billing"),
             member: member("one"),
             generation: Generation(1),
@@ -242,7 +242,7 @@ fn home_machine() {
         }),
         join(Some("two"), None),
         report("one", 2, &[(0, 7), (1, 9)]),
-        C::Commit(home::Commit {
+        C::Commit(coordinator::Commit {
             group: group("billing"),
             member: Some(member("one")),
             generation: Generation(3),
@@ -250,30 +250,36 @@ fn home_machine() {
             offsets: vec![offset(0, 6)],
         }),
         join(Some("three"), None),
-        C::Expire(home::Expire { group: group("billing"), member: member("three"), session: 3 }),
-        C::Leave(home::Leave { group: group("billing"), member: member("two") }),
+        C::Expire(coordinator::Expire { group: group("billing"), member: member("three"), session: 3 }),
+        C::Leave(coordinator::Leave { group: group("billing"), member: member("two") }),
         join(None, None),
-        C::Commit(home::Commit {
+        C::Commit(coordinator::Commit {
             group: group("audit"),
             member: None,
             generation: Generation(0),
             n: 0,
             offsets: vec![offset(2, 70)],
         }),
-        C::Reset(home::Reset { group: group("audit"), offsets: vec![offset(2, 60)] }),
-        C::Commit(home::Commit {
+        C::Reset(coordinator::Reset { group: group("audit"), offsets: vec![offset(2, 60)] }),
+        C::Commit(coordinator::Commit {
             group: group("brief"),
             member: None,
             generation: Generation(0),
             n: 0,
             offsets: vec![offset(0, 1)],
         }),
-        C::Delete(home::Delete { group: group("brief") }),
-        C::TopicsChanged(home::TopicsChanged { version: 4, set: Vec::new(), gone: vec![gone] }),
+        C::Delete(coordinator::Delete { group: group("brief") }),
+        C::TopicsChanged(coordinator::TopicsChanged { version: 4, set: Vec::new(), gone: vec![gone] }),
     ];
     let commands = commands.iter().map(C::encode).collect::<Vec<_>>();
-    check::<home::CoordinatorMachine>("home", home::CHECKPOINT_VERSION, "-idle", &[home::DELETE_OFFSETS], &commands);
-    let mut machine = home::CoordinatorMachine::default();
+    check::<coordinator::CoordinatorMachine>(
+        "home",
+        coordinator::CHECKPOINT_VERSION,
+        "-idle",
+        &[coordinator::DELETE_OFFSETS],
+        &commands,
+    );
+    let mut machine = coordinator::CoordinatorMachine::default();
     machine.restore(&golden_bytes("machines/home-checkpoint-v2.hex").into()).unwrap();
     let idle = machine.groups().values().filter_map(|group| group.idle_since_ms());
     assert_eq!(idle.collect::<Vec<_>>(), [0], "nobody knows since when");

@@ -37,7 +37,7 @@ const SECONDS_MAX: u64 = 30;
 /// Wall-time limit of one run, since no poll budget catches an endless loop within one poll. The longest runs take a few seconds.
 const RUN_MAX: Duration = Duration::from_secs(60);
 
-/// What is asked of the controls.
+/// Arguments of the `controls` command.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Args {
     /// Only these

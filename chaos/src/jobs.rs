@@ -13,11 +13,11 @@ use std::{rc::Rc, time::Duration};
 const PARTITIONS: u32 = 2;
 /// Jobs of one key wait for each other, where the mode says so.
 const KEYS: u64 = 11;
-/// One of so many jobs always fails.
+/// Every n-th job always fails.
 const HOPELESS: u64 = 5;
-/// One of so many jobs is scheduled.
+/// Every n-th job is scheduled.
 const SCHEDULED: u64 = 3;
-/// One of so many attempts outlasts an election.
+/// Attempts outlast an election with a chance of one in this number.
 const LONG: u64 = 60;
 /// Jobs that a worker has at a time.
 const CREDIT: usize = 3;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 /// Seeds of one process.
 pub const BLOCK: u64 = 8;
 
-/// What is asked of a soak.
+/// Arguments of the `soak` command.
 #[derive(Clone, Debug, clap::Args)]
 #[group(id = "length", required = true, multiple = false, args = ["seeds", "minutes", "hours"])]
 pub struct Args {

@@ -40,7 +40,7 @@ pub(crate) fn told<T>(operation: Operation, answer: &Result<T, AdminError>) -> W
     let topics = !matches!(operation, Operation::Reset { .. });
     let Err(error) = answer else { return What::AdminOk { operation } };
     match (error, error.code()) {
-        // Leaders are asked for offsets before the home is asked for anything.
+        // Leaders are asked for offsets before the coordinator is asked for anything.
         (AdminError::NoLeader { .. } | AdminError::Partition { .. }, _) => {
             What::AdminFail { operation, because: Because::NotSent }
         }

@@ -56,7 +56,7 @@ fn fails(target: &Target, input: &[u8]) -> Option<String> {
     (allocated > most).then(|| format!("allocates {allocated} bytes, at most {most} are allowed"))
 }
 
-// One test: what it measures is the whole process's.
+// A single test, since allocations are measured for the whole process.
 #[test]
 fn every_input_that_was_kept_holds() {
     if std::env::var_os("HIGHWATER_CORPUS").is_some_and(|v| v == "seed") {
@@ -67,7 +67,7 @@ fn every_input_that_was_kept_holds() {
     for target in fuzz::targets() {
         let corpus = corpus(target.name);
         assert!(corpus.len() >= 4, "{}: {} inputs", target.name, corpus.len());
-        // What is loaded or made once is not an input's.
+        // A warm-up run keeps one-time allocations from counting against an input.
         (target.run)(&corpus[0].1);
         for (name, input) in corpus {
             inputs += 1;
@@ -107,7 +107,7 @@ fn seed() {
     }
 }
 
-/// What the golden files hold for a target, each with the choice that makes the body read it as it is.
+/// Returns the contents of the golden files for a target, each with the choice that makes the body read it as it is.
 fn golden(target: &str) -> Vec<Vec<u8>> {
     let root = folder().join("../../tests/golden");
     let hex = |path: &str| unhex(&fs::read_to_string(root.join(path)).unwrap());

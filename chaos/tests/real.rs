@@ -46,7 +46,7 @@ fn not_shown(why: &str) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// What to type for kills of leaders for a few seconds.
+/// Returns the command that kills leaders for a few seconds.
 fn kills(dir: &Path) -> String {
     let scenario = "about = \"kills\"\npause_s = 2\npartitions = 2\nproducers = 1\nrate = 200\n\
                     [[fault]]\ndo = \"kill\"\nwho = \"leader\"\ndown_s = 0\n";
@@ -128,7 +128,7 @@ fn what_nodes_say_of_themselves_is_judged() {
     assert!(report["faults"]["kill of a leader"].as_u64().unwrap() >= 1, "{report}");
     assert_eq!(progress(&stderr), BTreeSet::new(), "progress is for terminals");
 
-    // What administrators ask for is in the history too, around all else that clients do.
+    // Administrative requests are in the history too, around all else that clients do.
     let history = std::fs::read_to_string(dir.path().join("history.jsonl")).unwrap();
     let events: Vec<Value> = history.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let kinds = ["admin", "admin_ok", "admin_fail", "admin_info", "topics", "send", "final"];
@@ -149,7 +149,7 @@ fn a_node_that_lies_of_itself_fails_the_run() {
     let dir = tempfile::tempdir().unwrap();
     let child = with_facts(dir.path());
     let at = |life: u32, node: u32| dir.path().join(format!("nodes/facts/life-{life}-of-node-{node}.jsonl"));
-    // What node 1 says of an entry, node 2 says with another digest: that their replicas differ.
+    // Node 2 repeats node 1's report of an entry with another digest, so their replicas seem to differ.
     let mut fact = wait("an entry is applied", || {
         let text = std::fs::read_to_string(at(0, 1)).ok()?;
         text.lines().find_map(|line| serde_json::from_str(line).ok().filter(|fact: &Value| fact["fact"] == "applied"))
@@ -185,7 +185,7 @@ impl<'d> Supervised<'d> {
         chaos(&["serve", "--config", &config], dir).stdout(Stdio::null()).stderr(log).spawn().unwrap()
     }
 
-    /// What they said.
+    /// Returns the nodes' logs.
     fn logs(&self) -> String {
         (1..=3).map(|id| std::fs::read_to_string(self.dir.join(format!("node-{id}.log"))).unwrap()).collect()
     }
@@ -257,7 +257,7 @@ fn nodes_of_config_files_are_killed_and_judged() {
     assert!(stdout.contains(&format!("kill of a leader {ended}\n")), "{stdout}");
     assert_eq!(asks.block_on(left(dir.path())), (0, 0), "topics and groups that stay");
 
-    // One that is stopped leaves nothing either. However late that is, it has not killed or ended by then.
+    // An interrupted run leaves nothing either. However late that is, it has not killed or ended by then.
     let kills = ["run", "--cluster", "config/node-2.toml", "--kill", "leader", "--every", "200s", "--for", "400s"];
     let mut storm = chaos(&[&kills[..], &load].concat(), dir.path()).spawn().unwrap();
     wait("a run has its group", || (asks.block_on(left(dir.path())) == (1, 1)).then_some(()));

@@ -35,7 +35,7 @@ fn the_same_seed_gives_the_same_history_in_two_processes() {
     assert_eq!(BTreeSet::from(hashes).len(), runs.len(), "the seed and the world decide");
 }
 
-/// What a script reaches.
+/// Runs a script and returns the counts of the states it reached.
 fn reached(steps: &[&str]) -> sim::Sums {
     let steps = steps.iter().map(|step| serde_json::from_str::<Step>(step).unwrap()).collect();
     let options = Options { nodes: 3, seconds: 3, script: Some(Rc::new(steps)), ..Options::new(1) };

@@ -1,4 +1,4 @@
-//! What a new user would do: a cluster by `highwater dev`, lines piped in, two groups out, nodes killed by `highwater chaos`
+//! A new user's session: a cluster by `highwater dev`, lines piped in, two groups out, nodes killed by `highwater chaos`
 //! meanwhile, everything stopped and started again.
 //!
 //! Needs the `highwater` program beside `highwater-chaos`, so it runs by name:
@@ -22,7 +22,7 @@ use std::{
 
 const LINES: usize = 20_000;
 
-struct PeerServer {
+struct Terminal {
     dir: tempfile::TempDir,
     highwater: PathBuf,
     port: u16,
@@ -55,7 +55,7 @@ struct Seen {
     unsaid: usize,
 }
 
-impl PeerServer {
+impl Terminal {
     fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new(&self.highwater);
         command.args(words).current_dir(self.dir.path());
@@ -114,18 +114,18 @@ fn groups_see_everything_over_kills_and_a_restart_of_all() {
     let chaos = Path::new(env!("CARGO_BIN_EXE_highwater-chaos"));
     let highwater = chaos.with_file_name("highwater");
     assert!(highwater.exists(), "build it first: `cargo build --release` makes {}", highwater.display());
-    let desk = PeerServer { dir: tempfile::tempdir().unwrap(), highwater, port: free_ports() };
-    let dev = desk.dev();
-    desk.types(&["topic", "create", "lines", "--partitions", "12"]);
+    let terminal = Terminal { dir: tempfile::tempdir().unwrap(), highwater, port: free_ports() };
+    let dev = terminal.dev();
+    terminal.types(&["topic", "create", "lines", "--partitions", "12"]);
     let (a, b) = (Arc::<Mutex<Seen>>::default(), Arc::<Mutex<Seen>>::default());
-    let members = [desk.member("a", &a), desk.member("a", &a), desk.member("b", &b)];
-    desk.produce(0..LINES);
+    let members = [terminal.member("a", &a), terminal.member("a", &a), terminal.member("b", &b)];
+    terminal.produce(0..LINES);
     // Kills under a load of its own, while these groups go on.
     let args = ["chaos", "--kill", "leader", "--every", "5s", "--for", "25s", "--json"];
     let told = std::thread::scope(|scope| {
-        let storm = scope.spawn(|| desk.types(&args));
+        let storm = scope.spawn(|| terminal.types(&args));
         for part in 1..5 {
-            desk.produce(part * LINES..(part + 1) * LINES);
+            terminal.produce(part * LINES..(part + 1) * LINES);
             sleep(Duration::from_secs(4));
         }
         storm.join().unwrap()
@@ -135,7 +135,7 @@ fn groups_see_everything_over_kills_and_a_restart_of_all() {
     let kills: u64 = told["faults"].as_object().unwrap().values().filter_map(serde_json::Value::as_u64).sum();
     assert!(kills >= 3, "{told}");
     assert!(told["failovers"].as_u64().unwrap() > 0 && told["acked"].as_u64() == told["read"].as_u64(), "{told}");
-    assert!(desk.dir.path().join("highwater-chaos.html").exists());
+    assert!(terminal.dir.path().join("highwater-chaos.html").exists());
     let has = |seen: &Mutex<Seen>, count| (seen.lock().unwrap().values.len() >= count).then_some(());
     for seen in [&a, &b] {
         wait("the group has everything", || has(seen, 5 * LINES));
@@ -145,9 +145,9 @@ fn groups_see_everything_over_kills_and_a_restart_of_all() {
     // Everything stops, and starts: each group goes on from where it was, and is given nothing twice.
     let again = [&a, &b].map(|seen| seen.lock().unwrap().again);
     dev.interrupt();
-    let dev = desk.dev();
-    desk.produce(5 * LINES..6 * LINES);
-    let members = [desk.member("a", &a), desk.member("a", &a), desk.member("b", &b)];
+    let dev = terminal.dev();
+    terminal.produce(5 * LINES..6 * LINES);
+    let members = [terminal.member("a", &a), terminal.member("a", &a), terminal.member("b", &b)];
     for ((name, seen), again) in [("a", &a), ("b", &b)].into_iter().zip(again) {
         wait("the group has the rest", || has(seen, 6 * LINES));
         let seen = seen.lock().unwrap();

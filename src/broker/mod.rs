@@ -57,7 +57,7 @@ pub struct Broker {
     pub(super) partitions: Partitions,
     pub(super) controller: Controller,
     pub(super) groups: Groups,
-    /// Requests to other nodes; knows which of them live.
+    /// Client for requests to other nodes; also tells which nodes are alive.
     pub(super) peer_client: Arc<dyn PeerClient>,
     /// Byte pool for answers.
     pub(super) responses: BytePool,

@@ -168,7 +168,7 @@ impl Broker {
     }
 }
 
-/// Counts a waiting client until it is dropped.
+/// Guard that counts a client as waiting for a metadata change, until the guard is dropped.
 struct Waiting(Arc<AtomicU32>);
 
 impl Waiting {

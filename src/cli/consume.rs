@@ -33,7 +33,7 @@ use std::{
 use tokio::time::Instant;
 use unseen::Unseen;
 
-/// What to read, and how to print it.
+/// Arguments of `consume`: the records to read, and their output format.
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// The topic
@@ -266,7 +266,7 @@ impl<'a> Reader<'a> {
                 printed = &mut printing => (Some(printed), None),
                 code = signals.next() => (tokio::time::timeout(PATIENCE, printing).await.ok(), Some(code)),
             };
-            // Whose reader is gone, or stands still, got nothing of these.
+            // Records count as consumed only if printed: the reader of stdout may be gone or stalled.
             let consumed = if matches!(printed, Some(Ok(()))) { &records[..] } else { &[] };
             for record in consumed {
                 if left.get(&record.partition).is_some_and(|end| record.offset + 1 >= *end) {
@@ -277,7 +277,7 @@ impl<'a> Reader<'a> {
             self.bar.inc(consumed.len() as u64);
             self.quiet.since.set(Some(clock::now()));
             if args.group.is_some() {
-                // What was not printed was not consumed: the group goes on behind the last line.
+                // Unprinted records were not consumed: the group goes on behind the last line.
                 for first in firsts(records[consumed.len()..].iter().chain(&unwanted)) {
                     let from = Position::Offset(first.offset);
                     consumer.seek(&args.topic, first.partition, from).map_err(super::advise)?;

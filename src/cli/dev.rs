@@ -192,7 +192,7 @@ fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
     let next_to_each_other = |first: u16| first.checked_add(args.nodes).map(|end| (first..end).collect::<Vec<_>>());
     let ports = match (args.kafka_port, args.port) {
         (Some(first), _) => next_to_each_other(first),
-        // Whoever says where the cluster is to be may have another one.
+        // An explicit port suggests a second cluster on this machine, so the Kafka ports derive from it.
         (None, Some(port)) => (0..args.nodes).map(|node| port.checked_add(4 + node * limits::PORT_STEP)).collect(),
         (None, None) => {
             // Where Kafka itself runs, this cluster takes other ports and says so.

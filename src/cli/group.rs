@@ -266,7 +266,7 @@ pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeM
     let topics: BTreeSet<_> = details.partitions.iter().filter_map(|p| p.topic.parse::<TopicName>().ok()).collect();
     let mut starts = BTreeMap::new();
     for topic in topics {
-        // What is not known now is not said.
+        // Log starts that are not known now are left out.
         let known = admin.list_known_offsets(&topic, Position::Earliest).await.unwrap_or_default();
         starts.extend(known.into_iter().map(|(partition, start)| ((topic.to_string(), partition), start)));
     }

@@ -20,7 +20,7 @@ pub(super) fn start(default: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
     let colour = has_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(colour);
-    // What cannot be written cannot be complained of there either: that would be a panic.
+    // A failed log write cannot be reported on the same stream: that would panic.
     let logs = logs.log_internal_errors(false);
     let _ = logs.with_writer(|| Lines { out: io::stderr().lock(), missing: &MISSING }).try_init();
 }

@@ -208,7 +208,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
 pub(crate) fn advise(error: impl Advice + std::error::Error) -> anyhow::Error {
     match (error.to_string(), error.advice()) {
         (text, _) if text.contains("; ") => anyhow::anyhow!(text),
-        // One pair of brackets in another is hard to read.
+        // Nested brackets are hard to read.
         (text, advice) if advice.contains('(') => anyhow::anyhow!("{text}; {advice}"),
         (text, advice) => anyhow::anyhow!("{text} ({advice})"),
     }

@@ -31,7 +31,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// What to send, and how.
+/// Arguments of `produce`: the input, and how it is sent.
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// The topic
@@ -187,7 +187,7 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
         biased;
         code = signals.next() => Some(code),
         is_settled = told_beside(&bar, slow, load.settle(stopped.map(|_| PATIENCE))) => if is_settled { None } else { stopped },
-        // What lingers goes out now; each failure shows in its receipt.
+        // Lingering batches go out now; each failure shows in its receipt.
         () = async { let _ = producer.close().await; std::future::pending().await } => None,
     };
     load.settle_known();
@@ -292,7 +292,7 @@ impl Load {
                         Err(error @ (SendError::Record(_) | SendError::TooLarge { .. })) => {
                             self.fail(self.lines, &super::advise(error).to_string());
                         }
-                        // What was taken before it is on its way, and is waited for as ever.
+                        // Records accepted before this error are in flight, and are still awaited.
                         Err(error) => return Err(super::advise(error)),
                     },
                     Ok(None) => {}

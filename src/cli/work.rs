@@ -46,7 +46,7 @@ const LOOK_SELDOM: Duration = Duration::from_secs(10);
 /// Looks in a row that find dead records waiting before that is told: a new dead-letter topic needs a moment for its election.
 const LOOKS_STUCK: u64 = 5;
 
-/// What to work on, and with what.
+/// Arguments of `work`: the queue, and the command to run for each record.
 #[derive(clap::Args)]
 #[command(
     after_help = "The record's value is the command's stdin. In its environment are HIGHWATER_KEY, HIGHWATER_ATTEMPT, HIGHWATER_TOPIC, \
@@ -359,7 +359,7 @@ impl Task<'_> {
                 command.env(name, OsStr::from_bytes(value));
             }
         }
-        // What it prints would go through the progress line.
+        // The command's output would garble the progress line on a terminal.
         let stdout = if io::stdout().is_terminal() { Stdio::piped() } else { Stdio::inherit() };
         // A process group of its own: Ctrl-C ends the worker when the command is done.
         command.process_group(0).stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
@@ -380,7 +380,7 @@ impl Task<'_> {
         let status = {
             let fed = async {
                 if let Some(mut stdin) = stdin {
-                    // Who reads nothing needs nothing.
+                    // A command need not read its stdin, so write errors are ignored.
                     let _ = stdin.write_all(record.value.as_deref().unwrap_or_default()).await;
                 }
             };

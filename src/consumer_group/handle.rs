@@ -1,4 +1,4 @@
-//! Consumer groups as sessions see them: wire in, wire out, at the node that is the group's coordinator.
+//! Consumer groups as the broker sees them: requests in, answers out, at the node that is the group's coordinator.
 
 use super::{
     actor::{CoordinatorLogic, Request},

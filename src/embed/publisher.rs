@@ -147,7 +147,7 @@ impl Handler<Publish> for Publisher {
     type Result = ResponseFuture<Result<Acked, PublishError>>;
 
     fn handle(&mut self, Publish(record): Publish, _: &mut Context<Self>) -> Self::Result {
-        // One that is larger than all that may wait goes alone.
+        // A record larger than the whole budget takes all of it and goes alone.
         let bytes = u32::try_from(record.cost().min(WAITING_BYTES_MAX)).unwrap_or(u32::MAX);
         let Ok(permit) = self.room.clone().try_acquire_many_owned(bytes) else {
             return Box::pin(std::future::ready(Err(PublishError::Full { bytes_max: WAITING_BYTES_MAX })));

@@ -53,12 +53,12 @@ use tokio::{
 };
 
 /// A Raft of one, that commits what it is told at once.
-struct Solo {
+struct SingleVoter {
     replica_handle: ReplicaHandle,
     index: AtomicU64,
 }
 
-impl Consensus for Solo {
+impl Consensus for SingleVoter {
     fn propose(&self, proposal: u64, term: u64, payload: Payload) {
         let index = self.index.fetch_add(1, Ordering::Relaxed) + 1;
         let owner = self.replica_handle.owner();
@@ -75,7 +75,7 @@ impl Consensus for Solo {
 }
 
 async fn host(replica_handle: &ReplicaHandle) {
-    replica_handle.opened(Arc::new(Solo { replica_handle: replica_handle.clone(), index: AtomicU64::new(0) }));
+    replica_handle.opened(Arc::new(SingleVoter { replica_handle: replica_handle.clone(), index: AtomicU64::new(0) }));
     let (done, restored) = oneshot::channel();
     replica_handle.owner().event(Event::Restore { machine: Bytes::new(), offset: 0, last: Default::default(), done });
     restored.await.unwrap().unwrap();
@@ -111,7 +111,7 @@ struct World {
     gateway: Gateway,
     phases: Phases,
     /// Of the topic's two partitions.
-    keepers: Vec<ReplicaHandle>,
+    replica_handles: Vec<ReplicaHandle>,
     topic: TopicId,
 }
 
@@ -150,14 +150,14 @@ impl World {
             tails: TailBudget::new(4 << 20),
         };
         let partitions = Partitions::default();
-        let mut keepers = Vec::new();
+        let mut replica_handles = Vec::new();
         for partition in 0..2 {
             let at = TopicPartition { topic, partition };
             let group: GroupId = controller.metadata().group_of(at).unwrap();
             let (handle, replica_handle) = Handle::host(&around, at, ReplicaId(1), identity(group), None);
             host(&replica_handle).await;
             partitions.insert(handle);
-            keepers.push(replica_handle);
+            replica_handles.push(replica_handle);
         }
         let pools = Pools::new(&pools);
         let groups = Groups::new(Arc::new(controller.clone()), metrics.clone());
@@ -167,7 +167,7 @@ impl World {
         let phases = Phases::default();
         phases.enter(Phase::Serving);
         let gateway = Gateway::new(env, Arbiters::here(), phases.clone(), pools, broker);
-        Self { gateway, phases, keepers, topic }
+        Self { gateway, phases, replica_handles, topic }
     }
 
     /// A connection that was welcomed.
@@ -462,7 +462,7 @@ async fn whoever_waits_is_told_when_the_leader_moves() {
         let subscribe = api::Subscribe { partitions: vec![world.want(0, 0)], records: 10, bytes: 1 << 20 };
         listener.send(subscribe, None).await;
         settle().await;
-        set_role(&world.keepers[0], 2, false);
+        set_role(&world.replica_handles[0], 2, false);
         let Message::Fetched(fetched) = client.receive().await.message else { panic!("not fetched") };
         let refused = fetched.partitions[0].refused.as_ref().unwrap();
         assert_eq!((refused.code, refused.leader, refused.leader_epoch), (Code::NotLeader, Some(NodeId(2)), 2));
@@ -598,7 +598,7 @@ async fn a_node_that_shuts_down_lets_go_of_its_clients() {
         settle().await;
         world.phases.enter(Phase::Draining);
         settle().await;
-        // What it leads still is written and read.
+        // Partitions that it still leads are written and read.
         let mut producer = client.open().await;
         assert_eq!(producer.ask(world.produce(0), Some(batch(1))).await.message.kind(), Kind::Produced);
         assert_eq!(client.receive().await.message.kind(), Kind::Fetched);
@@ -672,7 +672,7 @@ async fn metadata_wait_for_news() {
         let (later, ()) = futures_util::join!(told(&mut client, news), async {
             tokio::time::sleep(Duration::from_secs(1)).await;
             assert_eq!(world.gateway.pools().control.taken(), 0, "what commits need");
-            set_role(&world.keepers[1], 2, true);
+            set_role(&world.replica_handles[1], 2, true);
         });
         assert_eq!((later.1, later.2), (2, 1_003), "with what came in the 3 ms after");
         assert_ne!(later.0, news);

@@ -125,7 +125,7 @@ impl Seeds {
         }
         let is_seed = self.cluster.seeds.iter().any(|seed| seed.id == self.node);
         if !is_seed {
-            // Whoever answers must have the same config; registering waits for one that does.
+            // Every seed that answers must have the same config; registering waits for one that does.
             self.ask_seeds().await?;
             return self.register(register).await;
         }

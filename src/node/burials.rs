@@ -180,7 +180,7 @@ impl Agenda {
             steps.push(Step { first: offset, end: offset + 1, change: Change::Reject { reason: "it was due".into() } });
         }
         if !steps.is_empty() && handle.enter(Steps { queue, steps }.command()).await.is_err() {
-            // Whoever leads then looks at all of them again.
+            // The leader, this node or a later one, scans all scheduled records again.
             self.epoch = 0;
         }
     }
@@ -199,7 +199,7 @@ impl Undertaker {
             let burying = match handle.next_dying().await {
                 Ok(Some(burying)) => burying,
                 Ok(None) => return,
-                // Whoever leads without a majority is asked again and again.
+                // A leader without a majority is retried after a pause.
                 Err(_) => return tokio::time::sleep(LOOK_EVERY).await,
             };
             match self.bury(handle, &burying).await {
@@ -276,7 +276,7 @@ impl Undertaker {
     }
 
     async fn create(&self, name: TopicName, replication_factor: u32) -> Result<(), Stuck> {
-        // What is in it goes by hand alone: `highwater dlq`.
+        // Dead letters are removed only manually, with `highwater dlq`.
         let settings = [("retention.ms", "unlimited"), (DLQ_SETTING, "")];
         let create = CreateTopic {
             name: name.clone(),

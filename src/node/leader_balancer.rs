@@ -31,7 +31,7 @@ pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, 
         let Some((hosted, placement)) = hosted.get(&one.group).zip(metadata.groups.get(&one.group)) else { continue };
         let is_voter = |replica: &&Replica| replica.node == one.to && replica.state == ReplicaState::Voter;
         let to = placement.replicas.iter().find(is_voter);
-        // Who lags behind could not take over, and the group would be without a leader until it gave up.
+        // A lagging replica could not take over, and the group would be without a leader until it gave up.
         let last = hosted.raft.log().last().map_or(0, |last| last.index);
         let progress = hosted.raft.progress().unwrap_or_default();
         let is_there =

@@ -130,7 +130,7 @@ async fn watch_offline(manager: &ReplicaManager, controller: &Controller) {
             let handle = manager.partitions().find(partition).filter(|_| raft.role().borrow().leading)?;
             Some((handle, raft))
         };
-        // What was damaged or lost is replaced, or back.
+        // These partitions are no longer offline: their damaged or lost replicas are replaced or back.
         for (handle, _) in asked.difference(&offline).filter_map(led) {
             handle.strand(false);
         }
@@ -172,7 +172,7 @@ async fn attend(
         ReplicaState::Dying => !actual.contains(&replica.id),
         ReplicaState::Voter | ReplicaState::Learner | ReplicaState::Observer => false,
     };
-    // What is not decided yet may be undone by another leader.
+    // An uncommitted membership change may be undone by another leader.
     let is_decided = hosted.raft.log().applied().is_some_and(|applied| applied.index >= role.members_at);
     if is_decided && placement.replicas.iter().any(is_news) {
         highwater_raft::observe::reached("learner swap committed");

@@ -150,7 +150,7 @@ impl Node {
         self.0.config.node.id
     }
 
-    /// What it does now.
+    /// Returns the node's lifecycle phases, which tell the current one.
     #[doc(hidden)]
     pub fn phases(&self) -> &Phases {
         &self.0.phases

@@ -273,7 +273,7 @@ impl ReplicaManager {
                 fallen.get_or_insert(FailedReplica { group, replica, why });
                 return;
             }
-            // What was said of one that is gone concerns no other.
+            // A failure report for a replica that is gone does not apply to its successor.
             let Some(hosted) = self.all().remove(&group).filter(|hosted| hosted.replica == replica) else { return };
             hosted
         };
@@ -349,7 +349,7 @@ impl ReplicaManager {
             let begun = clock::now();
             let stepped = self.step().await;
             let now = clock::now();
-            // Whose pause ended during the step stayed out of it.
+            // A replica whose back-off ended during the step was not part of that step.
             let looked = if sabotage::on(Bug::PauseForgotten) { now } else { begun };
             let again = match stepped {
                 // The damage is told until it is heard.
@@ -383,7 +383,7 @@ impl ReplicaManager {
         }
         let mut here: BTreeMap<_, _> = self.all().into_iter().map(|(group, hosted)| (group, hosted.replica)).collect();
         let on_disk: Vec<_> = self.0.directory.groups();
-        // What lies on disk of a group that is not open is compared too, so that it is removed when nobody wants it.
+        // The stored replica of a group that is not open is compared too, so that it is removed when nobody wants it.
         for (group, replica, _) in &on_disk {
             here.entry(*group).or_insert(*replica);
         }

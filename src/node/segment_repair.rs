@@ -284,7 +284,7 @@ mod tests {
         }
     }
 
-    /// Whoever asks again behind the last entry of a page gets further with each.
+    /// A caller that asks again after a page's last entry must make progress with each page.
     #[test]
     fn a_page_that_does_not_answer_is_none() {
         let fetched = |indexes: &[u64]| {

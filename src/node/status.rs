@@ -107,7 +107,7 @@ impl Health for NodeHealth {
         // Nothing that one cause does to all nodes at once: a load balancer would take all of them away, also from those who
         // read, or make room. What is refused meanwhile clients are told by code.
         match self.phases.now() {
-            // Whose certificate is over has no clients to lose.
+            // A node whose certificate has expired has no clients to lose.
             Phase::Serving => self.gateway.certificate_over().map_or(Ok(()), Err),
             other => Err(format!("the node is {other:?}")),
         }
@@ -180,7 +180,7 @@ mod tests {
         LocalSet::new().run_until(test).await;
     }
 
-    /// What one cause does to all nodes must not take all of them from behind a load balancer.
+    /// A fault common to all nodes must not take all of them from behind a load balancer.
     #[tokio::test(start_paused = true)]
     async fn a_node_that_serves_readers_is_ready_also_when_its_disk_is_full() {
         let test = async {

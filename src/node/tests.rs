@@ -45,7 +45,7 @@ struct World {
     slots: Vec<Server>,
     lives: u64,
     began: Instant,
-    /// What all clocks jumped so far: a node that comes back has the time of the others.
+    /// Sum of the jumps of all clocks so far: a node that comes back has the time of the others.
     jumped_ms: std::cell::Cell<i64>,
 }
 

@@ -194,7 +194,7 @@ impl PartitionLogic {
                 slot.answer(Err(Unavailable::NotLeader { leader: status.leader, epoch: status.term }))
             }
             Request::Strand(stranded) => self.stranded = stranded && status.leading,
-            // What waits for an answer is told by its slot that nobody leads here.
+            // The dropped reply slot tells the requester that this replica does not lead.
             Request::Queue(_) | Request::EndOfEpoch(..) | Request::Producers(_) => {}
             Request::Propose(_) | Request::Tidy(_) => {}
             #[cfg(any(test, feature = "testing"))]
@@ -274,7 +274,7 @@ impl ReplicaLogic for PartitionLogic {
     }
 
     fn restored(&mut self, _: &PartitionMachine) {
-        // What was in the tail may lie behind a gap now.
+        // The cached tail may be separated from the new end by a gap.
         self.shared.tail.clear();
     }
 

@@ -226,16 +226,16 @@ mod tests {
 
     /// A look at every other target for each waiter would take minutes.
     #[test]
-    fn many_doormen_are_told_at_once() {
-        const DOORMEN: u64 = 100_000;
-        let bells: Vec<_> = (0..DOORMEN).map(|_| Arc::new(SessionWake::default())).collect();
+    fn many_wake_targets_are_told_at_once() {
+        const TARGETS: u64 = 100_000;
+        let wake_targets: Vec<_> = (0..TARGETS).map(|_| Arc::new(SessionWake::default())).collect();
         let mut parked = Waiters::default();
-        for (token, wake_target) in (1..).zip(&bells) {
+        for (token, wake_target) in (1..).zip(&wake_targets) {
             parked.park(WakeAt::Offset(1), Waiter::new(wake_target.clone(), token), 0, 0, false);
         }
         parked.advance(0, 1);
         parked.wake(|_| ());
-        assert!(bells.iter().all(|wake_target| wake_target.0.lock().unwrap().len() == 1));
+        assert!(wake_targets.iter().all(|wake_target| wake_target.0.lock().unwrap().len() == 1));
     }
 
     #[derive(Clone, Debug)]

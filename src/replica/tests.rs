@@ -43,7 +43,7 @@ impl Machine for Journal {
 
 type Log = Rc<RefCell<Vec<String>>>;
 
-/// What was done, and how many turns it took.
+/// A log of calls, and the number of turns they took.
 struct Diary(Log, Rc<Cell<usize>>);
 
 impl ReplicaLogic for Diary {

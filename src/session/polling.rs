@@ -212,7 +212,7 @@ impl Machine {
         let seen = match standing(want, view.see(want)) {
             Standing::Behind(seen) | Standing::AtEnd(seen) if ready && seen.epoch == here.epoch => seen,
             Standing::Ahead(seen) if ready && seen.epoch == here.epoch => seen,
-            // Whatever changed, the client must see it.
+            // The client must see any other change.
             _ => return self.hurry(id, effects),
         };
         let Some(counted) = here.counted else {

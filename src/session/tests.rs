@@ -257,7 +257,7 @@ impl World {
         }
     }
 
-    /// What the rule forbids at the end of a step.
+    /// Checks the wake-up rule at the end of a step.
     fn check(&self) {
         let mut waiters = 0;
         for (id, (fetch, deadline)) in &self.fetches {
@@ -539,7 +539,7 @@ fn a_fetch_that_reads_while_the_node_begins_to_drain_does_not_wait_afterwards() 
     world.append(0, 1, 10);
     let fetch = long_poll(1_000, 1);
     world.fetches.insert(1, (fetch.clone(), world.now));
-    // What it reads is there only behind the drain.
+    // The fetch's read completes only after the drain.
     world.inputs.extend([Input::Fetch { link: 1, id: 1, fetch }, Input::Drain]);
     world.settle();
     assert!(matches!(world.answers[&1], Ok(Filled { bytes: 10, .. })), "{:?}", world.answers);

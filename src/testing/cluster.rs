@@ -395,7 +395,7 @@ mod tests {
             for _ in 0..5 {
                 cluster.client().await.close();
             }
-            // What they had under way ends.
+            // The closed clients' pending work ends.
             tokio::time::sleep(BOUND).await;
             let newest = cluster.client().await;
             assert_eq!(cluster.0.dialers.borrow().len(), 2, "of the first and the last");

@@ -96,7 +96,7 @@ fn a_node_that_is_cut_off_hears_nobody_who_starts_later() {
         cluster.start(two).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         cluster.kill(three);
-        // One and two would be a majority.
+        // Nodes 1 and 2 would be a majority.
         let mut receipt = producer.send(Record::new(orders(), "two")).await.unwrap();
         let early = timeout(BOUND, &mut receipt).await;
         assert!(early.is_err(), "a majority took it: {early:?}");
@@ -215,7 +215,7 @@ fn each_cluster_says_which_it_is_and_what_the_build_lacks() {
     assert_eq!(builder.says(true), which);
     let lacking = builder.says(false);
     assert!(lacking.starts_with(which) && lacking.ends_with(HOW_TO_REPLAY), "{lacking}");
-    // What it tells others to put there is what stands in our own file.
+    // The setting that it recommends is the one in our own file.
     let ours = include_str!("../../.cargo/config.toml");
     let line = "rustflags = [\"--cfg\", \"tokio_unstable\"]";
     assert!(HOW_TO_REPLAY.contains(line) && ours.contains(line), "{HOW_TO_REPLAY}");

@@ -239,7 +239,7 @@ fn closed_by(error: ConnectionError) -> LinkClosed {
         }
         ConnectionError::ConnectionClosed(close) => {
             let said = String::from_utf8_lossy(&close.reason).into_owned();
-            // What a check of ours says stands within the words of the TLS library.
+            // The message of our own verifier is embedded in the TLS library's error text.
             match said.split_once("Other(OtherError(") {
                 Some((_, ours)) => ours.strip_suffix("))").unwrap_or(ours).to_owned(),
                 None => ConnectionError::ConnectionClosed(close).to_string(),

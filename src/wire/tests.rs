@@ -29,7 +29,7 @@ fn lease() -> Lease {
     Lease { first: 5, end: 8, lease: 1 << 40, attempt: 2 }
 }
 
-/// One message of each kind with every field set.
+/// Returns one message of each kind with every field set.
 pub(crate) fn samples() -> Vec<Message> {
     let name = || "orders".parse::<crate::types::TopicName>().unwrap();
     let group = || "billing".parse::<crate::types::GroupName>().unwrap();
@@ -284,7 +284,7 @@ fn frames_are_what_they_were() {
 fn codes_are_what_they_were() {
     let lines = Code::ALL.iter().map(|code| format!("{} {}\n", *code as u16, code.name()));
     golden_text("codes.txt", &lines.collect::<String>());
-    // One that is left out of the list would be read as another.
+    // A code left out of the list would be read as another.
     let read = (0..=u16::MAX).filter(|n| u16::from(Code::from(*n)) == *n);
     assert_eq!(read.collect::<Vec<_>>(), (1..=Code::OutcomeUnknown as u16).collect::<Vec<_>>());
 }

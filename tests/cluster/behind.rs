@@ -34,11 +34,11 @@ const KEPT: &str = "2097152";
 const FEW: u64 = 10;
 /// Requests on their way at a time; a link takes 256.
 const CHUNK: usize = 200;
-/// What a checkpoint file says before and behind the checkpoint itself: format and replica, checksum.
+/// Bytes of a checkpoint file before and behind the checkpoint itself: format and replica, checksum.
 const FILE_HEAD: usize = 24;
 const FILE_TAIL: usize = 4;
 
-/// One record. With a producer it is that producer's only batch.
+/// Builds a batch of one record. With a producer it is that producer's only batch.
 fn batch(producer: Option<u32>, bytes: usize) -> Batch {
     let mut builder = Builder::new(Compression::None);
     let id = |n| ProducerId(i64::from(n) + 1);
@@ -80,7 +80,7 @@ impl Bed {
         taken
     }
 
-    /// One of the refusals, if there are any.
+    /// Produces the batches; fails with one of the refusals, if there are any.
     async fn try_produce(&self, wire: &mut Wire, batches: &[Batch]) -> Result<Vec<Produced>, Message> {
         let frame = |batch: &Batch| {
             let produce = Produce { topic: self.id, partition: 0, ack: AckLevel::Quorum, timeout_ms: 10_000 };
@@ -98,7 +98,7 @@ impl Bed {
         answers.into_iter().collect()
     }
 
-    /// What a node's replica holds, leader or not: its log start, its watermark, and all batches between them.
+    /// Reads a node's replica, leader or not: its log start, its watermark, and all batches between them.
     async fn holds(&self, cluster: &Cluster, node: u32) -> Option<(u64, u64, Vec<u8>)> {
         let mut wire = cluster.wire(node).await;
         let ask = |offset| {
@@ -112,7 +112,7 @@ impl Bed {
             let Message::Fetched(fetched) = &answer.message else { panic!("{answer:?}") };
             let found = fetched.partitions.first()?;
             if found.refused.is_some() {
-                // What is below the log start is refused, and the start is said.
+                // A fetch below the log start is refused, and the answer names the start.
                 if next >= found.log_start {
                     return None;
                 }
@@ -229,7 +229,7 @@ fn a_node_behind_the_log_start_is_given_a_checkpoint_with_all_its_producers() {
     support::wait("its log begins at the checkpoint", || first().is_none_or(|first| first >= index).then_some(()));
     assert!(bases.iter().all(|base| state(base) == state(&bases[0])), "checkpoints differ");
 
-    // Who was given the checkpoint knows the producers of before: what they sent is not taken again.
+    // A replica that installed the checkpoint knows the earlier producers and deduplicates their batches.
     let begun = Instant::now();
     let again = runtime.block_on(bed.produce(&cluster, 3, &batches));
     for (n, (produced, original)) in again.iter().zip(&originals).enumerate() {

@@ -22,7 +22,7 @@ struct Run {
 impl Run {
     fn begin(cluster: &Cluster, words: &[&str], input: &[u8]) -> Self {
         let (run, mut stdin) = Self::open(cluster, words);
-        // Whoever has ended reads no more.
+        // A process that has exited reads no more.
         let _ = stdin.write_all(input);
         run
     }
@@ -38,7 +38,7 @@ impl Run {
         (Self { program, out, error }, stdin)
     }
 
-    /// What it printed so far.
+    /// Returns the output so far.
     fn out(&self) -> String {
         fs::read_to_string(&self.out).unwrap()
     }
@@ -232,7 +232,7 @@ fn produce_and_consume_show_on_a_terminal_how_far_they_are() {
         let shown = on_terminal(words);
         assert_eq!(shown.contains("/3 records"), has_bar, "{shown:?}");
     }
-    // Whoever reads a file later wants no bar in it.
+    // Output that is not for a terminal has no progress bar.
     let said = String::from_utf8(cluster.try_run(&["produce", "orders", "--file", "lines"]).stderr).unwrap();
     assert!(!said.contains("KiB") && said.contains("1,000 records acknowledged"), "{said:?}");
 }

@@ -1,4 +1,4 @@
-//! What the death of a leader costs those who write, and what its return costs.
+//! The cost to producers of a leader's death, and of its return.
 //!
 //! The write gap of a kill is the longest time between two acknowledgements of one partition that the killed node led.
 
@@ -28,8 +28,8 @@ const RECORD_BYTES: usize = 1_024;
 const PACE: Duration = Duration::from_millis(5);
 /// How long a node stays away, every other time: the rest of the times it comes back at once.
 const AWAY: Duration = Duration::from_secs(2);
-/// Leaderships go home after the cluster was the same for some seconds; the next kill does not wait longer than this.
-const HOME: Duration = Duration::from_secs(15);
+/// Leaderships are rebalanced after the cluster was the same for some seconds; the next kill does not wait longer than this.
+const BALANCE_WAIT: Duration = Duration::from_secs(15);
 
 type Acks = Arc<Mutex<Vec<Instant>>>;
 
@@ -65,9 +65,9 @@ fn of_day(time: SystemTime) -> String {
 }
 
 /// Waits until each node leads its share; says whether it does.
-async fn home(client: &Client, name: &TopicName) -> bool {
+async fn balanced(client: &Client, name: &TopicName) -> bool {
     let begun = Instant::now();
-    while begun.elapsed() < HOME {
+    while begun.elapsed() < BALANCE_WAIT {
         let mut led: BTreeMap<u32, u32> = BTreeMap::new();
         support::leaders(client, name).await.into_values().for_each(|node| *led.entry(node).or_default() += 1);
         if led.len() == 3 && led.values().all(|count| *count == PARTITIONS / 3) {
@@ -86,7 +86,7 @@ fn print(what: &str, mut gaps: Vec<Duration>) {
     }
 }
 
-/// What the disk does by itself: appends of a record's size, each with its `fdatasync`, over blocks that are there already, as
+/// Measures the disk alone: appends of a record's size, each with its `fdatasync`, over blocks that are there already, as
 /// `highwater bench` probes it. Median and the 99th of a hundred, milliseconds.
 fn probe(directory: &Path) -> (f64, f64) {
     const ROUNDS: usize = 300;
@@ -116,7 +116,7 @@ fn the_kill_of_a_leader_holds_up_its_writers_for_a_moment() {
         support::create(&client, &name, PARTITIONS).await;
         support::settled(&client).await;
     });
-    runtime.block_on(home(&client, &name));
+    runtime.block_on(balanced(&client, &name));
     let disk = probe(cluster.dir.path());
     let over = Arc::<AtomicBool>::default();
     let acks: Vec<Acks> = (0..PARTITIONS).map(|_| Acks::default()).collect();
@@ -132,7 +132,7 @@ fn the_kill_of_a_leader_holds_up_its_writers_for_a_moment() {
     let (mut at_kill, mut at_return) = (Vec::new(), Vec::new());
     for kill in 0..kills {
         runtime.block_on(support::settled(&client));
-        let even = runtime.block_on(home(&client, &name));
+        let even = runtime.block_on(balanced(&client, &name));
         let led = runtime.block_on(support::leaders(&client, &name));
         let shares = (1..=3).map(|node| (led.values().filter(|leader| **leader == node).count(), node));
         let victim = if even { u32::try_from(kill % 3).unwrap() + 1 } else { shares.max().unwrap().1 };
@@ -152,7 +152,7 @@ fn the_kill_of_a_leader_holds_up_its_writers_for_a_moment() {
             support::wait("acknowledged again", || acks.lock().unwrap().last().filter(|at| **at > killed).copied());
         }
         runtime.block_on(support::settled(&client));
-        let returned = runtime.block_on(home(&client, &name));
+        let returned = runtime.block_on(balanced(&client, &name));
         let (mid, end) = (if away { started } else { killed }, Instant::now());
         let gaps: Vec<Duration> = of_victim.iter().map(|p| gap(&acks[*p as usize], (killed, killed))).collect();
         // Behind the gap of the kill: the first acknowledgement after it, and all that follow.

@@ -1,4 +1,4 @@
-//! What Highwater is for: keyed lines in through `produce`, out through two groups, each node killed meanwhile.
+//! The main use case: keyed lines in through `produce`, out through two groups, each node killed meanwhile.
 
 use crate::{
     gap::gap,
@@ -103,14 +103,14 @@ fn the_verdict_can_be_bad() {
     assert_eq!(judge(&log(&[0, 0]), 2), Verdict { lost: 1, duplicated: 1, ..Verdict::default() });
 }
 
-/// What a group was given, against the log.
+/// A group's deliveries, compared with the log.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Share {
     /// Records that came again, by whichever member.
     again: u64,
     /// How many of those said so.
     said: u64,
-    /// What is wrong, in words.
+    /// Descriptions of the violations.
     faults: Vec<String>,
 }
 
@@ -187,8 +187,8 @@ fn the_verdict_on_a_group_can_be_bad() {
     assert_eq!(changes(&[(after(0), 3), (after(5), 3), (after(9), 5), (after(12), 5)]), [(after(5), 2)]);
 }
 
-/// What is seen of a group: when it was asked for, and the generation that the answer said. It counts members that come, leave and
-/// time out, and what goes from one to another by that.
+/// An observation of a group: when it was asked for, and the generation that the answer said. It counts members that come, leave
+/// and time out, and what goes from one to another by that.
 type Look = (Instant, u64);
 
 /// Looks at the groups until all is over, and once more.
@@ -383,7 +383,7 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
         });
         let polls = runtime.block_on(park(&cluster, &client, victim, &name, &led));
         cluster.node(victim).signal(Signal::STOP);
-        // What it acknowledged before has arrived by then.
+        // Acknowledgements that it sent before have arrived by then.
         sleep(STILL / 2);
         let silent = Instant::now();
         sleep(STILL / 2);
@@ -441,7 +441,7 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
     wait("the group of two has all", || has_all(&pair));
     wait("the group of two is whole", || generation("pair"));
     wait("the group of one is whole", || generation("alone"));
-    // What members say when they go is no part of it.
+    // Reports of members during their shutdown are not counted.
     ended.store(true, Relaxed);
     runtime.block_on(watching).unwrap();
     over.store(true, Relaxed);

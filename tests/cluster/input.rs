@@ -10,9 +10,9 @@ use highwater::{
 };
 use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
-/// What the node may take more at the end than before, all kinds of nonsense together.
+/// Allowed growth of the node's memory over all kinds of bad input together.
 const RSS_GROWTH_MAX_KIB: u64 = 48 << 10;
-/// What the same once more may add: buffers and pools are as large as they get, so what is left is what is kept for good.
+/// Allowed growth in a second round: buffers and pools are as large as they get, so what is left is what is kept for good.
 /// Measured: 28 to 620 KiB.
 const RSS_AGAIN_MAX_KIB: u64 = 2 << 10;
 
@@ -64,7 +64,7 @@ impl Raw {
         let _ = send.finish();
         let rest = receive.read_to_end(1 << 20);
         let ended = tokio::time::timeout(Duration::from_secs(30), rest).await.expect("the node answers or closes");
-        // What closes a connection arrives before or with the end of its streams.
+        // A connection's close arrives before or with the end of its streams.
         match (ended, connection.close_reason()) {
             (_, Some(quinn::ConnectionError::ApplicationClosed(why))) => {
                 Some(String::from_utf8_lossy(&why.reason).into())

@@ -19,16 +19,16 @@ use std::{
 const POOL: u64 = 4 << 20;
 const CLIENTS: u64 = 8;
 const BATCH: u64 = 256 << 10;
-/// What the node keeps of entries and of batches at the end of partitions.
+/// Sizes of the node's caches of entries and of batches at the end of partitions.
 const CACHE: u64 = 16 << 20;
 const TAIL: u64 = 4 << 20;
 /// Bytes of one link that QUIC takes before they are read (`wire::quic`); a client here has one.
 const LINK_WINDOW: u64 = 2 << 20;
-/// What the limits let the node hold at a time: what is admitted, kept, under way on each link, and one frame of each that is
-/// being put together.
+/// Bytes that the limits let the node hold at a time: what is admitted, kept, under way on each link, and one frame of each that
+/// is being put together.
 const HELD: u64 = POOL + CACHE + TAIL + CLIENTS * (LINK_WINDOW + BATCH);
-/// What it may take above what it takes idle: as much again for the rest of the packets that batches are slices of, and for
-/// what the allocator has not given back.
+/// Allowed memory growth over the idle node: as much again for the rest of the packets that batches are slices of, and for what
+/// the allocator has not given back.
 const RSS_GROWTH_MAX_KIB: u64 = (2 * HELD) >> 10;
 
 #[derive(Default)]
@@ -96,7 +96,7 @@ fn overload_is_refused_by_name_and_leaves_no_trace() {
         let (mut peak, mut asked, mut slowest) = (idle, 0, Duration::ZERO);
         let mut other = cluster.wire(1).await;
         while Instant::now() < until {
-            // Whoever does not produce is served all the while.
+            // Clients that do not produce are served all the while.
             let begun = Instant::now();
             let answer = other.ask(Frame::new(1, Metadata::default())).await;
             assert!(matches!(answer.message, Message::MetadataAnswer(_)), "{answer:?}");

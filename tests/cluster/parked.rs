@@ -26,10 +26,10 @@ const CPU_MS_MAX: u64 = if cfg!(debug_assertions) { 50 } else { 5 };
 /// waits, and none of them falls into the watch. Of 10,000 waits that looked around once in a quarter of an hour there would be
 /// more.
 const SWITCHES_MAX: u64 = 10;
-/// What noise is forgiven beside, where so much is measured.
+/// Maximum further context switches tolerated as measured noise.
 const NOISE_SWITCHES_MAX: u64 = 50;
-/// What the connections that carry them may cost: every three seconds each shows that it lives, and is answered, which wakes up to
-/// six times.
+/// CPU budget of the fetches' connections: every three seconds each shows that it lives, and is answered, which wakes up to six
+/// times.
 const CONNECTIONS_CPU_MS_MAX: u64 = CPU_MS_MAX;
 const CONNECTIONS_SWITCHES_MAX: u64 = 2 * CONNECTIONS;
 
@@ -47,7 +47,7 @@ fn rss(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| support::rss_kib(node.pid())).sum()
 }
 
-/// What the cluster uses while nobody asks anything.
+/// Measures the cluster's resource use without requests.
 async fn idle(cluster: &Cluster, time: Duration) -> Used {
     let (before, begun) = (used(cluster), Instant::now());
     tokio::time::sleep(time).await;
@@ -69,7 +69,7 @@ fn median(mut of: [u64; 3]) -> u64 {
     of[1]
 }
 
-/// What two looks at the same cluster differ by.
+/// Returns the median difference between measurements of the same cluster.
 fn noise([a, b, c]: [u64; 3]) -> u64 {
     median([a.abs_diff(b), b.abs_diff(c), c.abs_diff(a)])
 }

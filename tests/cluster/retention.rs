@@ -1,4 +1,4 @@
-//! What retention removes is gone from the files of every node, by size and by age, over a kill of all.
+//! Records that retention removes are gone from the files of every node, by size and by age, over a kill of all.
 
 use crate::support::{self, Cluster, topic};
 use bytes::Bytes;
@@ -102,7 +102,7 @@ fn what_is_too_much_or_too_old_leaves_every_disk() {
     }));
     support::wait("their segments go", || bytes().iter().all(|bytes| *bytes <= SEGMENT_BYTES).then_some(()));
     eprintln!("bytes of segments: {before:?} before, {:?} after", bytes());
-    // What went took no offset with it.
+    // Offsets continue after the removed records.
     let producer = client.producer().build();
     let next = runtime.block_on(async {
         producer.send(Record::new(name.clone(), "next").partition(0)).await.unwrap().await.unwrap()

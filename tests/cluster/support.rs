@@ -352,7 +352,7 @@ pub(crate) fn rss_kib(pid: u32) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
 
-/// What a process used so far.
+/// A process's resource use so far.
 #[derive(Clone, Copy)]
 pub(crate) struct Used {
     pub(crate) cpu_ms: u64,
@@ -384,7 +384,7 @@ pub(crate) fn topic(name: &str) -> TopicName {
     name.parse().unwrap()
 }
 
-/// Who leads which partition, once each has a leader.
+/// Returns each partition's leader, once all have one.
 pub(crate) async fn leaders(client: &Client, name: &TopicName) -> BTreeMap<u32, u32> {
     wait_for("each partition has a leader", || async {
         let topic = client.admin().describe_topic(name).await.ok()?;
@@ -430,7 +430,7 @@ pub(crate) async fn repaired(client: &Client) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     let begun = Instant::now();
     let mut well = 0;
-    // What a node says of itself reaches the others within five seconds: it must look well for longer than that.
+    // A node's health report reaches the others within five seconds: it must look well for longer than that.
     while well < 60 {
         assert!(begun.elapsed() < 2 * SOON, "not whole again: {seen:?}");
         if let Ok(status) = client.admin().cluster_status().await {
@@ -482,7 +482,7 @@ impl Wire {
         Self { connection, first }
     }
 
-    /// One question on the first link.
+    /// Sends a request and awaits its answer on the first link.
     pub(crate) async fn ask(&mut self, frame: Frame) -> Frame {
         self.first.sender.send(vec![frame]).await.unwrap();
         tokio::time::timeout(SOON, self.first.receiver.receive()).await.expect("an answer in time").unwrap()

@@ -1,4 +1,4 @@
-//! What all shells share: the body of a target, looked up once.
+//! Shared code of the libFuzzer shells: the body of a target, looked up once.
 
 use highwater::testing::fuzz;
 use std::sync::OnceLock;

@@ -95,7 +95,7 @@ impl Ages {
             }
             What::Groups { groups } => self.votes.groups.clone_from(groups),
             What::Topic { retention } => self.retention = *retention,
-            // What is gone before a group comes to it is never given.
+            // Records that retention removes before a group reaches them are never delivered.
             What::Joined { group } if !self.retention => {
                 for partition in (0..).take(self.votes.groups.len()) {
                     let whose = (of_group(*group), partition);
@@ -296,7 +296,7 @@ impl Ages {
         }
         let (process, partition) = whose;
         let since = match is_group(process) {
-            // Its members are many, and its home is elsewhere.
+            // Its members are many, and its coordinator is elsewhere.
             true => self.reach.calm(),
             false => self.reach.hears(process).and_then(|hears| {
                 let (sets, places) = self.votes.of(partition).unwrap_or_else(|| self.reach.of_all());

@@ -83,7 +83,7 @@ impl<'h> Ownership<'h> {
     /// Records an assignment; returns the partitions in it that another member holds, with that member.
     fn told(&mut self, member: &'h str, generation: u64, partitions: &'h str) -> Vec<(&'h str, &'h str)> {
         let newest = self.told.entry(member).or_default();
-        // An answer of a home that is none any more: the member does not go back.
+        // An answer of a former coordinator: the member does not go back.
         if generation < *newest {
             return Vec::new();
         }
@@ -124,7 +124,7 @@ impl<'h> Ownership<'h> {
             for partition in held.keys() {
                 self.holders.entry(partition).or_default().remove(member);
             }
-            // What an old home still tells it does not count.
+            // Later answers of a former coordinator to this member do not count.
             self.told.insert(member, generation + 1);
         }
     }

@@ -125,7 +125,7 @@ impl Verdict {
         self.anomalies.iter().filter(|a| a.kind == kind).count()
     }
 
-    /// One line per kind: how many, and the shortest evidence.
+    /// Returns one line per kind: how many, and the shortest evidence.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         let kinds = self.anomalies.chunk_by(|a, b| a.kind == b.kind);
         kinds.map(|some| {

@@ -82,7 +82,7 @@ fn member_polls(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
             What::Given { group, partition, offset, redelivered, .. } => (group, partition, offset, redelivered),
             _ => continue,
         };
-        // Who does not say where its polls begin is not judged.
+        // A consumer that does not record where its polls begin is not checked.
         let Some(poll) = polls.get_mut(&(event.process, group)) else { continue };
         let Some(before) = poll.insert(partition, offset).filter(|_| !redelivered) else { continue };
         let text = |what: String| format!("process {} was given {before} and then {offset}{what}", event.process);

@@ -1,5 +1,5 @@
-//! What a replica said is on its disk is there when it starts again, its state does not hold more than its log, and a loss of
-//! power damages nothing. A node with a sound disk does not stop.
+//! Durability checks: data that a replica reported as synced is there when it starts again, its state does not hold more than its
+//! log, and a loss of power damages nothing. A node with a sound disk does not stop.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, What};

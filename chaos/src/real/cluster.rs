@@ -47,7 +47,7 @@ impl Target {
         match self {
             Self::Dev(path) => {
                 let mut file = find(path.as_deref())?;
-                // One that was killed leaves process ids behind, and they may be somebody else's by now.
+                // A killed `dev` cluster leaves process ids behind, which other processes may have by now.
                 let is_node =
                     |node: &ClusterNode| node.pid.filter(|pid| processes::at_address(&node.native) == Some(*pid));
                 file.nodes.iter_mut().for_each(|node| node.pid = is_node(node));

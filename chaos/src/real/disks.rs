@@ -189,7 +189,7 @@ mod tests {
         let disks = Disks { folder: dir.path().to_owned(), nodes: 1, fillers: std::cell::RefCell::default() };
         for at in [disks.at(1), disks.medium(1)] {
             std::fs::create_dir(&at).unwrap();
-            // What `cut` and `fail` ask first: called here alone, so that this test can do no harm.
+            // The guard of `cut` and `fail`: called here alone, so that this test can do no harm.
             assert!(disks.is_own(&at).unwrap_err().to_string().starts_with("nothing is mounted on"));
         }
     }

@@ -53,7 +53,7 @@ use stop::stopped;
 use storm::{Done, Storm};
 use tokio::time::Instant;
 
-/// What is run.
+/// Arguments of a run on real nodes.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     /// A file of faults, done to a cluster of its own [default: kills, as the options say, of a cluster that runs]

@@ -93,7 +93,7 @@ impl Proxies {
             let extra = Duration::from_micros(if jitter == 0 { 0 } else { self.0.env.random_u64() % jitter });
             let late = rule.delay + extra;
             if late.is_zero() {
-                // What cannot be sent is lost, as datagrams are.
+                // A datagram that cannot be sent is lost, as datagrams are.
                 let _ = send(&by, to, datagram).await;
             } else {
                 let (by, datagram) = (by.clone(), datagram.to_vec());

@@ -68,7 +68,7 @@ pub enum Network {
     Namespaces,
 }
 
-/// Whom a fault is for.
+/// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Who {
@@ -185,7 +185,7 @@ fn second() -> f64 {
     1.0
 }
 
-/// What a machine may or may not allow.
+/// A capability that the host may or may not grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Ability {
     /// A file system per node that can lose what was not synced (root, loop devices, ext4)

@@ -74,7 +74,7 @@ impl<'a> Storm<'a> {
             let Some(fault) = fault else { break };
             self.wait(until - Instant::now()).await?;
             self.done.gaps.fault(Instant::now());
-            // Whom it hits is not told: nobody has to do anything meanwhile.
+            // The fault's targets are not known here, so no node counts as healthy meanwhile.
             self.load.note_well([]);
             self.apply(fault).await?;
             self.load.note_well(self.target.nodes()?);
@@ -293,7 +293,7 @@ impl<'a> Storm<'a> {
                         self.falls(*node, &led);
                     }
                     self.note(*node, "loses power");
-                    // One that was up may end because of its disk before it is killed.
+                    // A node that was up may end because of its disk before it is killed.
                     if let Some(ended) = own.kill(*node).await?.filter(|_| !was_up) {
                         self.ended(&ended);
                     }

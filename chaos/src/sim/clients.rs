@@ -212,7 +212,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
             }
             Some(error) => {
                 note_damage(&world, &error);
-                // What is known to be offline is told at once.
+                // A partition known to be offline fails at once, so pause before the retry.
                 tokio::time::sleep(AGAIN).await;
             }
             None => drop(tokio::time::timeout(Duration::from_secs(5), listening.stop()).await),
@@ -333,7 +333,7 @@ pub(super) async fn join(world: Rc<World>, process: u32) {
         if world.env.random_below(2) == 0 {
             let _ = consumer.close().await;
         } else {
-            // One that is only dropped would leave too.
+            // The client closes first: a consumer that is only dropped would still leave its group.
             client.close();
             drop(consumer);
             client = connect(&world, process).await;

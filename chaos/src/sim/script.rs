@@ -122,7 +122,7 @@ impl Script {
             queue: self.queue,
             storm: Arc::new(self.storm.clone()),
             script: (!self.faults.is_empty()).then(|| Rc::new(self.faults.clone())),
-            // What the storm may draw stands in the file: a script under another seed has the same deck.
+            // The faults that the storm may draw are in the file: a script under another seed has the same deck.
             course: Course::Deck,
             ..Options::new(self.seed)
         }

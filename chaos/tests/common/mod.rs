@@ -1,4 +1,4 @@
-//! What tests of real processes share: ports for their nodes, and patience.
+//! Helpers for tests of real processes: ports for their nodes, and waiting.
 
 use std::{
     net::{TcpListener, UdpSocket},

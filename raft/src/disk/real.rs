@@ -386,7 +386,7 @@ mod tests {
         let root = folder.path().join("above/data");
         drop(RealDisk::new(&root).unwrap());
         assert_eq!(fs::metadata(&root).unwrap().permissions().mode() & 0o777, 0o700);
-        // One that is there stays as it is.
+        // An existing directory keeps its permissions.
         fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).unwrap();
         drop(RealDisk::new(&root).unwrap());
         assert_eq!(fs::metadata(&root).unwrap().permissions().mode() & 0o777, 0o755);

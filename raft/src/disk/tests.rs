@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use std::{collections::BTreeSet, fmt::Write as _, io, sync::Arc};
 
-/// What a disk did, a line per call.
+/// A transcript of a disk's results, a line per call.
 struct Told<'d> {
     disk: &'d dyn Disk,
     lines: String,
@@ -65,7 +65,7 @@ impl Told<'_> {
 
 async fn told(disk: &dyn Disk) -> String {
     let mut told = Told { disk, lines: String::new() };
-    // What is not there.
+    // Missing files.
     told.open("missing", false).await;
     told.open("no/folder", true).await;
     told.rename("missing", "other").await;
@@ -105,7 +105,7 @@ async fn told(disk: &dyn Disk) -> String {
     told.open("a/two", false).await;
     let renamed = told.open("a/one", false).await.unwrap();
     told.read(&*renamed, 0, 99).await;
-    // Whoever has a file open keeps it.
+    // An open handle keeps its file.
     told.read(&*one, 0, 2).await;
     told.write(&*two, 6, &["!"]).await;
     told.read(&*renamed, 0, 99).await;

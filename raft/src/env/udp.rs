@@ -235,7 +235,7 @@ mod tests {
         }
     }
 
-    /// Who is sent to and reads only what comes from another one refuses; that comes back as an error of the next receive.
+    /// A socket connected to another peer refuses the datagram; the sender gets that as an error of its next receive.
     #[tokio::test]
     async fn an_error_is_taken_off_the_socket_and_what_comes_next_is_received() {
         let (other, peer) = (UdpSocket::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());

@@ -488,7 +488,7 @@ mod tests {
         assert!(shared && !proposal.payload.is_empty(), "the payload was copied");
     }
 
-    /// Whoever counts on from them would overflow, and terms are leader epochs of 31 bits for clients.
+    /// Incrementing them would overflow, and terms are leader epochs of 31 bits for clients.
     #[test]
     fn indexes_and_terms_that_no_log_has_are_refused() {
         let append = |change: fn(&mut AppendEntriesRequest<Types>)| {
@@ -531,7 +531,7 @@ mod tests {
         golden(&format!("log/beside-checkpoint-v{VERSION}.hex"), &beside.encode());
     }
 
-    /// What is read and has no sample has no golden file either.
+    /// A kind that is decoded but has no sample would have no golden file either.
     #[test]
     fn there_is_a_sample_of_every_kind() {
         fn read<T>(decode: impl Fn(u8) -> Result<T, Malformed>) -> Vec<u8> {

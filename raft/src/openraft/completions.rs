@@ -41,7 +41,7 @@ impl Completions {
             let mut taken = Vec::new();
             while completed.recv_many(&mut taken, AT_ONCE).await > 0 {
                 for (done, result) in taken.drain(..) {
-                    // Who waits for one that panicked waits for ever, and nobody else does.
+                    // A callback that panics leaves its own waiter hanging, but no other.
                     vital.attempt("way back from the log", || done(result));
                 }
             }

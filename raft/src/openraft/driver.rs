@@ -270,7 +270,7 @@ impl Driver {
         if acked.is_some_and(|acked| acked <= patience) {
             return None;
         }
-        // Who was late itself has not asked so often since, or has not heard the answers yet.
+        // A leader that was stalled itself has sent fewer heartbeats since, or has not read the answers yet.
         let in_lease = patience.as_nanos().div_ceil(self.timing().heartbeat.as_nanos().max(1));
         let in_lease = usize::try_from(in_lease).unwrap_or(usize::MAX);
         while self.beats_sent.len() > in_lease {

@@ -83,7 +83,7 @@ pub(super) enum AskError {
 
 impl From<AskError> for RPCError<Types> {
     fn from(error: AskError) -> Self {
-        // What will not be better in a moment is `Unreachable`: it makes openraft back off.
+        // An error that will not clear at once is `Unreachable`: it makes openraft back off.
         match error {
             AskError::Call(CallError::TimedOut { .. }) | AskError::StreamEnded { .. } => {
                 RPCError::Network(NetworkError::new(&error))

@@ -72,7 +72,7 @@ mod tests {
             terms.map(look).collect::<Vec<_>>()
         };
         assert_eq!(waits(&mut patience, 0..=8), [1, 1, 1, 1, 2, 4, 8, 8, 8]);
-        // One that commits and is lost soon changes nothing.
+        // A leader that commits and is lost soon changes nothing.
         patience.look(start + 9 * S, 8, Some(8));
         patience.look(start + 10 * S, 9, Some(8));
         assert_eq!(patience.stretch(S), 8 * S);

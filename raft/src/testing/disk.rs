@@ -563,7 +563,7 @@ impl Disk for SimDisk {
                 let world = self.world();
                 let goes = |name: &&String| name.as_str() == path || is_below(name, path);
                 let files = world.names.files.keys().filter(goes).cloned().map(NameChange::Unlink);
-                // What is in a folder goes before it.
+                // A folder's contents are removed before the folder.
                 let folders = world.names.folders.iter().rev().filter(goes).cloned().map(NameChange::RemoveFolder);
                 files.chain(folders).collect()
             };

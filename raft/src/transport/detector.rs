@@ -95,7 +95,7 @@ impl Default for Timing {
 /// A node's health report on its arbiters and disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vouched {
-    /// For each arbiter, the time since it last made progress.
+    /// Time since each arbiter (a thread that runs actors) last made progress.
     pub arbiters: Vec<Duration>,
     /// How long the flush in progress has taken so far; `None` when the disk is idle.
     pub flush: Option<Duration>,
@@ -287,8 +287,8 @@ impl Machine {
     }
 
     fn tick(&mut self, now: Instant) -> Vec<Output> {
-        // What we did not hear while we were not running says nothing about the others. Each tick counts as one interval
-        // all the same, or a detector that is always late would never suspect anybody.
+        // Silence while this detector was not running says nothing about the others. Each tick counts as one interval all the
+        // same, or a detector that is always late would never suspect anybody.
         let gap = self.ticked.map_or(Duration::ZERO, |last| now - last);
         let slept = if gap > 2 * self.timing.heartbeat { gap - self.timing.heartbeat } else { Duration::ZERO };
         self.ticked = Some(now);
@@ -435,7 +435,7 @@ impl Task {
                         tracing::info!(%node, %boot, "node was started anew");
                     }
                 }
-                // Whose call fails asks at once whether the node is suspected.
+                // The verdict is published first: a caller whose call fails checks at once whether the node is suspected.
                 self.publish();
                 self.rpc.fail_pending(node);
                 // Connections to a replaced life are ended by the new one's HELLO: here they may be the new one's already.

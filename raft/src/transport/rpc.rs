@@ -299,7 +299,7 @@ impl Shared {
 
     /// Tells the caller that the answer to `header` was lost, now or when the lane is back.
     fn owe(&self, to: NodeId, lane: Lane, header: Header) {
-        // What says so itself is no other loss.
+        // A lost `Dropped` notice does not count as another lost answer.
         self.answers_lost.fetch_add(u64::from(header.kind != Kind::Dropped), Relaxed);
         let mut owed = self.owed();
         // A way back that came since was paid for without this one.

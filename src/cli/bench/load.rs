@@ -1,4 +1,4 @@
-//! A closed loop: so many senders, each waits for its acknowledgement and sends again.
+//! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again.
 
 use super::{probe::Probe, usage::Usage};
 use crate::clock;

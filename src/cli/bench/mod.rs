@@ -228,7 +228,7 @@ async fn produce(context: Context, args: ProduceArgs) -> anyhow::Result<ExitCode
     measured
 }
 
-/// One load: so many records in flight for some seconds.
+/// Runs one load: so many records in flight for some seconds.
 async fn load_once(
     context: &Context,
     args: &ProduceArgs,
@@ -266,7 +266,7 @@ async fn load_once(
     let (warm, measure) = (Duration::from_secs(args.warm), Duration::from_secs(args.seconds));
     let last = producer.clone();
     let flush = async move {
-        // What fails is counted by those who wait for it.
+        // Failures are counted by the tasks that await the receipts.
         let _ = last.flush().await;
     };
     let mut figures = load::run(shape, warm, measure, usage, flush, send).await;

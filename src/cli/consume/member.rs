@@ -29,7 +29,7 @@ pub(super) async fn join(
             group::said_of_removed(&removed).into_iter().for_each(output::tell);
             let lag = details.lag().map_or_else(|| "unknown".into(), output::count);
             output::tell(format!("group {group} goes on where it stopped (lag {lag})"));
-            // What is committed already will not come again.
+            // Records that are already committed will not come again.
             let of_topic = details.partitions.iter().filter(|p| p.topic == args.topic.as_str());
             for (partition, committed) in of_topic.filter_map(|p| Some((p.partition, p.committed?))) {
                 if left.get(&partition).is_some_and(|end| committed >= *end) {

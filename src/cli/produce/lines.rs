@@ -6,7 +6,7 @@ use std::io::{self, BufRead as _, BufReader, Cursor, Read};
 
 /// Lines handed over at once by the reading thread.
 const LINES_AT_ONCE: usize = 1_000;
-/// One read of the input, at most.
+/// Maximum size of one read of the input.
 const READ_BYTES: usize = 1 << 20;
 /// Longest line that is read: far longer than any record may be, and a bound on what is held of input without lines.
 pub(super) const LINE_BYTES_MAX: usize = 64 << 20;

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-/// What happens to the next produce request, once each.
+/// A fault that hits the next produce request, once.
 #[derive(Clone, Debug)]
 pub(in crate::client) enum Fault {
     /// Nothing: it goes well.

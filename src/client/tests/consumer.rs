@@ -334,7 +334,7 @@ async fn who_catches_up_with_a_small_buffer_reads_from_all_leaders() {
     assert!(given.iter().all(|n| *n >= 30), "{given:?}");
 }
 
-/// What a node refuses again and again is asked for beside what it is sending.
+/// A partition that a node keeps refusing is requested beside the fetch in progress.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
     let world = World::new(1);
@@ -436,7 +436,7 @@ async fn a_partition_that_cannot_be_read_is_no_silence() {
     assert_eq!(take(&mut consumer, 1).await[0].partition, 1);
 }
 
-/// What a program sends is what another one gets: null is not empty, and how a batch is compressed is the batch's matter.
+/// A record arrives unchanged: null is not empty, and how a batch is compressed is the batch's matter.
 #[tokio::test(start_paused = true)]
 async fn a_record_arrives_as_it_was_sent() {
     let world = World::new(1);
@@ -482,14 +482,14 @@ async fn a_record_arrives_as_it_was_sent() {
     }
 }
 
-/// Whoever follows a topic gets what is in partitions that are added, from their first record on, wherever it began.
+/// A consumer that follows a topic reads partitions that are added, from their first record on, wherever it began.
 #[tokio::test(start_paused = true)]
 async fn partitions_that_are_added_to_a_followed_topic_are_consumed_too() {
     let world = World::new(2);
     let (topic, other) = (world.topic("t", 1), world.topic("other", 1));
     world.with(|state| state.append(&topic, 0, &["before"]));
     let client = world.client().await;
-    // What the client knows is older than what was added before the consumer began.
+    // The client's metadata predates the partitions that are added before the consumer starts.
     client.topic(&topic).await.unwrap();
     world.with(|state| {
         state.add_partitions(&topic, 2);

@@ -1,4 +1,4 @@
-//! What a listener's credit has to do with large batches, and with polls before it.
+//! Tests of a listener's credit with large batches, and with earlier polls.
 
 use crate::{
     client::{Delivery, consumer::Credit, testing::World},

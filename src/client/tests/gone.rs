@@ -123,7 +123,7 @@ async fn values(consumer: &mut Consumer, n: usize) -> Vec<String> {
     given
 }
 
-/// What a member consumes is the coordinator's matter: it is no error that a topic is gone, and the others go on.
+/// A member's assignment is the coordinator's matter: it is no error that a topic is gone, and the others go on.
 #[tokio::test(start_paused = true)]
 async fn a_member_goes_on_with_its_other_topics_and_with_the_next_of_the_same_name() {
     let world = World::new(1);

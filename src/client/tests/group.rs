@@ -158,7 +158,7 @@ async fn a_new_owner_is_told_what_may_have_been_given_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_home_that_moves_loses_nothing() {
+async fn a_coordinator_that_moves_loses_nothing() {
     let world = World::new(3);
     let topic = world.topic("t", 1);
     append(&world, &topic, 1, &["a"]);
@@ -195,7 +195,7 @@ async fn a_member_that_expired_joins_again_and_starts_at_what_is_committed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_word_from_the_home_nothing_is_given_after_a_session() {
+async fn without_a_word_from_the_coordinator_nothing_is_given_after_a_session() {
     let world = World::new(2);
     let topic = world.topic("t", 2);
     let client = world.client().await;
@@ -214,7 +214,7 @@ async fn without_a_word_from_the_home_nothing_is_given_after_a_session() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_names_no_session_has_the_homes() {
+async fn a_member_that_names_no_session_has_the_coordinators() {
     let world = World::new(2);
     let topic = world.topic("t", 2);
     world.with(|state| state.groups.entry(group()).or_default().session_ms = Some(3_000));
@@ -232,7 +232,7 @@ async fn who_names_no_session_has_the_homes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_home_that_was_away_is_no_reason_to_give_anything_again() {
+async fn a_coordinator_that_was_away_is_no_reason_to_give_anything_again() {
     let world = World::new(2);
     let topic = world.topic("t", 2);
     append(&world, &topic, 2, &["a", "b"]);
@@ -255,7 +255,7 @@ async fn a_home_that_was_away_is_no_reason_to_give_anything_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_taken_away_while_the_home_was_silent_comes_to_the_next_owner_with_its_history() {
+async fn what_is_taken_away_while_the_coordinator_was_silent_comes_to_the_next_owner_with_its_history() {
     let world = World::new(2);
     let topic = world.topic("t", 2);
     world.with(|state| state.append(&topic, 1, &["a", "b", "c"]));
@@ -276,7 +276,7 @@ async fn what_is_taken_away_while_the_home_was_silent_comes_to_the_next_owner_wi
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_home_that_moves_every_few_seconds_costs_no_record_twice_and_none_at_all() {
+async fn a_coordinator_that_moves_every_few_seconds_costs_no_record_twice_and_none_at_all() {
     let world = World::new(3);
     let topic = world.topic("t", 3);
     let client = world.client().await;
@@ -320,7 +320,7 @@ async fn a_home_that_moves_every_few_seconds_costs_no_record_twice_and_none_at_a
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_given_before_the_home_knows_where_the_group_starts() {
+async fn nothing_is_given_before_the_coordinator_knows_where_the_group_starts() {
     let world = World::new(2);
     let topic = world.topic("t", 2);
     append(&world, &topic, 2, &["before"]);
@@ -345,7 +345,7 @@ async fn nothing_is_given_before_the_home_knows_where_the_group_starts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_seek_before_the_home_knows_where_the_group_starts_holds() {
+async fn a_seek_before_the_coordinator_knows_where_the_group_starts_holds() {
     let world = World::new(1);
     let topic = world.topic("t", 1);
     append(&world, &topic, 1, &["a", "b", "c"]);
@@ -402,7 +402,7 @@ async fn a_commit_in_the_background_is_of_what_was_given_when_it_was_called() {
     assert_eq!(consumer.poll(SOON).await.unwrap().len(), 2);
     tokio::time::sleep(SOON).await;
     assert_eq!(committed(&world, &topic, 0), Some(2));
-    // One behind the other, and then the end: what they say is there before the member is gone.
+    // Two commits in a row, then close: both are stored before the member leaves.
     consumer.commit_async();
     assert_eq!(consumer.poll(SOON).await.unwrap().len(), 2);
     consumer.commit_async();
@@ -505,7 +505,7 @@ async fn times_without_an_end_are_never_and_no_reason_to_stand_still() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_seek_before_the_home_knows_the_start_is_not_held_up_by_a_heartbeat() {
+async fn a_seek_before_the_coordinator_knows_the_start_is_not_held_up_by_a_heartbeat() {
     let world = World::new(1);
     let topic = world.topic("t", 1);
     append(&world, &topic, 1, &["a", "b"]);
@@ -569,7 +569,7 @@ async fn a_start_holds_where_nothing_is_committed() {
     assert_eq!(take(&mut second, 1).await, [(0, 1, false)]);
 }
 
-/// Who commits by hand hears which records it handled in vain.
+/// A consumer that commits manually is told which records it handled in vain.
 #[tokio::test(start_paused = true)]
 async fn what_leaves_before_it_was_committed_is_said() {
     let world = World::new(1);
@@ -590,7 +590,7 @@ async fn what_leaves_before_it_was_committed_is_said() {
 
 /// Records wait that may not be given while nobody hears of the coordinator. Who waits for them asks all the time.
 #[tokio::test(start_paused = true)]
-async fn who_waits_while_the_home_is_away_for_long_is_given_what_there_is_when_it_is_back() {
+async fn who_waits_while_the_coordinator_is_away_for_long_is_given_what_there_is_when_it_is_back() {
     let world = World::new(2);
     let topic = world.topic("t", 2);
     let client = world.client().await;
@@ -614,7 +614,7 @@ async fn who_waits_while_the_home_is_away_for_long_is_given_what_there_is_when_i
     assert_eq!(client.stats().joins, 1, "it was a member all the time");
 }
 
-/// Whoever gives up joining is no member that others wait for.
+/// A cancelled join leaves no member that others wait for.
 #[tokio::test(start_paused = true)]
 async fn a_subscribe_that_is_dropped_leaves_no_member_behind() {
     let world = World::new(1);

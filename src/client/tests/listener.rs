@@ -229,7 +229,7 @@ async fn a_listener_outlives_a_partition_that_is_offline() {
     }
 }
 
-/// Whatever ends a listener, its group hears of it at once, and of what was handled.
+/// A listener's group learns at once of its end, whatever the cause, and of the records it handled.
 #[tokio::test(start_paused = true)]
 async fn a_listener_that_fails_leaves_its_group() {
     let world = World::new(1);

@@ -1,4 +1,4 @@
-//! What is told of groups, topics and offsets: of coordinators that do not answer, of what was changed just now, of what is not there.
+//! Tests of listing groups, topics and offsets: with silent coordinators, right after changes, and for missing names.
 
 use crate::{
     client::{
@@ -41,7 +41,7 @@ fn a_list_of_groups_says_which_nodes_gave_none() {
 }
 
 #[test]
-fn a_list_of_groups_says_which_homes_are_lost_while_their_nodes_list_others() {
+fn a_list_of_groups_says_which_coordinators_are_lost_while_their_nodes_list_others() {
     TestCluster::builder().nodes(5).home_groups(COORDINATORS).seed(37).run(|cluster| async move {
         let client = cluster.client().await;
         let names: Vec<GroupName> = (0..24).map(|n| format!("readers-{n}").parse().unwrap()).collect();
@@ -82,7 +82,7 @@ fn who_changed_a_topic_sees_it_changed() {
             let admin = cluster.client().await.admin();
             let set = vec![("retention.ms".to_owned(), (1_000 + n).to_string())];
             let asked = set.iter().cloned().map(|(name, value)| (name, Some(value))).collect();
-            // What the node that is alone is asked to change is not changed.
+            // A change requested of the isolated node does not take effect.
             if admin.alter_topic(&orders, asked, 0).await.is_ok() {
                 assert_eq!(admin.describe_topic(&orders).await.unwrap().settings, set);
                 assert_eq!(admin.topics().await.unwrap()[0].settings, set);

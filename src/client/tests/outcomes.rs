@@ -91,7 +91,7 @@ async fn a_failure_that_no_receipt_told_is_told_by_the_next_flush() {
     assert_eq!(producer.close().await.unwrap_err().failures, 1);
 }
 
-/// Whoever waits for a flush no longer has not been told by it.
+/// A cancelled flush has reported no failure to its caller.
 #[tokio::test(start_paused = true)]
 async fn a_flush_that_is_dropped_takes_no_failure_with_it() {
     let (world, topic, client) = one_node(&[]).await;

@@ -119,7 +119,7 @@ async fn a_moved_leader_is_followed_and_each_request_refused_once() {
     let (world, client) = survives(&[Fault::None, Fault::None, Fault::Move(2)]).await;
     let refused = client.stats().produce_refused_not_leader;
     assert!((1..=5).contains(&refused), "{refused} of at most five in flight were refused");
-    // What node 1 saw after its first refusal was already under way then.
+    // Requests that node 1 saw after its first refusal were already in flight then.
     let seen = world.with(|state| state.seen.clone());
     let at_1: Vec<_> = seen.iter().filter(|(_, node, _)| node.0 == 1).map(|(_, _, sequence)| *sequence).collect();
     assert_eq!(at_1, (0..u32::try_from(2 + refused).unwrap()).collect::<Vec<_>>());
@@ -205,7 +205,7 @@ async fn a_new_leader_is_known_as_soon_as_there_is_one() {
         let hedged = if wait < Duration::from_millis(500) { Duration::from_millis(200) } else { Duration::ZERO };
         assert!(elected.elapsed() < NEWS + hedged, "after {wait:?}: {:?}", elected.elapsed());
         let after = client.stats();
-        // One to the node that leads now.
+        // At most one new connection, to the new leader.
         assert!(after.connections <= before.connections + 1, "after {wait:?}: {after:?}");
         let asked = u128::from(after.metadata_answers - before.metadata_answers);
         assert!(asked <= 4 + wait.as_millis() / 700, "after {wait:?}: {asked} answers");
@@ -345,7 +345,7 @@ async fn a_record_whose_time_is_up_says_what_happened() {
     assert!(sends > 3 && maybe_appended && last.contains("NoQuorum"), "{sends} {last}");
     // The pause before the next try ends with nothing to be sent: a worker that is busy with that keeps this clock from moving.
     tokio::time::sleep(Duration::from_secs(60)).await;
-    // What comes after goes on under a new id.
+    // Later records use a new producer id.
     world.with(|state| state.faults.clear());
     for receipt in send(&producer, &topic, 1..5).await {
         receipt.await.unwrap();

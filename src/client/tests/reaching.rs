@@ -1,4 +1,4 @@
-//! Whom a client asks, how long it waits for whom, and what it takes for an answer.
+//! Tests of a client's choice of nodes, its time-outs, and the answers it accepts.
 
 use crate::{
     api::{Code, FindGroup, InitProducer, Message},
@@ -72,7 +72,7 @@ async fn each_question_begins_with_another_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_knows_no_home_does_not_answer_for_the_others() {
+async fn a_node_that_knows_no_coordinator_does_not_answer_for_the_others() {
     let world = World::new(3);
     world.with(|state| state.homeless.extend([NodeId(1), NodeId(2)]));
     let client = world.client().await;
@@ -108,7 +108,7 @@ async fn an_order_is_given_to_another_node_when_one_does_not_answer() {
     let world = World::new(3);
     let client = world.client().await;
     client.nodes().await.unwrap();
-    // One has a connection that is not known to be dead, the other has none.
+    // The client has a connection, not known to be dead, to one of these nodes, and none to the other.
     for silent in [1, 3] {
         world.silence(silent);
         for _ in 0..3 {
@@ -214,7 +214,7 @@ async fn a_node_of_another_cluster_is_refused() {
     assert!(error.to_string().contains("another cluster"), "{error}");
 }
 
-/// Whoever means "never" writes it.
+/// Programs use the longest duration to mean "never".
 #[tokio::test(start_paused = true)]
 async fn the_longest_duration_is_a_setting_like_others() {
     let world = World::new(1);

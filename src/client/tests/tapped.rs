@@ -1,4 +1,4 @@
-//! What a client sends to whom, and what it does about a node that shuts down: with a tap between client and world.
+//! Tests of a client's request routing, and of its reaction to a node that shuts down: with a tap between client and world.
 
 use crate::{
     api::{Code, Kind, Message, Refused},
@@ -104,7 +104,7 @@ impl LinkSender for TappedSender {
             frames.into_iter().partition(|frame| self.tap.admits(self.node, frame));
         for frame in refused {
             let refused = Refused::new(Code::ShuttingDown, "this node shuts down");
-            // Whoever waits no more needs no answer.
+            // A receiver that is gone needs no answer.
             let _ = self.refusals.send(Frame::new(frame.correlation, refused));
         }
         self.inner.send(admitted)
@@ -150,7 +150,7 @@ async fn member(world: &World, client: &Client, topic: &TopicName) -> Consumer {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_hears_of_its_home_in_time_asks_nobody_where_it_is() {
+async fn a_member_that_hears_of_its_coordinator_in_time_asks_nobody_where_it_is() {
     let world = World::new(3);
     let topic = world.topic("t", 1);
     let tap = Tap::default();
@@ -162,7 +162,7 @@ async fn a_member_that_hears_of_its_home_in_time_asks_nobody_where_it_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_whose_home_is_late_asks_others_before_it_gives_up() {
+async fn a_member_whose_coordinator_is_late_asks_others_before_it_gives_up() {
     let world = World::new(3);
     let topic = world.topic("t", 1);
     let tap = Tap::default();

@@ -156,7 +156,7 @@ impl Acquirer {
             }
         }
         if routes != self.routes {
-            // Who was asked may have more or fewer by now.
+            // Nodes that were asked to ring may lead other partitions by now.
             self.rings.clear();
             self.ringing.clear();
             self.routes = routes;

@@ -131,7 +131,7 @@ impl Worker {
                 let handled = tokio::select! {
                     biased;
                     () = hold.lost() => None,
-                    // What a panic left half done is the handler's own.
+                    // State that a panic leaves inconsistent belongs to the handler.
                     handled = AssertUnwindSafe(async { handle(record).await }).catch_unwind() => Some(handled),
                 };
                 let settled = match handled {

@@ -1,4 +1,4 @@
-//! What a coordinator says of topics, and when.
+//! Tests of a coordinator's answers about topics, and their timing.
 
 use super::*;
 use crate::{

@@ -122,7 +122,7 @@ impl Group {
         if join.kind.is_empty() || join.protocols.len() > PROTOCOLS_MAX || !self.can_join(&join) {
             return refuse(reply, Wrong::InconsistentProtocol);
         }
-        // Who was given an id has a place.
+        // A member that was given an id already has a place in the group.
         let has_place = self.members.contains_key(&join.member)
             || self.pending.contains_key(&join.member)
             || join.instance.as_ref().is_some_and(|instance| self.instances.contains_key(instance));

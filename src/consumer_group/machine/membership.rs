@@ -36,7 +36,7 @@ impl CoordinatorMachine {
         // A new generation for its own sake: the member's first heartbeat is answered even when it gets nothing.
         group.generation.0 += 1;
         let changed = group.generation;
-        // Who joins again goes on counting: commits from before may still be under way.
+        // A member that rejoins keeps its commit count: commits from before may still be under way.
         let commits = group.members.get(&member).map_or(0, |member| member.commits);
         group.members.insert(member.clone(), Member { topics, session_ms, session, changed, commits });
         effects.push(Effect::Watch { group: name.clone(), member: member.clone(), session, session_ms });

@@ -20,7 +20,7 @@ impl CoordinatorMachine {
         if version <= self.topics_version {
             return Reply::TopicsKnown { version: self.topics_version };
         }
-        // What the coordinator learns first is not new: it only did not know it.
+        // Topics in the coordinator's first update are not new: it only did not know them yet.
         let knows_nothing = self.topics_version == 0;
         self.topics_version = version;
         let mut touched = BTreeSet::new();

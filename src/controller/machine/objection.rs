@@ -40,7 +40,7 @@ impl ControllerMachine {
             }
             Command::CreateTopic(_) | Command::AlterTopic(_) => {
                 let mut tried = Self { feature_level: u32::MAX, ..self.clone() };
-                // What it refuses by itself it says better.
+                // A command that the machine refuses needs no objection: the machine's own error is more precise.
                 tried.step(raw).ok()?;
                 let (before, after) = (hosted(&self.metadata), hosted(&tried.metadata));
                 let too_many = |(node, replicas): (NodeId, u32)| {

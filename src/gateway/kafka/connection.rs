@@ -62,7 +62,7 @@ impl Gateway {
             self.0.clients.refused("hello", &caller.address, &refused.message);
             return refused.message.into();
         }
-        // Who is told that its topics are not there forgets them, and where it was in them.
+        // A client that is told its topics do not exist forgets them and its positions, so wait for metadata first.
         if timeout(INFORMED_WAIT_MAX, self.0.broker.informed()).await.is_err() {
             return "this node does not know its cluster yet".into();
         }
@@ -91,7 +91,7 @@ impl Gateway {
             ended = &mut writing => return close(&client, ended),
             ended = reading => ended,
         };
-        // What was asked for is answered, also to who will ask for nothing more.
+        // Pending requests are answered even if the client has stopped sending.
         let _ = timeout(GOODBYE_WAIT, writing).await;
         close(&client, ended)
     }

@@ -31,7 +31,7 @@ impl Api for FetchRequest {
         let client = client.clone();
         async move {
             let (request, version, correlation) = (call.decode::<Self>()?, call.version, call.correlation);
-            // What waits for records holds no bytes of the pool.
+            // A fetch that waits for records holds no bytes of the pool.
             drop(call);
             fetch(&client, version, correlation, request).await
         }
@@ -49,7 +49,7 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
         return Ok(Some(Reply { pieces, _permit: None }));
     }
     let unsigned = |n: i32| u32::try_from(n).unwrap_or(0);
-    // Who asks for what is there, however little, must have it at once. So must who is refused a partition know.
+    // A fetch without `min_bytes` is answered at once, and so is one with a refused partition.
     let mut wait_ms_max = if request.min_bytes <= 0 { 0 } else { unsigned(request.max_wait_ms) };
     let (mut topics, mut wants) = (Vec::new(), Vec::new());
     for topic in request.topics {

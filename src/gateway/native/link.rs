@@ -175,7 +175,7 @@ pub(super) async fn write(
             },
             // Cancel-safe: a wait stays at the front until its reply is there.
             (request, reply) = oldest(&mut waiting), if !waiting.is_empty() => {
-                // What was delivered before the answer was made goes first.
+                // Deliveries queued before the answer was made go first.
                 while let Ok(push) = pushes.try_recv() {
                     outgoing.push(push);
                 }

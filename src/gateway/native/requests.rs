@@ -120,7 +120,7 @@ impl Requests {
                     Message::Heartbeat(beat) => Duration::from_millis(beat.wait_ms.into()).min(HEARTBEAT_WAIT_MAX),
                     _ => Duration::ZERO,
                 };
-                // Who waits for news holds nothing that commits and joins need. Of heartbeats one a member is parked.
+                // A long poll holds no permit that commits and joins need. Only one heartbeat per member is parked.
                 let waits = matches!(&request, Message::Metadata(wanted) if wanted.wait_ms > 0) || !parks.is_zero();
                 let asked = self.broker.clone().ask(request);
                 let (responses, head_bytes_max) = (self.responses.clone(), self.head_bytes_max);

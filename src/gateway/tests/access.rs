@@ -1,4 +1,4 @@
-//! Who gets in, what it may ask for, and what that costs others. Over QUIC on this machine.
+//! Tests of admission, authorisation and isolation between clients. Over QUIC on this machine.
 
 use super::*;
 use crate::{api, wire::quic::QuicConnection};
@@ -42,7 +42,7 @@ async fn real() -> (World, tls::Authority) {
     (world, tls::Authority::create("test", 100, Env::real().now_ms()).unwrap())
 }
 
-/// What this thread logs.
+/// The captured log output of this thread.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -212,7 +212,7 @@ async fn the_more_clients_wait_for_news_the_longer_they_are_gathered() {
         settle().await;
         assert_eq!(answers.replace(0), 1_000);
         for term in 2..102 {
-            set_role(&world.keepers[0], term, true);
+            set_role(&world.replica_handles[0], term, true);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;

@@ -276,7 +276,7 @@ async fn who_wants_records_while_nobody_leads_rests_between_two_requests() {
         let mut client = Client::new(&world);
         let role =
             Role { term: 2, leader: None, leading: false, ready: false, members: Default::default(), members_at: 0 };
-        world.keepers[0].owner().event(Event::Role(role));
+        world.replica_handles[0].owner().event(Event::Role(role));
         settle().await;
         let begun = Instant::now();
         client.send((1, 4), false, &fetch(0, 500)).await;

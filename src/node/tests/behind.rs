@@ -15,7 +15,7 @@ fn only_batch(producer: u32) -> Batch {
     batch("one each").with_producer(Producer { id: ProducerId(i64::from(producer) + 1), epoch: 0, sequence: 0 })
 }
 
-/// One record of each of so many producers; gives their offsets.
+/// Produces one record for each of so many producers; gives their offsets.
 pub(super) async fn produce_as_many(handle: &Handle, producers: u32) -> Vec<u64> {
     let mut offsets = Vec::new();
     for chunk in (0..producers).collect::<Vec<_>>().chunks(500) {
@@ -188,7 +188,7 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             assert_eq!(differs.map(|(here, _)| here.base_offset), None, "a batch of node {n} is another one");
         }
 
-        // Who installed the checkpoint knows the producers of before: what they sent is not taken again.
+        // A replica that installed the checkpoint knows the earlier producers and deduplicates their batches.
         for producer in [0, producers / 2, producers - 1] {
             let produced = within(60, send_again(&world, partition, away, producer)).await;
             let original = offsets[producer as usize];

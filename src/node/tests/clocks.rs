@@ -15,7 +15,7 @@ fn stamped(timestamp: i64, value: &str) -> Batch {
     builder.build().unwrap()
 }
 
-/// What a node answers to a batch that was made by hand.
+/// Returns a node's answer to a batch that was made by hand.
 async fn ask(node: &Node, topic: TopicId, batch: Batch) -> Result<(), (Code, String)> {
     let connection = node.local();
     let mut link = connection.open().await.unwrap();

@@ -54,7 +54,7 @@ async fn who_was_silent_for_a_day_is_forgotten_everywhere_and_who_was_not_goes_o
     .await;
 }
 
-/// Who applies an entry later, or again, has another time by then: what the entry says counts.
+/// A replica that applies an entry later, or again, has another clock time by then: the entry's time counts.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_applies_an_expiry_again_half_a_day_later_comes_to_the_same() {
     local(async {
@@ -73,7 +73,7 @@ async fn a_replica_that_applies_an_expiry_again_half_a_day_later_comes_to_the_sa
         world.jump_clocks(day / 2 + 60_000);
         tokio::time::sleep(secs(3)).await;
         produce_numbered(&leader, 1, 1).await.unwrap_err();
-        // Whoever forgets producer 2 as well refuses this one.
+        // A replica that also forgot producer 2 would refuse this batch.
         produce_numbered(&leader, 2, 2).await.unwrap();
         world.jump_clocks(13 * 3_600_000);
         let follower = (n + 1) % 3;

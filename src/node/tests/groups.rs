@@ -269,7 +269,7 @@ async fn records_say_which_attempt_they_are() {
     .await;
 }
 
-/// What an acknowledgement says of each level, and that the record is there to be read.
+/// Checks the acknowledgement of each level, and that the record can be read.
 #[tokio::test(start_paused = true)]
 async fn each_level_of_acknowledgement_says_what_it_promises() {
     local(async {
@@ -319,7 +319,7 @@ pub(super) async fn join(node: &Node) -> api::Joined {
     within(20, joined).await
 }
 
-/// One heartbeat that says "I consume what you gave me".
+/// Sends a heartbeat that says "I consume what you gave me".
 pub(super) async fn beat(node: &Node, member: &api::Joined, last: &api::HeartbeatAnswer) -> api::HeartbeatAnswer {
     let owned = |given: &api::AssignedPartition| api::OwnedPartition {
         topic: given.topic,
@@ -487,7 +487,7 @@ async fn a_slow_listener_holds_its_credit_and_slows_nobody() {
             if n % 50 == 49 {
                 receipt.await.unwrap();
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                // What was acknowledged a tenth of a second ago is with the fast one, whatever the slow one does.
+                // A record acknowledged a tenth of a second ago is with the fast one, whatever the slow one does.
                 assert_eq!(fast.borrow().len(), n as usize + 1);
                 held = (held.0.max(slow_one.held()), held.1.max(fast_one.held()));
             }

@@ -14,7 +14,7 @@ async fn leaders(world: &World, topic: TopicId) -> Vec<usize> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leaderships_go_home_when_a_node_is_back() {
+async fn leaderships_return_when_a_node_is_back() {
     local(async {
         let mut world = World::new(3, 23).await;
         let topic = world.topic("alpha", PARTITIONS, 3).await;
@@ -80,7 +80,7 @@ async fn a_group_whose_first_replica_never_came_is_founded_by_another() {
 
 /// While it answers what is in flight the others see it alive.
 #[tokio::test(start_paused = true)]
-async fn leaderships_do_not_go_home_to_a_node_that_ends() {
+async fn leaderships_do_not_return_to_a_node_that_ends() {
     local(async {
         let world = World::new(3, 41).await;
         let topic = world.topic("alpha", PARTITIONS, 3).await;
@@ -143,7 +143,7 @@ async fn a_leader_that_hears_no_majority_sends_its_readers_away() {
         let answer = within(2, reader.link.receiver.receive()).await.unwrap().message;
         let api::Message::Fetched(fetched) = answer else { panic!("{answer:?}") };
         assert_eq!(fetched.partitions[0].refused.as_ref().map(|refused| refused.code), Some(api::Code::NotReady));
-        // Who asks it for the leader is not sent back to it.
+        // A client that asks it for the leader is not sent back to it.
         super::metrics::send(&mut reader, api::Metadata::default(), None).await;
         let answer = within(2, reader.link.receiver.receive()).await.unwrap().message;
         let api::Message::MetadataAnswer(metadata) = answer else { panic!("{answer:?}") };
@@ -167,7 +167,7 @@ async fn a_leader_that_hears_no_majority_sends_its_readers_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_was_told_of_silence_hears_of_its_end_though_the_steward_fell_meanwhile() {
+async fn a_leader_that_was_told_of_silence_hears_of_its_end_though_the_membership_task_failed_meanwhile() {
     local(async {
         let world = World::new(1, 85).await;
         let topic = world.topic("alpha", 1, 1).await;

@@ -116,7 +116,7 @@ async fn a_group_is_set_to_the_end_an_offset_or_a_time() {
             assert_eq!(moved, [(alpha(), 0, offset)], "{to:?}");
             assert_eq!(at().await, (Some(offset), Some(lag)), "{to:?}");
         }
-        // Who comes then starts there.
+        // A member that joins afterwards starts at the reset offset.
         let mut consumer = within(20, join().subscribe(readers(), [alpha()])).await.unwrap();
         let given = loop {
             let given = consumer.poll(secs(5)).await.unwrap();

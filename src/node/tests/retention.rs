@@ -1,4 +1,4 @@
-//! What retention removes is gone on every replica's disk, and said to readers.
+//! Tests that retention frees every replica's disk and is reported to readers.
 
 use super::*;
 use crate::{api, partition::FetchError};
@@ -126,7 +126,7 @@ async fn old_records_go_when_the_topic_says_so_and_stay_without_a_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn logs_of_group_homes_do_not_grow_for_ever() {
+async fn logs_of_group_coordinators_do_not_grow_for_ever() {
     local(async {
         let world = World::with(1, 25, small).await;
         world.topic("alpha", 1, 1).await;

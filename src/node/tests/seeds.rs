@@ -32,7 +32,7 @@ async fn seeds_that_disagree_about_the_cluster_say_so_and_end() {
         for n in 0..3 {
             world.start(n).await;
         }
-        // Who is asked answers until its program has heard of the failure.
+        // A node keeps answering its peers until its program has seen the failure.
         tokio::time::sleep(secs(5)).await;
         let ended = within(30, world.node(2).run()).await;
         assert!(
@@ -57,7 +57,7 @@ async fn seeds_with_another_lease_say_so_and_end() {
         for n in 0..3 {
             world.start(n).await;
         }
-        // Who is asked answers until its program has heard of the failure.
+        // A node keeps answering its peers until its program has seen the failure.
         tokio::time::sleep(secs(5)).await;
         for n in 0..3 {
             let ended = within(30, world.node(n).run()).await.unwrap_err();

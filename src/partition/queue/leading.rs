@@ -254,7 +254,7 @@ impl Queues {
                     Some(Burying { queue: *queue, dying: cursor.dying()?, burial: cursor.burial() })
                 };
                 let queues = machine.queues().iter().filter(|(_, cursor)| cursor.dying_len() > 0);
-                // One that cannot go on keeps no other from it.
+                // A stuck queue must not block the other queues' dead letters.
                 let mut all: Vec<Burying> = queues.filter_map(next).collect();
                 all.sort_by_key(|burying| self.stuck.get(&burying.queue).map(|(said, _)| *said));
                 match status.ready {
@@ -335,7 +335,7 @@ impl Queues {
             let of = self.of(at, status, queue);
             let (there, later, reserved) = of.map_or((0, None, None), |(leases, cursor)| {
                 let count = leases.count(cursor, end, at.now_ms, rings.len());
-                // One is enough to learn keys.
+                // Waking one worker is enough to have the keys read.
                 let there = count.max(usize::from(leases.wants_keys(cursor, end).is_some()));
                 let reserved = if count > 0 { leases.offer(cursor, at.now) } else { None };
                 (there, leases.next_ready_ms(at.now_ms), reserved)

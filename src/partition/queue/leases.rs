@@ -175,7 +175,8 @@ impl Leases {
         if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
             return;
         }
-        // What waits for its time may have been purged, or have expired. What was given in another mode is found again in its order.
+        // Records waiting for their time may have been purged or have expired. Records leased in another mode are found again in
+        // their order.
         self.ready.retain(|(_, offset)| *offset < self.seen && cursor.next_attempt(*offset).is_some());
         if !self.ready.is_empty() {
             return;
@@ -294,7 +295,7 @@ impl Leases {
             self.seen = until;
         }
         taken.sort_unstable();
-        // What a worker of an earlier term gave back may have been ready already, or not given yet.
+        // A record that a worker of an earlier term gave back may have been ready already, or not given yet.
         taken.dedup_by_key(|(offset, _)| *offset);
         let until = now + Duration::from_millis(cursor.lease_ms());
         let busy = are_logged(cursor);

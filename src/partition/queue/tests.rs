@@ -1,4 +1,4 @@
-//! Who has which record, without a partition around it: any order of what workers, clocks and elections do.
+//! Tests of leases, without a partition around them: any order of what workers, clocks and elections do.
 
 mod scale;
 
@@ -68,12 +68,12 @@ impl World {
         self.apply(&produce(builder.build().unwrap().into_bytes()));
     }
 
-    /// One of three keys, or none.
+    /// Returns one of three keys, or none.
     fn key(offset: u64) -> Option<u64> {
         Some(offset * 7 / 3 % 4).filter(|key| *key < 3)
     }
 
-    /// What may not be given beside each other has the same number.
+    /// Returns a number shared by records that must not be leased at the same time.
     fn lane(&self, offset: u64) -> Option<u64> {
         match self.judge {
             QueueMode::Any | QueueMode::Schedule => None,
@@ -154,7 +154,7 @@ impl World {
         self.given = 0;
         self.leases = Leases::new(&self.machine.queues()[&QUEUE], self.now);
         if self.mode == QueueMode::Any {
-            // Whoever has them now may be the second one.
+            // The new leader does not know the old leases and may give these records to a second worker.
             self.held.clear();
         }
     }
@@ -220,7 +220,7 @@ proptest! {
 }
 
 impl World {
-    /// What a worker says of a record that it was given, as far as the leader's view goes.
+    /// Handles a worker's verdict on a leased record, as far as the leader's view goes.
     fn says(&mut self, said: &Lease) -> Result<Vec<u64>, Standing> {
         let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
         self.leases.settle(cursor, said, (5, self.term, end), self.now)

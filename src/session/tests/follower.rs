@@ -43,7 +43,7 @@ fn a_fetch_that_waits_at_a_follower_fires_when_the_followers_own_mark_rises() {
             assert_eq!(fetched.partitions[0].refused, None);
             (fetched.partitions[0].high_watermark, !frame.body().is_empty(), Instant::now())
         };
-        // What is there is served at once.
+        // Available records are served at once.
         let begun = Instant::now();
         let (mark, full, at) = fetch(0, WAIT).await;
         assert!(mark == 1 && full && at - begun < Duration::from_secs(1), "{mark}, {full}, {:?}", at - begun);

@@ -141,7 +141,7 @@ fn every_record_is_done_though_some_fail_and_leaders_die() {
     });
 }
 
-/// What of these headers a record has.
+/// Returns the record's values of these headers.
 fn facts(record: &Delivery, names: &[&str]) -> Vec<String> {
     let fact = |name: &&str| {
         let header = record.headers.iter().find(|header| header.name == format!("dead-letter-{name}")).unwrap();
@@ -243,7 +243,7 @@ fn no_more_records_are_out_than_the_worker_may_have_and_what_is_dropped_comes_ag
     });
 }
 
-/// What workers did, in order: (key, number, begun or done).
+/// The workers' actions, in order: (key, number, begun or done).
 type Diary = Arc<Mutex<Vec<(u32, u32, bool)>>>;
 
 /// Works on all records of keys `n % 7`, some of which fail at first, while a leader dies. Gives what was done in which order.

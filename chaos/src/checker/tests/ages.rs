@@ -1,4 +1,4 @@
-//! What could go on and does not. Times are seconds.
+//! Tests of the liveness rules: work that could proceed and does not. Times are seconds.
 
 use super::{NONE, kinds_of};
 use crate::history::{Fact, History, What};
@@ -79,7 +79,7 @@ fn records_that_wait_while_a_majority_could_take_them_are_a_gap() {
 }
 
 #[test]
-fn a_record_has_its_outcome_in_time_whatever_the_weather() {
+fn a_record_has_its_outcome_in_time_whatever_the_faults() {
     let nobody = (0.5, 0, reach(&[], &[]));
     let with = |end: What, at| vec![rests(0.0), nobody.clone(), send(1.0, 1), (at, PRODUCER, end)];
     let info = What::SendInfo { partition: 0, value: 1 };

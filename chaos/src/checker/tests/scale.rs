@@ -32,7 +32,7 @@ fn long(size: u64) -> History {
     history
 }
 
-/// What clients see of a record. Event 0 is at `at`.
+/// Builds the client events of a record. Event 0 is at `at`.
 fn sent(partition: u32, offset: u64, value: Value, at: u64) -> Vec<What> {
     vec![
         What::Send { partition, value },
@@ -45,7 +45,7 @@ fn sent(partition: u32, offset: u64, value: Value, at: u64) -> Vec<What> {
     ]
 }
 
-/// What nodes say of it, and what administrators do meanwhile.
+/// Builds the node events of a record, and concurrent administrative events.
 fn seen(n: u64, partition: u32, offset: u64) -> Vec<What> {
     let raft = 1024 + u64::from(partition);
     let high_watermark = offset + 1;

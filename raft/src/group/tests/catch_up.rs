@@ -45,7 +45,7 @@ fn who_is_far_behind_catches_up_over_the_bulk_connection_and_disturbs_nobody() {
             assert_eq!(world.node(leader).owner.count(), next, "the others commit as ever");
         }
         let (took, bytes) = (began.elapsed(), sent(&world) - before);
-        // What is still in memory (a thousand entries) does not count.
+        // Entries still in memory (a thousand) do not count.
         assert!(bytes > (MISSED - 1_500) * 64, "{bytes} bytes over the bulk connection");
         // The first requests, of up to a mebibyte, go at once; then the pace holds.
         assert!(took.as_secs() >= 2, "{took:?}");
@@ -101,7 +101,7 @@ fn what_a_follower_has_not_applied_is_on_its_disk_and_not_in_its_memory() {
     });
 }
 
-/// What openraft's core and its machine tell each other has limited room: neither may wait for the other to make some.
+/// The channels between openraft's core and its machine are bounded: neither may wait for the other to make room.
 #[test]
 fn a_leader_whose_machine_is_slow_while_a_follower_catches_up_goes_on() {
     sim(65, async {

@@ -185,7 +185,7 @@ fn a_leader_that_was_taking_itself_out_stands_when_it_alone_can_be_elected() {
         world.pass(50).await;
         changing.abort();
         world.crash(leader);
-        // What was under way is lost with the connections.
+        // Messages in flight are lost with the connections.
         world.pass(6_000).await;
         world.hub.heal();
         world.restart(leader).await;

@@ -43,7 +43,7 @@ fn a_follower_that_was_cut_off_under_load_comes_back_without_raising_the_term() 
     });
 }
 
-/// What it was silent for is over: a quorum has just elected it.
+/// The reason for its silence is gone: a quorum has just elected it.
 #[test]
 fn a_leader_that_gave_up_for_want_of_a_quorum_is_not_silent_in_a_later_term() {
     sim(57, async {
@@ -155,7 +155,7 @@ fn a_group_whose_turns_lead_nowhere_elects_by_the_back_stop() {
         world.propose(leader, 10..20);
         world.applied(last, 20).await;
         world.crash(leader);
-        // What was under way to the one that lacks it is lost.
+        // Messages in flight to the lagging follower are lost.
         Lane::ALL.into_iter().for_each(|lane| world.hub.break_connection(NodeId(leader), NodeId(behind), lane));
         world.hub.heal();
         let crashed = Instant::now();

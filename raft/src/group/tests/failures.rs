@@ -141,7 +141,7 @@ fn a_transfer_to_an_unreachable_target_recovers() {
     });
 }
 
-/// What the target lacks it gets from the leader that gave up, or nobody could be elected (seed 130351 of the simulation).
+/// The target gets its missing entries from the leader that gave up, or nobody could be elected (seed 130351 of the simulation).
 #[test]
 fn a_failed_transfer_to_the_only_one_that_is_left_recovers_though_it_lacks_entries() {
     sim(36, async {
@@ -185,7 +185,7 @@ fn a_transfer_that_nobody_waits_for_to_the_end_leaves_no_leader_that_refuses_all
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
-        // Who writes finds out that no quorum answers: nobody does.
+        // The group goes idle: only a write would reveal that no quorum answers.
         world.pass(10_000).await;
         let target = if leader == 1 { 2 } else { 1 };
         let to = world.node(target).replica;
@@ -273,7 +273,7 @@ fn a_replica_that_is_opened_again_acknowledges_nothing_that_is_not_on_its_disk()
     });
 }
 
-/// What it starts would go on without a place in its node.
+/// Tasks started by the open would otherwise keep running, unknown to their node.
 #[test]
 fn a_group_that_is_removed_while_it_is_opened_is_gone() {
     sim(58, async {

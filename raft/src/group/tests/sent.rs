@@ -1,4 +1,4 @@
-//! What nodes ask of each other, counted on its way into the simulated network.
+//! Requests between nodes, counted as they enter the simulated network.
 
 use crate::{
     NodeId, Payload,

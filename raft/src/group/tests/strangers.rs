@@ -110,7 +110,7 @@ fn a_node_that_speaks_as_another_nodes_replica_is_not_heard() {
             assert!(answer.is_err(), "{answer:?}");
             assert_eq!((world.node(other).owner.role(), log.last()), (role.clone(), Some(last)));
         }
-        // What was sent is heard from the one that it names.
+        // The same request is accepted from the node that it names as sender.
         let request = append(GROUP, u64::from(leader), u64::from(other), role.term + 1, before);
         ask(&world, leader, other, request).await.unwrap();
         assert!(log.last() > Some(last));

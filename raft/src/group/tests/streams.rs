@@ -53,11 +53,11 @@ fn entries_do_not_wait_for_the_answers_to_those_before_them() {
     assert!(alone > ROUND * 3 / 2, "{alone:?}");
 }
 
-/// What goes to a follower that stands still while the other two commit 300 entries: messages, bytes, the largest.
+/// Measures the traffic to a follower that stands still while the other two commit 300 entries: messages, bytes, the largest.
 async fn unanswered(window: usize, bytes: usize) -> (u64, usize, usize) {
     let world = World::start_tuned(58, 3, small(), |options| {
         (options.append_window, options.append_window_bytes) = (window, bytes);
-        // Whom nobody suspects is sent what fits.
+        // A follower that is not suspected is sent as much as fits the window.
         options.timing.suspicion = Duration::from_secs(60);
     })
     .await;

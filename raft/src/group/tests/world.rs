@@ -49,7 +49,7 @@ pub(super) struct World {
     peers: Vec<u32>,
     /// Of hosts that start from now on; who they are is theirs.
     pub(super) host_options: HostOptions,
-    /// What nodes sent each other.
+    /// Counts of the requests between nodes.
     pub(super) sent: Sent,
 }
 
@@ -143,7 +143,7 @@ impl World {
         let peers: Vec<_> = self.peers.iter().filter(|node| **node != id).map(peer).collect();
         let host_options = HostOptions { node: NodeId(id), boot, ..self.host_options.clone() };
         let (options, told, storage) = (self.options.clone(), owner.clone(), disk.clone() as Arc<dyn Disk>);
-        let surroundings = env.clone();
+        let node_env = env.clone();
         let started = tasks.tag(async move {
             let directory = log::Directory::open(storage, options, env.clone()).await.unwrap();
             for (_, _, health) in directory.groups() {
@@ -159,7 +159,7 @@ impl World {
         });
         let (host, group, directory) = started.await;
         let (host, group, directory) = (Some(host), Some(group), Some(directory));
-        let node = SimNode { env: surroundings, disk, tasks, host, group, directory, replica, owner };
+        let node = SimNode { env: node_env, disk, tasks, host, group, directory, replica, owner };
         self.nodes.insert(id, node);
     }
 
@@ -176,7 +176,7 @@ impl World {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    /// Who leads in the highest term, once one is ready.
+    /// Returns the leader of the highest term, once one is ready.
     pub(super) async fn leader(&self) -> u32 {
         for _ in 0..3_000 {
             let term = self.living().map(|(_, node)| node.owner.role().term).max();
@@ -298,7 +298,7 @@ struct State {
     flushed: Option<u64>,
     restored: u32,
     failure: Option<String>,
-    /// What is to be applied waits here.
+    /// Events held back from apply.
     held: Option<Vec<Event>>,
 }
 
@@ -346,7 +346,7 @@ impl TestOwner {
         self.state().held = Some(Vec::new());
     }
 
-    /// What waits is applied, and what comes from now on.
+    /// Applies the held events and stops holding new ones.
     pub(super) fn release(&self) {
         let held = self.state().held.take();
         held.into_iter().flatten().for_each(|event| self.event(event));

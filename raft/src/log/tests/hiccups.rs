@@ -141,7 +141,7 @@ async fn a_file_that_a_large_record_made_does_not_stay_that_large() {
 
 /// Some kernels serve wrong bytes when a readahead runs into a write past the page cache.
 #[tokio::test(start_paused = true)]
-async fn what_memory_has_wrong_and_the_medium_right_condemns_nobody() {
+async fn what_memory_has_wrong_and_the_medium_right_marks_nothing_faulty() {
     local(async {
         let mut node = Node::new(35);
         let directory = node.open_with(Options { cache_bytes: 0, ..small() }).await;

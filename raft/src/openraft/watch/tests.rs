@@ -71,7 +71,7 @@ where
         Self { senders: vec![sender], receivers: [Place::Idle(receiver)].into() }
     }
 
-    /// What the step gives, and how often each waker was called by now.
+    /// Returns the step's result, and how often each waker was called by now.
     fn step(&mut self, op: &Op) -> (String, Vec<Vec<u32>>) {
         let outcome = self.sender_step(op).or_else(|| self.receiver_step(op)).unwrap_or_default();
         let woken = self.receivers.iter().filter_map(|place| match place {
@@ -226,7 +226,7 @@ proptest! {
         for op in &ops {
             prop_assert_eq!(ours.step(op), tokios.step(op), "{:?}", op);
         }
-        // What each has seen by now.
+        // The value that each receiver has seen by now.
         for _ in 0..ours.receivers.len() {
             for op in [Op::Borrow(0), Op::Poll(ours.receivers.len() - 1, false)] {
                 prop_assert_eq!(ours.step(&op), tokios.step(&op), "in the end, {:?}", op);
@@ -383,8 +383,8 @@ fn no_wake_up_is_lost_between_threads() {
         let followers =
             [receiver.clone(), receiver].map(|receiver| scope.spawn(|| follow(receiver, &returned, &ended)));
         for n in 1..=SENDS {
-            // Who is about to wait stops at the list: between its first look and its second. While nobody waits, a send
-            // needs no list; else it would stand here for ever.
+            // A receiver that is about to wait stops at the list: between its first look and its second. While nobody waits, a
+            // send needs no list; else it would stand here for ever.
             let list = (n % 2 == 0).then(|| sender.0.waiting.lock());
             let list = list.filter(|list| list.wakers.is_empty());
             thread::yield_now();

@@ -82,7 +82,7 @@ async fn sync(disk: &SimDisk, folders: &[&str]) {
     }
 }
 
-/// What a loss of power may leave of a life: files, and what is listed in `top`.
+/// Returns the states that a power loss may leave after `life`: files, and the listing of `top`.
 async fn left_by(life: impl AsyncFn(Arc<SimDisk>)) -> BTreeSet<(usize, Vec<String>)> {
     let mut left = BTreeSet::new();
     for seed in 0..64 {
@@ -191,7 +191,7 @@ async fn of_an_unsynced_write_nothing_all_a_beginning_or_any_sectors_survive() {
             };
             *seen.entry(how).or_default() += 1;
             assert_eq!(torn, u64::from(0 < many && many < kept.len()), "seed {seed}: {how}");
-            // What was synced and not written again is as it was; what was written again is old or new.
+            // Synced bytes that were not overwritten are unchanged; overwritten ones are old or new.
             let old = |at: &usize| !UNSYNCED.contains(at) || !kept[at - UNSYNCED.start];
             assert!((0..synced).filter(old).all(|at| left[at] == OLD), "seed {seed}: {left:?}");
             assert!(left.len() >= synced && left.len() <= synced.max(UNSYNCED.end), "seed {seed}: {left:?}");

@@ -406,7 +406,7 @@ impl State {
             self.schedule(ends.0, now, Event::Up(to, boots.1, lane));
             self.schedule(ends.1, now, Event::Up(node, boots.0, lane));
         } else {
-            // Whoever is dialled dials back, also when its list of peers does not have the other yet.
+            // A dialled node dials back, also when its list of peers does not have the other yet.
             let at = now + self.latency();
             self.schedule(ends.1, at, Event::Dial { to: node, lane, attempt: 0, repeat: false });
         }

@@ -249,7 +249,7 @@ fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
             tokio::time::sleep(Duration::from_millis(10)).await;
             match asked {
                 None if began.elapsed() > Duration::from_secs(1) => {
-                    // One of them, at least, has the other stream.
+                    // At least one of these keys maps to the other stream.
                     (1..8).for_each(|key| {
                         a.network
                             .send(NodeId(2), Lane::Data, key, message(1_000_000 + u32::try_from(key).unwrap()))

@@ -177,7 +177,7 @@ async fn an_answer_that_found_no_connection_is_reported_lost_once_there_is_one()
     let (asks, serves) = (Rpc::new(a.clone(), Env::real()), Rpc::new(b.clone(), Env::real()));
     serves.serve(9, Arc::new(Echo));
     let peer = a.shared.advertised.clone();
-    // Who stands at the address refuses at once.
+    // The other node at the address refuses at once.
     let stranger = node(other.identity("prod", 1), 1).await;
     b.set_peers(vec![Peer { address: stranger.peer().address, ..peer.clone() }]);
     a.set_peers(vec![b.shared.advertised.clone()]);
@@ -321,7 +321,7 @@ async fn what_waits_is_bounded_and_a_disconnect_drops_it() {
     a.until(&Heard::Down(NodeId(2), Lane::Control)).await;
 }
 
-/// What a node that does not keep to the protocol is told.
+/// Returns the code and reason given to a node that violates the protocol.
 async fn told(node: &Node, liar: &Identity, lie: impl FnOnce(&mut hello::Hello), frame: &[u8]) -> (u64, String) {
     let (env, remote) = (Env::real(), node.network.local_addresses().0);
     let profile = Profile::new(&options(liar.clone(), 1), config::SOCKET_BYTES).unwrap();

@@ -45,7 +45,7 @@ impl Ca {
         self.identity_until(cluster, node, 2999)
     }
 
-    /// What others trust from now on: the CA, and a list with the certificate of `gone`.
+    /// Returns the new trust bundle: the CA, and a revocation list with the certificate of `gone`.
     fn without(&self, gone: &Identity) -> Vec<u8> {
         let certificate = CertificateDer::from_pem_slice(&gone.cert_pem).unwrap();
         let certificate = webpki::EndEntityCert::try_from(&certificate).unwrap();

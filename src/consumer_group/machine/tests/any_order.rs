@@ -178,7 +178,7 @@ impl World {
         }
     }
 
-    /// What holds between any state and the next.
+    /// Checks the invariants between a state and the next.
     fn check(&self, before: &CoordinatorMachine, raw: &Raw) {
         let Some(group) = self.machine.group(&g()) else { return };
         let wants = |member: &Member, topic: TopicId| {

@@ -135,7 +135,7 @@ impl World {
         assert!(group.generation() >= known, "generations rise, also over a group's end");
         self.model.generation = group.generation();
         for (who, now) in &after {
-            // Whose assignment is another one is told, whatever generation it knew; and generations tell them apart.
+            // A member whose assignment changed is told, whatever generation it knew; and generations tell them apart.
             if before.get(who) != Some(now) {
                 assert_eq!(group.is_news(who, known), Some(true), "{who} is not told: {before:?} to {after:?}");
             }
@@ -257,7 +257,7 @@ impl World {
                 self.topic.0[15] += 1;
                 self.model.owners.clear();
                 self.model.committed.clear();
-                // What appears while somebody wants it starts at 0.
+                // A topic that appears while members subscribe to it starts at offset 0.
                 let wanted = self.has_members();
                 self.announce(vec![gone]);
                 if wanted {

@@ -1,4 +1,4 @@
-//! What a reader should know of the rules, one scenario each.
+//! The coordinator's rules, one scenario each.
 
 use super::*;
 

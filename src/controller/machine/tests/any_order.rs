@@ -66,7 +66,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct World {
     machine: ControllerMachine,
     log: Vec<Raw>,
-    /// What Raft has.
+    /// Each group's voters according to Raft.
     voters: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
     reports: Vec<Swapped>,
     /// Every replica ever, and where.
@@ -120,7 +120,7 @@ impl World {
         metadata.groups.iter().nth(of).map(|(id, placement)| (*id, placement.clone()))
     }
 
-    /// One step of a group's leader. `false`: it has no quorum.
+    /// Takes one step of a group's leader. `false`: it has no quorum.
     fn swap(&mut self, group: GroupId, placement: &Placement, told: bool) -> bool {
         let actual = self.voters[&group].clone();
         let votes = |id: &&ReplicaId| {

@@ -1,4 +1,4 @@
-//! What a reader should know of the rules, one scenario each.
+//! The controller's rules, one scenario each.
 
 use super::*;
 
@@ -405,7 +405,7 @@ fn settings_have_defaults() {
 }
 
 #[test]
-fn leaderships_go_home_to_nodes_that_are_back() {
+fn leaderships_return_to_nodes_that_are_back() {
     use crate::controller::placement::leader_moves;
     let mut machine = ControllerMachine::default();
     for line in ["create a id=1 p=6", "faulty 1024 65539"] {

@@ -97,7 +97,7 @@ impl Writer {
         self.head.put_i32(part.partition);
         self.head.put_i16(part.error.into());
         self.head.put_i64(part.high_watermark);
-        // What consumers of committed transactions may read: there are no others.
+        // The last stable offset equals the high watermark, as there are no transactions.
         self.head.put_i64(part.high_watermark);
         if self.version >= 5 {
             self.head.put_i64(part.log_start);

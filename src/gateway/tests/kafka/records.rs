@@ -113,9 +113,9 @@ async fn a_fetch_is_checked_against_leader_epochs() {
         // Epoch 1 has offsets 0 to 2, epoch 3 has 3 to 5, and epoch 5 none.
         for term in [3, 5] {
             client.produce(batch(3)).await;
-            set_role(&world.keepers[0], term - 1, false);
+            set_role(&world.replica_handles[0], term - 1, false);
             settle().await;
-            set_role(&world.keepers[0], term, true);
+            set_role(&world.replica_handles[0], term, true);
             settle().await;
         }
         for (last_fetched_epoch, fetch_offset, code, diverging) in [
@@ -146,7 +146,7 @@ async fn a_follower_that_does_not_hear_its_leader_sends_readers_of_its_rack_away
         client.produce(batch(1)).await;
         let part = client.fetch(FetchPartition::default(), "a").await;
         assert_eq!((part.preferred_read_replica, part.records.unwrap().len()), (-1, batch(1).len()));
-        set_role(&world.keepers[0], 2, false);
+        set_role(&world.replica_handles[0], 2, false);
         settle().await;
         assert_eq!(client.fetch(FetchPartition::default(), "a").await.error_code, 6);
     })

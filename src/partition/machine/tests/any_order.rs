@@ -26,7 +26,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What was appended, per producer: (epoch, sequence, records, offset) in order.
+/// Appended batches, per producer: (epoch, sequence, records, offset) in order.
 type Appends = BTreeMap<i64, Vec<(i16, u32, i32, u64)>>;
 
 /// The command of a step. Retries repeat a batch that was sent, so that they can be duplicates.

@@ -4,7 +4,7 @@ use super::*;
 use crate::types::QueueMode;
 use proptest::prelude::*;
 
-/// What is known of one record.
+/// The model's state of one record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Known {
     #[default]

@@ -1,7 +1,8 @@
 //! Requests about consumer groups that need more than their coordinator.
 //!
-//! **Invariant:** a member that joined with a client certificate is known to its coordinator by an id that ends in a digest of the
-//! certificate's name, and only callers of that name can use such an id. The id is replicated, so the tie outlives a coordinator.
+//! **Invariant:** a Kafka member that joined with a client certificate is known to its coordinator by an id that ends in a digest of the
+//! certificate's name, and only callers of that name can use such an id. Native members have no owner: their ids are stored, and must
+//! stay valid through an upgrade.
 
 use super::Broker;
 use crate::{
@@ -9,7 +10,7 @@ use crate::{
     clock,
     consumer_group::{Listed, classic},
     limits,
-    types::{GroupName, MemberId, NodeId, TopicId, TopicName, TopicPartition},
+    types::{GroupName, NodeId, TopicId, TopicName, TopicPartition},
 };
 use std::time::Duration;
 
@@ -25,13 +26,6 @@ fn without_owner(member: &str) -> Option<&str> {
     member.rsplit_once(OWNER_MARK).filter(|(_, digest)| digest.len() == 2 * OWNER_BYTES).map(|(id, _)| id)
 }
 
-/// Turns the id that a coordinator knows into the one that the native member knows.
-fn hide_owner(member: &mut MemberId) {
-    if let Some(id) = without_owner(member.as_str()).and_then(|id| id.parse::<MemberId>().ok()) {
-        *member = id;
-    }
-}
-
 impl Broker {
     /// Suffix of the ids of the caller's members; `None` for a caller without a certificate.
     pub fn owner_suffix(&self) -> Option<String> {
@@ -45,49 +39,8 @@ impl Broker {
         without_owner(member).is_none() || self.owner_suffix().is_some_and(|suffix| member.ends_with(suffix.as_str()))
     }
 
-    /// Adds the caller's suffix to the member in a native request. Native clients choose their ids themselves.
-    pub(super) fn tie_member(&self, request: &mut api::Message) -> Result<(), Refused> {
-        use api::Message as M;
-        let member = match request {
-            // An id that the coordinator chooses would have no owner.
-            M::Join(join) if self.caller.certificate.is_some() => join.member.get_or_insert_with(|| {
-                format!("member-{:016x}", self.env.random_u64()).parse().expect("letters, digits and '-'")
-            }),
-            M::Join(api::Join { member: Some(member), .. })
-            | M::Commit(api::Commit { member: Some(member), .. })
-            | M::Heartbeat(api::Heartbeat { member, .. })
-            | M::Start(api::Start { member, .. })
-            | M::Leave(api::Leave { member, .. }) => member,
-            _ => return Ok(()),
-        };
-        if !self.may_act_as(member.as_str()) {
-            return Err(Refused::new(
-                Code::Denied,
-                format!("member {member} belongs to another client: join under another id"),
-            ));
-        }
-        if let Some(suffix) = self.owner_suffix() {
-            let tied = format!("{member}{suffix}").parse::<MemberId>();
-            *member = tied.map_err(|error| Refused::new(Code::BadName, error.to_string()))?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn join_group(&self, join: api::Join) -> Result<api::Joined, Refused> {
-        let mut joined = self.groups.join(self.with_session(join)).await?;
-        hide_owner(&mut joined.member);
-        Ok(joined)
-    }
-
-    pub(super) async fn describe_group(&self, describe: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
-        let mut group = self.groups.describe(describe).await?;
-        group.members.iter_mut().for_each(|(member, _)| hide_owner(member));
-        group.partitions.iter_mut().filter_map(|partition| partition.member.as_mut()).for_each(hide_owner);
-        Ok(group)
-    }
-
     /// Gives a member that names no session time the config's.
-    fn with_session(&self, mut join: api::Join) -> api::Join {
+    pub(super) fn with_session(&self, mut join: api::Join) -> api::Join {
         if join.session_ms == 0 {
             join.session_ms = u32::try_from(self.config.groups.session_grace_ms).unwrap_or(u32::MAX);
         }

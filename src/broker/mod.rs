@@ -211,8 +211,7 @@ impl Broker {
         })
     }
 
-    async fn answer(self, mut request: Message) -> Result<Message, Refused> {
-        self.tie_member(&mut request)?;
+    async fn answer(self, request: Message) -> Result<Message, Refused> {
         Ok(match request {
             Message::Metadata(wanted) => {
                 self.news_after(&wanted).await;
@@ -232,13 +231,13 @@ impl Broker {
             Message::DeleteOffsets(delete) => self.delete_offsets(delete).await?.into(),
             Message::FindGroup(find) => self.find_group(&find).into(),
             Message::Join(join) if let Some(refused) = self.is_queue(&join) => return Err(refused),
-            Message::Join(join) => self.join_group(join).await?.into(),
+            Message::Join(join) => self.groups.join(self.with_session(join)).await?.into(),
             Message::Heartbeat(heartbeat) => self.groups.heartbeat(heartbeat).await?.into(),
             Message::Leave(leave) => self.groups.leave(leave).await?.into(),
             Message::Start(start) => self.groups.start(start).await?.into(),
             Message::Commit(commit) => self.groups.commit(commit).await?.into(),
             Message::ListGroups(_) => self.list_groups().await?.into(),
-            Message::DescribeGroup(describe) => self.describe_group(describe).await?.into(),
+            Message::DescribeGroup(describe) => self.groups.describe(describe).await?.into(),
             Message::ResetGroup(reset) => self.groups.reset(reset).await?.into(),
             Message::DeleteGroup(delete) => self.groups.delete(delete).await?.into(),
             Message::PurgeQueue(purge) => self.purge_queue(purge).await?.into(),

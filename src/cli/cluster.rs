@@ -72,7 +72,7 @@ impl From<ReplicaStatus> for ReplicaRow {
         let of = match (&status.topic, status.group) {
             (Some(topic), _) => format!("{topic}/{}", status.partition),
             (None, limits::CONTROLLER_GROUP) => "controller".into(),
-            (None, group) => format!("consumer groups, coordinator {group}"),
+            (None, group) => format!("consumer groups, home {group}"),
         };
         let (state, note) = match status.state {
             ReplicaState::Learner => ("learner", "copies the log from its peers"),

@@ -2,7 +2,7 @@
 
 use super::{Client, World, local, world};
 use crate::{
-    api::{self, Code, Message},
+    api,
     auth::Caller,
     gateway::{
         kafka::wire::{
@@ -14,7 +14,7 @@ use crate::{
         tests::host,
     },
     replica::{Identity, Leaders},
-    types::{Generation, GroupName, MemberId},
+    types::GroupName,
 };
 use bytes::Bytes;
 use highwater_raft::{GroupId, ReplicaId};
@@ -132,46 +132,6 @@ async fn a_kafka_member_belongs_to_its_certificate() {
         let mut again = connect(Some("shop"));
         assert_eq!(again.commit(id, [1, 1]).await, [0, 0]);
         assert_eq!(again.ask(1, leave()).await.error_code, 0);
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_native_member_belongs_to_its_certificate() {
-    local(async {
-        let world = with_coordinator().await;
-        let broker = |certificate: Option<&str>| world.gateway.0.broker.for_caller(caller(certificate));
-        let requests = |id: &str| -> [Message; 3] {
-            let (member, generation) = (id.parse::<MemberId>().unwrap(), Generation::default());
-            [
-                api::Heartbeat { group: BILLING, member: member.clone(), generation, owned: vec![], wait_ms: 0 }.into(),
-                api::Commit { group: BILLING, member: Some(member.clone()), generation, n: 0, offsets: vec![] }.into(),
-                api::Leave { group: BILLING, member }.into(),
-            ]
-        };
-        let join = api::Join {
-            group: BILLING,
-            member: Some("one".parse().unwrap()),
-            topics: Vec::new(),
-            session_ms: 60_000,
-            kind: api::GroupKind::Offset,
-            start: None,
-        };
-        broker(Some("shop")).ask(join.into()).await.unwrap();
-        let described = broker(None).ask(api::DescribeGroup { group: BILLING }.into()).await;
-        let Ok(Message::GroupDescription(group)) = described else { panic!("no description") };
-        assert_eq!(group.members[0].0.as_str(), "one");
-        let stored = format!("one{}", broker(Some("shop")).owner_suffix().unwrap());
-        for certificate in [Some("other"), None] {
-            for (id, code) in [("one", Code::UnknownMember), (stored.as_str(), Code::Denied)] {
-                for request in requests(id) {
-                    assert_eq!(broker(certificate).ask(request).await.unwrap_err().code, code);
-                }
-            }
-        }
-        for request in requests("one") {
-            broker(Some("shop")).ask(request).await.unwrap();
-        }
     })
     .await;
 }

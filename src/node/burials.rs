@@ -288,8 +288,11 @@ impl Undertaker {
         };
         match self.controller.execute(Command::CreateTopic(create), WAIT).await.map_err(|error| error.refused()) {
             Ok(_) => Ok(()),
-            // Another partition's leader was faster.
-            Err(refused) if refused.code == Code::TopicExists => Ok(()),
+            // Another partition's leader was faster, and this node's metadata may lag.
+            Err(refused) if refused.code == Code::TopicExists => {
+                tokio::time::sleep(LOOK_EVERY).await;
+                Ok(())
+            }
             Err(refused) => Err(format!("the dead-letter topic {name} cannot be made: {}", refused.message)),
         }
     }

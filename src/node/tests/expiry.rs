@@ -82,7 +82,8 @@ async fn a_replica_that_applies_an_expiry_again_half_a_day_later_comes_to_the_sa
         within(30, world.node(follower).serving()).await;
         tokio::time::sleep(secs(5)).await;
         let marks = world.node(follower).partitions().find(partition).unwrap().marks();
-        assert_eq!((marks.high_watermark, leader.marks().high_watermark), (4, 4));
+        let end = u64::from(limits::PRODUCERS_KEPT) + 3;
+        assert_eq!((marks.high_watermark, leader.marks().high_watermark), (end, end));
     })
     .await;
 }

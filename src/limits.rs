@@ -56,8 +56,6 @@ pub const REPLICATION_FACTOR_DEFAULT: u32 = 3;
 pub const REPLICATION_FACTOR_MAX: u32 = 7;
 /// Retention by age, in milliseconds: 7 days, as Kafka's users expect.
 pub const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
-/// A partition with no more producers than this forgets none: some Kafka clients never recover from being forgotten.
-pub const PRODUCERS_KEPT: u32 = 1_000;
 /// Interval at which a leader looks for records to remove, in milliseconds.
 pub const RETENTION_CHECK_MS_DEFAULT: u64 = 30_000;
 /// Largest lead of a record's timestamp over the broker's clock, in milliseconds, where the topic sets none: 1 hour, as Kafka's since
@@ -73,6 +71,8 @@ pub const CLOCK_DOUBT_MS: u64 = 3_600_000;
 pub const PRODUCERS_PER_PARTITION_MAX: u32 = 10_000;
 /// Silence after which a partition forgets a producer, in milliseconds: 1 day, longer than any client retries.
 pub const PRODUCER_EXPIRY_MS: u64 = 24 * 3_600_000;
+/// A partition with no more producers than this forgets none: some Kafka clients never recover from being forgotten.
+pub const PRODUCERS_KEPT: u32 = 1_000;
 /// Batches of a producer whose offsets a partition remembers: as many as Kafka's clients have in flight.
 pub const PRODUCER_BATCHES_REMEMBERED: u32 = 5;
 /// Time that a group waits for a member that lost its connection, in milliseconds.

@@ -1,5 +1,5 @@
 //! Negative controls: each plants one bug in the product and runs the general checker on the histories. A bug that the checker misses
-//! counts as not found, even if something panicked; only a livelock counts by itself.
+//! counts as not found, even if something panicked; only a spent budget of polls counts by itself.
 //!
 //! A control is a script in `chaos/controls`, named like its bug: the storm that goes for the weakness, or the faults one by one. Seeds
 //! are tried until a history shows the bug; that seed must be clean without it. A control runs in a process of its own, since a bug is

@@ -33,6 +33,8 @@ pub(super) struct State {
     connections: BTreeMap<Link, Connection>,
     /// Ends that have not yet noticed a broken connection, dialled by either side, with the number of their pending notification.
     unaware: BTreeMap<(LifeNumber, Link), u64>,
+    /// Links whose dialler has sent into a broken connection since it last connected.
+    swallowed: BTreeSet<Link>,
     /// The sequence number at which a life was cut.
     cuts: BTreeMap<LifeNumber, u64>,
     next: u64,
@@ -115,6 +117,7 @@ impl State {
             fingerprint: 0xcbf2_9ce4_8422_2325,
             connections: BTreeMap::new(),
             unaware: BTreeMap::new(),
+            swallowed: BTreeSet::new(),
             cuts: BTreeMap::new(),
             next: 1,
         }
@@ -234,7 +237,10 @@ impl State {
                 return Err(SendError::Full { node: to, waiting: c.under_way, limit });
             }
             Some(_) => {}
-            None if self.unaware.contains_key(&(number, link)) => return Ok(()),
+            None if self.unaware.contains_key(&(number, link)) => {
+                self.swallowed.insert(link);
+                return Ok(());
+            }
             None if known => return Err(SendError::NotConnected { node: to }),
             None => return Err(SendError::UnknownPeer { node: to }),
         }
@@ -397,6 +403,10 @@ impl State {
             self.unaware.remove(&(*end, *of));
             self.hear_end(now, ends.0, *of);
             self.hear_end(now, ends.1, *of);
+        }
+        // As over QUIC, a new inbound connection ends the calls whose answers may have gone into the former one.
+        if self.swallowed.remove(&link) {
+            self.schedule(ends.1, now, Event::Down(node, lane));
         }
         let number = self.number();
         let connection = Connection { number, ends, under_way: 0, last: [None; STREAMS], held: Vec::new() };

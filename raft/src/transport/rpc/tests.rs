@@ -61,6 +61,20 @@ fn ask(node: &Node, service: u8, body: u8) -> impl Future<Output = Result<Payloa
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_call_waits_for_its_deadline_however_connections_break() {
+    for seed in 0..20 {
+        let hub = Hub::new(seed, Timing { apart: SECOND / 10, ..Timing::default() });
+        let (a, _b) = two(&hub).await;
+        hub.break_one_in(10);
+        for _ in 0..200 {
+            let answer = ask(&a, ECHO, 7).await;
+            assert!(!matches!(answer, Err(CallError::TimedOut { .. })), "seed {seed}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn answers_come_back_and_each_failure_has_its_name() {
     let hub = Hub::new(1, Timing::default());
     let (a, _b) = two(&hub).await;

@@ -9,7 +9,7 @@ use std::{
 };
 
 /// The effects of the active faults.
-#[derive(Default)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct Reach {
     live: BTreeSet<u32>,
     /// How many faults slow a node.
@@ -24,18 +24,14 @@ pub(super) struct Reach {
     parted: BTreeSet<u32>,
     /// Clients that reach no node.
     deaf: BTreeSet<u32>,
-    told: Option<What>,
 }
 
 impl Reach {
-    fn tell(&mut self) -> Option<What> {
+    fn event(&self) -> What {
         let is_well = |node: &u32| !self.ill.contains_key(node) && !self.dragged.contains(node);
         let well = self.live.iter().copied().filter(is_well).collect();
         let apart = self.blocked.iter().chain(self.rough.keys()).copied().collect();
-        let now = What::Reach { well, apart, parted: self.parted.clone(), deaf: self.deaf.clone() };
-        let is_new = self.told.as_ref() != Some(&now);
-        self.told = Some(now.clone());
-        is_new.then_some(now)
+        What::Reach { well, apart, parted: self.parted.clone(), deaf: self.deaf.clone() }
     }
 
     /// Nodes that clients do not reach.
@@ -51,15 +47,13 @@ fn count<T: Ord>(counts: &mut BTreeMap<T, u32>, of: T, more: bool) {
 }
 
 impl World {
-    /// Applies `change`, and records the reachability in the history if it differs.
+    /// Applies `change`, and records it in the history, also when it hits a node that is impaired already: that node may still lead.
     fn reaches(&self, change: impl FnOnce(&mut Reach)) {
-        let told = {
-            let mut reach = self.reach.borrow_mut();
-            change(&mut reach);
-            reach.tell()
-        };
-        if let Some(what) = told {
-            self.note(0, what);
+        let before = self.reach.borrow().clone();
+        change(&mut self.reach.borrow_mut());
+        let reach = self.reach.borrow();
+        if *reach != before {
+            self.note(0, reach.event());
         }
     }
 

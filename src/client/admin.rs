@@ -216,7 +216,22 @@ impl Admin {
         let create = CreateTopic { name: name.clone(), id, partitions, replication_factor, settings };
         let frame = self.inner.cluster.one(create).await?;
         let Message::TopicCreated(_) = frame.message else { return Err(answered("CreateTopic", &frame)) };
-        Ok(self.inner.cluster.topic(&name).await?)
+        Ok(self.created(name).await?)
+    }
+
+    /// Looks up a topic that was just created. Nodes that lag behind or have restarted may all deny it for a while.
+    async fn created(&self, topic: TopicName) -> Result<Arc<super::Topic>, LookupError> {
+        let begun = clock::now();
+        loop {
+            match self.inner.cluster.topic(&topic).await {
+                Err(LookupError::UnknownTopic { .. }) if begun.elapsed() < self.inner.request_timeout => {}
+                Err(LookupError::UnknownTopic { .. }) => {
+                    let why = "it was created, but no node that answers knows it".into();
+                    return Err(LookupError::Unreachable { topic, why });
+                }
+                found => return found,
+            }
+        }
     }
 
     /// Deletes a topic with all its records; a topic that is created under the same name meanwhile stays.

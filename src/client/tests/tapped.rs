@@ -1,13 +1,13 @@
 //! Tests of a client's request routing, and of its reaction to a node that shuts down: with a tap between client and world.
 
 use crate::{
-    api::{Code, Kind, Message, Refused},
+    api::{Code, Kind, Message, Refused, TopicCreated},
     client::{
-        Client, Consumer,
+        Client, Consumer, NewTopic,
         dial::Dialer,
         testing::{TestHost, World},
     },
-    types::{GroupName, NodeId, Position, TopicName},
+    types::{GroupName, NodeId, Position, TopicId, TopicName},
     wire::{Connection, Frame, Gate, Link, LinkClosed, LinkReceiver, LinkSender},
 };
 use futures_util::future::BoxFuture;
@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Notes what goes to the nodes, and refuses fetches as a whole for those that are to shut down. Clones share.
+/// Notes what goes to the nodes, refuses fetches for those that are to shut down, and confirms new topics without making them. Clones share.
 #[derive(Clone, Default)]
 struct Tap {
     sent: Arc<Mutex<Vec<(NodeId, Kind)>>>,
@@ -40,10 +40,18 @@ impl Tap {
         self.sent.lock().unwrap().iter().filter(|(_, sent)| *sent == kind).count()
     }
 
-    /// Whether the node takes the frame.
-    fn admits(&self, node: NodeId, frame: &Frame) -> bool {
+    /// Returns the tap's own answer, unless the frame goes on to the node.
+    fn answer(&self, node: NodeId, frame: &Frame) -> Option<Message> {
         self.sent.lock().unwrap().push((node, frame.message.kind()));
-        !(matches!(frame.message, Message::Fetch(_)) && self.closing.lock().unwrap().contains(&node))
+        match frame.message {
+            Message::Fetch(_) if self.closing.lock().unwrap().contains(&node) => {
+                Some(Refused::new(Code::ShuttingDown, "this node shuts down").into())
+            }
+            Message::CreateTopic(_) => {
+                Some(TopicCreated { id: TopicId::from_random([1; 16]), partitions: 1, replication_factor: 1 }.into())
+            }
+            _ => None,
+        }
     }
 }
 
@@ -74,10 +82,10 @@ impl Connection for TappedConnection {
         Box::pin(async move {
             let Link { sender, receiver } = self.inner.open().await?;
             // Unbounded: one answer per request.
-            let (refusals, refused) = mpsc::unbounded_channel();
+            let (answers, answered) = mpsc::unbounded_channel();
             Ok(Link {
-                sender: Box::new(TappedSender { inner: sender, node: self.node, tap: self.tap.clone(), refusals }),
-                receiver: Box::new(TappedReceiver { inner: receiver, refused }),
+                sender: Box::new(TappedSender { inner: sender, node: self.node, tap: self.tap.clone(), answers }),
+                receiver: Box::new(TappedReceiver { inner: receiver, answered }),
             })
         })
     }
@@ -95,17 +103,18 @@ struct TappedSender {
     inner: Box<dyn LinkSender>,
     node: NodeId,
     tap: Tap,
-    refusals: mpsc::UnboundedSender<Frame>,
+    answers: mpsc::UnboundedSender<Frame>,
 }
 
 impl LinkSender for TappedSender {
     fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), LinkClosed>> {
-        let (admitted, refused): (Vec<_>, Vec<_>) =
-            frames.into_iter().partition(|frame| self.tap.admits(self.node, frame));
-        for frame in refused {
-            let refused = Refused::new(Code::ShuttingDown, "this node shuts down");
-            // A receiver that is gone needs no answer.
-            let _ = self.refusals.send(Frame::new(frame.correlation, refused));
+        let mut admitted = Vec::new();
+        for frame in frames {
+            match self.tap.answer(self.node, &frame) {
+                // A receiver that is gone needs no answer.
+                Some(answer) => drop(self.answers.send(Frame::new(frame.correlation, answer))),
+                None => admitted.push(frame),
+            }
         }
         self.inner.send(admitted)
     }
@@ -113,7 +122,7 @@ impl LinkSender for TappedSender {
 
 struct TappedReceiver {
     inner: Box<dyn LinkReceiver>,
-    refused: mpsc::UnboundedReceiver<Frame>,
+    answered: mpsc::UnboundedReceiver<Frame>,
 }
 
 impl LinkReceiver for TappedReceiver {
@@ -121,7 +130,7 @@ impl LinkReceiver for TappedReceiver {
         Box::pin(async move {
             tokio::select! {
                 biased;
-                Some(refused) = self.refused.recv() => Ok(refused),
+                Some(answer) = self.answered.recv() => Ok(answer),
                 frame = self.inner.receive() => frame,
             }
         })
@@ -180,6 +189,21 @@ async fn a_member_whose_coordinator_is_late_asks_others_before_it_gives_up() {
     assert_eq!(tap.count(Kind::FindGroup), 1, "it is not late yet");
     assert_eq!(consumer.poll(Duration::from_millis(500)).await.unwrap(), []);
     assert!(tap.count(Kind::FindGroup) > 1, "an answer may take a second more before it is given up");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_that_was_created_is_never_called_unknown_by_its_creation() {
+    let world = World::new(3);
+    let admin = Tap::default().client(&world).await.admin();
+    let create = |name: &str| admin.create_topic(NewTopic::new(name.parse().unwrap()));
+    let catch_up = async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        world.topic("late", 1)
+    };
+    let (created, name) = tokio::join!(create("late"), catch_up);
+    assert_eq!(created.unwrap().name, name);
+    let error = create("never").await.unwrap_err();
+    assert!(error.code().is_none() && error.to_string().contains("was created"), "{error}");
 }
 
 /// Its partitions move: nobody goes back there until it is known whereto.

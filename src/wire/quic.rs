@@ -99,6 +99,7 @@ fn transport(way: Way) -> TransportConfig {
     if way == Way::Loopback {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(LOOPBACK_WINDOW);
+        // No `min_mtu`, unlike between nodes: a client's loopback address may be a forwarded port that drops large packets.
         transport
             .initial_mtu(LOOPBACK_MTU)
             .mtu_discovery_config(None)

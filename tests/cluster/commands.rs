@@ -150,6 +150,14 @@ fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
     let (code, said) = run.ended("a writer without room");
     assert_eq!(code, Some(130), "{said}");
     assert!(said.contains("0 records acknowledged") && said.contains("2 records not waited for"), "{said}");
+    // Its input has not ended, so it is still taking lines.
+    let (mut run, mut stdin) = Run::open(&cluster, &["produce", "orders"]);
+    stdin.write_all(b"three\n").unwrap();
+    support::wait("the reason is said", || {
+        fs::read_to_string(&run.error).unwrap().contains("free space").then_some(())
+    });
+    run.program.signal(Signal::INT);
+    assert_eq!(run.ended("a writer with more to come").0, Some(130));
     let status = cluster.try_run(&["cluster", "status"]);
     assert!(!status.status.success() && String::from_utf8_lossy(&status.stdout).contains("full"), "{status:?}");
     // Nobody answers at all.

@@ -19,7 +19,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// A client in this process: whoever wrote the program may do everything.
+    /// Returns the caller for a client in this process, which has all rights.
     pub fn in_process() -> Self {
         Self { address: "this process".into(), client: String::new(), certificate: None, manages: true }
     }

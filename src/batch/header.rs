@@ -13,7 +13,7 @@ use crate::types::ProducerId;
 pub const HEADER_LEN: usize = 61;
 /// Length of the part in front of the header that serving sets: base offset, batch length, leader epoch.
 pub const PREFIX_LEN: usize = 16;
-/// Base offset and batch length: what the length field does not count.
+/// Bytes of base offset and batch length, which the length field does not count.
 pub(super) const LENGTH_BASE: usize = 12;
 /// Where the bytes begin that the checksum covers.
 pub(super) const CHECKED_FROM: usize = 21;
@@ -91,7 +91,7 @@ impl Header {
         Ok(header)
     }
 
-    /// Encodes.
+    /// Encodes the header.
     pub fn to_bytes(&self) -> [u8; HEADER_LEN] {
         let mut out = [0; HEADER_LEN];
         let mut rest = out.as_mut_slice();

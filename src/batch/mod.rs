@@ -32,7 +32,7 @@ use crate::limits;
 use bytes::{BufMut, Bytes, BytesMut};
 use header::CHECKED_FROM;
 
-/// One whole, intact batch. Clones share the bytes.
+/// A whole, intact batch. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch {
     header: Header,

@@ -4,7 +4,7 @@ use super::{Batch, RecordsError, compression::Codec, header::HEADER_LEN, varint}
 use crate::limits;
 use bytes::Bytes;
 
-/// One record, sharing the batch's (or its decompressed) bytes.
+/// A record, sharing the batch's (or its decompressed) bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// Its offset in the partition.

@@ -5,7 +5,7 @@
 pub(super) enum Malformed {
     /// The input ends inside it.
     Ends,
-    /// It has more bits than its type.
+    /// The number has more bits than its type.
     TooLong,
 }
 

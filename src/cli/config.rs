@@ -1,4 +1,4 @@
-//! `highwater config`: what is wrong with a config file; and what the other commands take from config files.
+//! `highwater config`: checks a config file, and reads config files for the other commands.
 
 use super::{
     find::{ClusterFile, ClusterNode},

@@ -343,7 +343,7 @@ async fn check_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::
     Ok(())
 }
 
-/// Nothing is left below the watermarks that were found at the start.
+/// Whether all records below the watermarks found at the start have been read.
 fn is_done(consumer: &Consumer, topic: &TopicName, left: &mut BTreeMap<u32, u64>) -> bool {
     left.retain(|partition, end| consumer.position(topic, *partition).is_none_or(|next| next < *end));
     left.is_empty()

@@ -18,12 +18,12 @@ pub struct ClusterFile {
     /// Its nodes.
     #[serde(rename = "node")]
     pub nodes: Vec<ClusterNode>,
-    /// It was read from a file of `dev`.
+    /// Whether this was read from a file that `dev` wrote.
     #[serde(skip)]
     pub from_dev: bool,
 }
 
-/// One node of a [`ClusterFile`].
+/// A node of a [`ClusterFile`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
     /// Its id.

@@ -58,7 +58,7 @@ pub(super) struct Consumed<'a> {
     redelivered: bool,
 }
 
-/// One header, in the order of the record.
+/// A header, in the order of the record.
 #[derive(Serialize, Deserialize)]
 struct Header {
     name: String,

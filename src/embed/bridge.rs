@@ -21,7 +21,8 @@ impl Message for Work {
     type Result = Result<(), Failure>;
 }
 
-/// Has a worker's records sent to an actor, as many at a time as the worker's concurrency. Ends with an error, or when it is dropped.
+/// Sends a worker's records to an actor, as many at a time as the worker's concurrency. Ends with an error, or when it
+/// is dropped.
 pub async fn work_for(worker: Worker, recipient: Recipient<Work>) -> Result<(), WorkError> {
     let hand = move |record| {
         let handled = recipient.send(Work(record));
@@ -45,8 +46,8 @@ impl Listener for Bridge {
     }
 }
 
-/// Has records sent to an actor, one after the other; never more than `credit` are on their way to it. Ends when the actor does,
-/// and when the handle is dropped: keep it.
+/// Sends records to an actor, one after the other; never more than `credit` are on their way to it. Ends when the actor
+/// does, and when the handle is dropped: keep it.
 ///
 /// A handler cannot refuse a record: once it is through, whatever came of it, the record is done and is committed.
 pub fn deliver_to(consumer: Consumer, credit: Credit, recipient: Recipient<Delivery>) -> Listening {

@@ -30,7 +30,7 @@ pub enum PublishError {
     /// The producer did not take it.
     #[error(transparent)]
     Send(#[from] SendError),
-    /// It was taken and is not acknowledged.
+    /// The producer accepted the record, but it was not acknowledged.
     #[error(transparent)]
     Produce(#[from] ProduceError),
     /// The actor ended.

@@ -28,9 +28,9 @@ pub fn tell(now_ms: u64) -> Bytes {
 /// The other nodes' clock readings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Others {
-    /// By how many milliseconds the clock of each is ahead of this node's.
+    /// Lead of each node's clock over this node's, in milliseconds.
     pub ahead: Vec<(NodeId, i64)>,
-    /// There are others, and none of them answered.
+    /// Whether the cluster has other nodes and none of them answered.
     pub silent: bool,
 }
 

@@ -173,7 +173,7 @@ pub enum Outcome<D: ReplicaLogic> {
     NotLeader,
     /// Surely not applied: no quorum answers.
     NoQuorum,
-    /// It was on its way when the term ended.
+    /// The proposal was under way when the term ended.
     Unknown,
     /// The replica has failed or was closed.
     Gone,

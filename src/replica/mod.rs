@@ -71,7 +71,7 @@ impl Consensus for Group {
 /// A callback for a replica's failure: a panic in its turn, or a failure of Raft.
 pub type OnFailed = Rc<dyn Fn(String)>;
 
-/// One replica of a group, as the broker sees it.
+/// A replica of a group, as the broker sees it.
 pub struct Replica<D: ReplicaLogic> {
     logic: D,
     machine: D::Machine,

@@ -1,4 +1,4 @@
-//! One turn of a replica: takes what waits, applies, decides, then acts once.
+//! A turn of a replica: takes what waits, applies, decides, then acts once.
 //!
 //! Order within a turn: events and requests → publish marks → acks → wake-ups → one proposal → the answers to Raft.
 

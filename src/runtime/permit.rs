@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 #[derive(Clone)]
 pub struct BytePool {
     pool: Arc<Pool>,
-    /// One user's part of it.
+    /// A single user's share of the pool.
     share: Option<Arc<Share>>,
 }
 
@@ -64,7 +64,7 @@ impl BytePool {
         Self { pool: Arc::new(Pool { name, limit, free, refused: AtomicU64::new(0) }), share: None }
     }
 
-    /// One user's share of this pool. Its `limit` holds once half of the pool is taken.
+    /// Creates a user's share of this pool. Its `limit` holds once half of the pool is taken.
     pub fn share(&self, name: &'static str, limit: u64) -> Self {
         let share = Share { name, limit, taken: AtomicU64::new(0) };
         Self { pool: self.pool.clone(), share: Some(Arc::new(share)) }

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 pub enum Phase {
     /// Recovering its log, meeting its peers.
     Starting,
-    /// Serving.
+    /// The node serves clients.
     Serving,
     /// No new connection; leaderships go to others, and their readers and writers with them; what is in flight is answered.
     Draining,

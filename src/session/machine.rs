@@ -135,7 +135,7 @@ pub(super) enum Effect {
         id: FetchId,
         first: usize,
     },
-    /// Send what was filled last (nothing, if nothing was).
+    /// Send the records of the last fill, if any, as the fetch's answer.
     Answer {
         id: FetchId,
     },
@@ -151,7 +151,7 @@ pub(super) enum Effect {
         records: u64,
         bytes: u64,
     },
-    /// Send what was pulled last.
+    /// Send the records of the last pull to the subscriber.
     Deliver {
         link: LinkId,
         subscription: SubscriptionId,

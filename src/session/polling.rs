@@ -1,4 +1,4 @@
-//! One long poll: counting, parking by the wake-up rule, answering.
+//! A long poll: counting, parking by the wake-up rule, answering.
 //!
 //! With `missing` bytes over n partitions, each is parked `max(1, missing / 2n)` beyond the marks that were counted. A
 //! partition that wakes is counted and parked again at the same distance; when half of the missing bytes have come, a new
@@ -145,7 +145,7 @@ impl Machine {
         effects.push(Effect::Fill { id, first: turn % fetch.partitions.len().max(1) });
     }
 
-    /// Answers with what is there, now or as soon as it is read.
+    /// Answers a fetch with the available records, now or as soon as they are read.
     pub(super) fn hurry(&mut self, id: FetchId, effects: &mut Vec<Effect>) {
         let Some(polling) = self.fetches.get_mut(&id) else { return };
         polling.hurry = true;

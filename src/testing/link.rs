@@ -55,7 +55,7 @@ impl Line {
     }
 }
 
-/// One direction of a client's line. Large frames wait for each other; small ones get their share of it at once.
+/// A direction of a client's line. Large frames wait for each other; small ones get their share of it at once.
 #[derive(Clone, Default)]
 struct Direction {
     rate: Option<NonZeroU64>,
@@ -95,7 +95,7 @@ pub struct SimDialer {
     directions: [Direction; 2],
     /// Nodes that are not reached until they are [joined](Self::join).
     parted: Arc<Mutex<BTreeSet<u32>>>,
-    /// Until then no node is reached.
+    /// Time until which no node can be reached.
     deaf_until: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -396,7 +396,7 @@ mod tests {
         );
     }
 
-    /// Else whoever waits for a large one gives it up, asks again, and never has it.
+    /// Otherwise a client that waits for a large frame gives up, asks again, and never gets it.
     #[tokio::test(start_paused = true)]
     async fn a_frame_that_a_slow_line_brings_is_arriving_from_its_first_bytes_on() {
         let (inner, node) = memory_connection();

@@ -1,4 +1,4 @@
-//! One frame: fixed header, head, body.
+//! A frame: fixed header, head, body.
 
 use super::{Kind, Message};
 use crate::{

@@ -36,7 +36,7 @@ pub trait Connection: Send + Sync + 'static {
 pub struct Link {
     /// Towards the other side.
     pub sender: Box<dyn LinkSender>,
-    /// From the other side.
+    /// Receiver of the other side's frames.
     pub receiver: Box<dyn LinkReceiver>,
 }
 
@@ -68,7 +68,7 @@ pub trait LinkReceiver: Send + 'static {
 /// what comes, never for all that a header announces.
 pub type Gate = Box<dyn FnMut(&Header, Range<usize>) -> bool + Send>;
 
-/// One side of a connection in memory.
+/// A side of a connection in memory.
 pub struct MemoryConnection {
     opened: mpsc::Sender<Link>,
     accepted: tokio::sync::Mutex<mpsc::Receiver<Link>>,

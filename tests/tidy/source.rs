@@ -4,7 +4,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use std::{fs, path::Path};
 
 pub(crate) struct Source {
-    /// From the top of the repository, with `/`.
+    /// Path from the top of the repository, with `/`.
     pub(crate) file: String,
     /// Each path with its line, `a::{b, c}` as `a::b` and `a::c`. A lone name is a path too.
     pub(crate) paths: Vec<(usize, Vec<String>)>,

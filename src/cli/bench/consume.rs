@@ -61,9 +61,9 @@ struct Read {
 #[derive(Serialize)]
 struct Latency {
     records: u64,
-    /// From the send to the consumer's hand.
+    /// Latency from the send to the delivery to the consumer.
     to_hand: Quantiles,
-    /// From the send to the acknowledgement.
+    /// Latency from the send to the acknowledgement.
     to_ack: Quantiles,
     /// The wake-up of a parked fetch: from the producer's acknowledgement to the consumer's hand; 0 where the record was there
     /// before the acknowledgement.

@@ -16,7 +16,7 @@ pub(super) struct Unseen {
 }
 
 impl Unseen {
-    /// Takes what was printed.
+    /// Remembers records that were printed.
     pub(super) fn printed(&mut self, records: Arc<[Delivery]>, output: Output) {
         let bytes = records.iter().map(|record| len(record, output)).sum();
         self.batches.push_back((records, bytes));
@@ -27,7 +27,7 @@ impl Unseen {
         }
     }
 
-    /// Those that may still lie in the pipe, newest first.
+    /// Returns the printed records that may still be unread in the pipe, newest first.
     pub(super) fn records(&self, output: Output) -> impl Iterator<Item = &Delivery> {
         let newest = self.batches.iter().rev().flat_map(|(records, _)| records.iter().rev());
         newest.scan(0, move |behind, record| {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// The partitions assigned to each member.
 pub(in crate::client) type Assignments = BTreeMap<MemberId, Vec<(TopicName, TopicPartition)>>;
 
-/// One group.
+/// State of a consumer group.
 #[derive(Default)]
 pub(in crate::client) struct Group {
     pub(in crate::client) generation: u64,
@@ -21,14 +21,14 @@ pub(in crate::client) struct Group {
     pub(in crate::client) owner: BTreeMap<TopicPartition, MemberId>,
     granted: BTreeMap<TopicPartition, Generation>,
     commits: BTreeMap<MemberId, u64>,
-    /// The coordinator does not take starts.
+    /// Whether the coordinator refuses `Start` requests.
     pub(in crate::client) starts_refused: bool,
     pub(in crate::client) committed: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) delivered: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) start: Option<Position>,
     /// The coordinator's own session, for members that name none.
     pub(in crate::client) session_ms: Option<u32>,
-    /// All that happened, for snapshots.
+    /// Log of the group's events, for snapshots.
     pub(in crate::client) story: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ impl Group {
         self.target = assignments;
     }
 
-    /// Members choose random names: here they are numbered as they stand.
+    /// Names a member by its place in the list, since its own id is random.
     fn alias(&self, member: &MemberId) -> String {
         let place = self.members.iter().position(|m| m == member);
         place.map_or_else(|| "a stranger".into(), |place| format!("member-{}", place + 1))
@@ -56,7 +56,7 @@ impl Group {
         Joined { member: named, session_ms, created: false, start }
     }
 
-    /// Takes what the member says; gives an answer when there is one for it now.
+    /// Handles a heartbeat, and returns its answer if one is due now.
     pub(super) fn heartbeat(
         &mut self,
         heartbeat: &Heartbeat,
@@ -111,7 +111,7 @@ impl Group {
         Ok(Some(HeartbeatAnswer { generation: Generation(self.generation), assigned }))
     }
 
-    /// As a coordinator does it: where nothing is committed.
+    /// Sets start offsets in partitions without a committed offset, as a coordinator does.
     pub(super) fn start(&mut self, start: &Start) -> Started {
         let mut offsets = Vec::new();
         for said in start.offsets.iter().filter(|_| !self.starts_refused) {

@@ -1,5 +1,5 @@
-//! A line that carries so many bytes a second, and one batch after the other, each way. What is small passes by: the links of a
-//! connection take turns.
+//! A network line of limited bandwidth that carries one batch at a time in each direction. Small frames do not wait,
+//! since the links of a connection take turns.
 
 use crate::{
     client::pool::lock,
@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::time::{Instant, sleep_until};
 
-/// One way of the line.
+/// A direction of the line.
 pub(super) struct Line {
     bytes_per_second: u32,
     free_at: Mutex<Instant>,
@@ -23,7 +23,7 @@ impl Line {
         Arc::new(Self { bytes_per_second, free_at: Mutex::new(Instant::now()) })
     }
 
-    /// When these frames are through, behind all that came before them.
+    /// Returns when these frames arrive, queued behind all earlier ones.
     fn through(&self, frames: &[Frame]) -> Instant {
         let bytes: usize = frames.iter().flat_map(|frame| &frame.body).map(bytes::Bytes::len).sum();
         if bytes == 0 {

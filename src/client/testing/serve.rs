@@ -1,4 +1,4 @@
-//! One node's side of its connections.
+//! A node's side of its connections.
 
 use super::{Fault, World, state::State};
 use crate::{
@@ -270,7 +270,7 @@ impl Drop for Subscribed {
     }
 }
 
-/// Delivers within the credit; asserts on nothing itself, but notes the most that was ever out.
+/// Delivers records within the credit, and notes the most that were ever outstanding.
 async fn push(world: World, node: NodeId, mut link: Link, subscribe: Subscribe) {
     world.with(|state| (state.subscriptions, state.subscribed) = (state.subscriptions + 1, state.subscribed + 1));
     let _subscribed = Subscribed(world.clone());

@@ -1,4 +1,4 @@
-//! Topics, logs, and what goes wrong next.
+//! State of the fake cluster: topics, logs and scripted faults.
 
 use super::groups::Group;
 use crate::{
@@ -15,19 +15,19 @@ use std::{
 /// A fault that hits the next produce request, once.
 #[derive(Clone, Debug)]
 pub(in crate::client) enum Fault {
-    /// Nothing: it goes well.
+    /// No fault.
     None,
-    /// It is refused, and not in the log.
+    /// The batch is refused and not appended.
     Refuse(Code),
-    /// It is refused, and in the log all the same.
+    /// The batch is appended, yet refused.
     AppendAndRefuse(Code),
-    /// It is in the log, and the connection breaks before the answer.
+    /// The batch is appended, and the connection breaks before the answer.
     AppendAndCut,
-    /// The connection breaks before it is in the log.
+    /// The connection breaks before the batch is appended.
     Cut,
     /// The answer takes this long.
     Delay(Duration),
-    /// It is in the log, and the partition's leader moves to this node before the answer.
+    /// The batch is appended, and leadership moves to this node before the answer.
     AppendAndMove(u32),
     /// The partition's leader moves to this node; this one refuses.
     Move(u32),
@@ -37,12 +37,12 @@ pub(in crate::client) enum Fault {
 pub(in crate::client) struct State {
     pub(in crate::client) nodes: u32,
     pub(in crate::client) silent: BTreeSet<NodeId>,
-    /// Nobody waits for news of the metadata.
+    /// Whether metadata requests are answered at once, without waiting for a change.
     pub(in crate::client) hasty: bool,
     pub(in crate::client) down: BTreeSet<NodeId>,
-    /// These refuse all but greetings: they have just been started.
+    /// Nodes that have just started, and refuse all requests but `Hello`.
     pub(in crate::client) unready: BTreeSet<NodeId>,
-    /// These know of no coordinator.
+    /// Nodes that know of no coordinator.
     pub(in crate::client) homeless: BTreeSet<NodeId>,
     /// Nodes of another cluster.
     pub(in crate::client) foreign: BTreeSet<NodeId>,
@@ -69,11 +69,11 @@ pub(in crate::client) struct State {
     pub(in crate::client) coordinator: NodeId,
     pub(in crate::client) credit_out_max: u64,
     pub(in crate::client) subscriptions: u32,
-    /// Those that are not over.
+    /// Number of open subscriptions.
     pub(in crate::client) subscribed: u32,
     /// Records that were pushed to listeners.
     pub(in crate::client) pushed: u64,
-    /// Partitions that whoever leads them refuses to serve.
+    /// Partitions that every leader refuses to serve.
     pub(in crate::client) refusing: BTreeMap<TopicPartition, Code>,
 }
 
@@ -83,7 +83,7 @@ pub(in crate::client) struct Part {
     pub(in crate::client) log: Vec<(u64, Batch)>,
     pub(in crate::client) start: u64,
     pub(in crate::client) end: u64,
-    /// Its leader is new, and knows its log up to here until it asks the others.
+    /// End of the log as a new leader knows it before it asks the other replicas.
     pub(in crate::client) known: Option<u64>,
     pub(in crate::client) producers: BTreeMap<ProducerId, VecDeque<(u32, u32, u64)>>,
 }
@@ -107,7 +107,7 @@ impl State {
         self.add_partitions(&name, partitions);
     }
 
-    /// Up to so many.
+    /// Grows a topic to the given number of partitions.
     pub(in crate::client) fn add_partitions(&mut self, name: &TopicName, partitions: u32) {
         let (topic, before) = self.topics[name];
         for partition in before..partitions {
@@ -183,7 +183,7 @@ impl State {
         MetadataAnswer { version: self.metadata_version, nodes: self.addresses(), topics, news: self.news() }
     }
 
-    /// Another number whenever the metadata, a leader or its silence changed.
+    /// Returns a version that changes with the metadata, a leader or its silence.
     pub(super) fn news(&self) -> u64 {
         self.metadata_version + self.parts.values().map(|part| part.epoch).sum::<u64>() + self.silent.len() as u64
     }

@@ -1,4 +1,4 @@
-//! A topic is deleted under whoever consumes it.
+//! Tests of consumers whose topic is deleted.
 
 use crate::{
     client::{Client, ConsumeError, Consumer, Delivery, LookupError, Record, consumer::Credit, testing::World},

@@ -540,8 +540,8 @@ async fn a_member_is_told_that_the_client_was_closed() {
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
 }
 
-/// A group that is there, and a topic that it has never read: who asks for a start gets it. Where something is committed the group
-/// goes on, which is said.
+/// An existing group applies a member's start position to a topic that it has never read. Committed offsets take
+/// precedence, with a notice.
 #[tokio::test(start_paused = true)]
 async fn a_start_holds_where_nothing_is_committed() {
     let world = World::new(1);
@@ -588,7 +588,7 @@ async fn what_leaves_before_it_was_committed_is_said() {
     assert_eq!(first.notices(), [Notice::Uncommitted { topic, partition: 1, offsets: 0..2 }]);
 }
 
-/// Records wait that may not be given while nobody hears of the coordinator. Who waits for them asks all the time.
+/// Buffered records are withheld while the coordinator is silent, and the program keeps polling for them.
 #[tokio::test(start_paused = true)]
 async fn who_waits_while_the_coordinator_is_away_for_long_is_given_what_there_is_when_it_is_back() {
     let world = World::new(2);

@@ -200,7 +200,7 @@ fn refuse(world: &World, topic: &crate::types::TopicName, partition: u32, code: 
     });
 }
 
-/// One partition that nobody can serve for now holds up no other, and goes on when it is back.
+/// A partition that nobody can serve for now holds up no other, and goes on when it is back.
 #[tokio::test(start_paused = true)]
 async fn a_listener_outlives_a_partition_that_is_offline() {
     let world = World::new(2);

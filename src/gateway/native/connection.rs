@@ -1,4 +1,4 @@
-//! One connection from its Hello to its end.
+//! A connection from its Hello to its end.
 
 use super::{
     link::{Judged, read, write},

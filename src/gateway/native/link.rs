@@ -1,4 +1,4 @@
-//! One link: requests in, answers out in their order, deliveries between them.
+//! A link: requests in, answers out in their order, deliveries between them.
 
 use crate::{
     api::{Message, Refused},

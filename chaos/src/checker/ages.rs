@@ -93,6 +93,10 @@ impl Ages {
                 self.reach.change(now, [well, parted, deaf], apart);
                 self.known.clear();
             }
+            What::Wiped => {
+                self.votes.opened.retain(|_, (place, _)| place.node != process);
+                self.known.clear();
+            }
             What::Groups { groups } => self.votes.groups.clone_from(groups),
             What::Topic { retention } => self.retention = *retention,
             // Records that retention removes before a group reaches them are never delivered.

@@ -332,6 +332,8 @@ pub enum What {
     },
     /// A reader reads no more until it seeks again.
     Rests,
+    /// The node's disk was replaced by an empty one.
+    Wiped,
     /// The last fault is over and everything runs: from here on all is to be served.
     Healed,
     /// A request was served.

@@ -236,6 +236,7 @@ impl World {
     /// Gives a node that is down an empty disk.
     pub(super) fn wipe(&self, id: u32) {
         self.damaged.set(Some(Damage { node: id, at: Instant::now(), disk: true }));
+        self.note(id, What::Wiped);
         self.votes.borrow_mut().lose(id);
         self.failed.borrow_mut().remove(&id);
         self.count_failures(id);

@@ -76,6 +76,8 @@ fn records_that_wait_while_a_majority_could_take_them_are_a_gap() {
     let wiped =
         vec![(3.0, 0, reach(&[3], &[])), (4.0, 2, What::Saw { life: 9, fact: other }), (4.0, 0, reach(&[2, 3], &[]))];
     assert_eq!(found(waits(wiped), 25.0), NONE, "what voted on node 2 is gone");
+    let empty = vec![(3.0, 0, reach(&[3], &[])), (3.5, 2, What::Wiped), (4.0, 0, reach(&[2, 3], &[]))];
+    assert_eq!(found(waits(empty), 25.0), NONE, "also before it opens anything");
 }
 
 #[test]

@@ -88,8 +88,15 @@ fn partition_machine() {
     check::<partition::PartitionMachine>("partition", partition::CHECKPOINT_VERSION, "", &QUEUES, &commands);
 
     use partition::{Attach, Burial, BuryBy, Change, Detach, Step, Steps};
-    let attach =
-        |queue| Attach { queue, start: 0, mode: QueueMode::Keyed, attempts_max: 2, backoff_ms: 500, lease_ms: 9_000 };
+    let attach = |queue| Attach {
+        queue,
+        start: 0,
+        mode: QueueMode::Keyed,
+        attempts_max: 2,
+        backoff_ms: 500,
+        lease_ms: 9_000,
+        version: 0,
+    };
     let step = |first, end, change| Step { first, end, change };
     let (lease, reason) = (3 << 32 | 1, || "exit code 1".into());
     let steps = vec![
@@ -111,7 +118,7 @@ fn partition_machine() {
         batch(None, 10),
         Steps { queue: 64, steps }.command(),
         BuryBy { queue: 64, burial }.command(),
-        Detach { queue: 65 }.command(),
+        Detach { queue: 65, version: 0 }.command(),
     ];
     let elsewhere = [partition::TRIM, partition::EXPIRE_PRODUCERS];
     let version = partition::CHECKPOINT_VERSION_QUEUES;

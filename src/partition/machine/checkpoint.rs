@@ -30,6 +30,8 @@ struct Stored {
     producers: BTreeMap<ProducerId, StoredProducer>,
     #[serde(rename = "q", default, skip_serializing_if = "BTreeMap::is_empty")]
     queues: BTreeMap<u64, Cursor>,
+    #[serde(rename = "v", default, skip_serializing_if = "super::command::is_zero")]
+    queues_version: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -56,6 +58,7 @@ pub(super) fn write(machine: &PartitionMachine) -> Bytes {
         epochs: machine.epochs.list().to_vec(),
         producers: machine.producers.map().iter().map(|(id, state)| (*id, producer(state))).collect(),
         queues: machine.queues.clone(),
+        queues_version: machine.queues_version,
     };
     let mut out = vec![if stored.queues.is_empty() { CHECKPOINT_VERSION } else { CHECKPOINT_VERSION_QUEUES }];
     rmp_serde::encode::write_named(&mut out, &stored).expect("plain values in memory always encode");
@@ -71,7 +74,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
         )));
     }
     let stored: Stored = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
-    let Stored { log_start, next_offset, stamp_ms, epochs, producers, queues } = stored;
+    let Stored { log_start, next_offset, stamp_ms, epochs, producers, queues, queues_version } = stored;
     if i64::try_from(next_offset).is_err() {
         return Err(damaged(format!("next offset {next_offset} is beyond the range of offsets")));
     }
@@ -101,5 +104,5 @@ pub(super) fn read(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
         Producers::from_map(known).ok_or_else(|| damaged("producers without batches or with the same one".into()))?;
     let queues = queues.into_iter().map(|(queue, cursor)| Ok((queue, cursor.checked(log_start, next_offset)?)));
     let queues = queues.collect::<Result<_, _>>().map_err(damaged)?;
-    Ok(PartitionMachine { log_start, next_offset, stamp_ms, epochs, producers, queues })
+    Ok(PartitionMachine { log_start, next_offset, stamp_ms, epochs, producers, queues, queues_version })
 }

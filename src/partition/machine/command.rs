@@ -78,6 +78,9 @@ pub struct Attach {
     /// The time a worker may hold a record without renewing, in milliseconds.
     #[serde(rename = "l", default)]
     pub lease_ms: u64,
+    /// The version of the metadata that asks for it. The command is ignored after one of a later version.
+    #[serde(rename = "v", default, skip_serializing_if = "is_zero")]
+    pub version: u64,
 }
 
 impl From<&QueueSpec> for Attach {
@@ -89,7 +92,7 @@ impl From<&QueueSpec> for Attach {
             Position::Offset(offset) => *offset,
         };
         let (mode, attempts_max, backoff_ms, lease_ms) = (*mode, *attempts_max, *backoff_ms, *lease_ms);
-        Self { queue: *id, start, mode, attempts_max, backoff_ms, lease_ms }
+        Self { queue: *id, start, mode, attempts_max, backoff_ms, lease_ms, version: 0 }
     }
 }
 
@@ -106,6 +109,9 @@ pub struct Detach {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
+    /// The version of the metadata that asks for it. The command is ignored after one of a later version.
+    #[serde(rename = "v", default, skip_serializing_if = "is_zero")]
+    pub version: u64,
 }
 
 impl Detach {
@@ -213,6 +219,10 @@ impl BuryBy {
     pub fn command(&self) -> Command {
         Command { kind: BURY_BY, body: encode(self) }
     }
+}
+
+pub(super) fn is_zero(version: &u64) -> bool {
+    *version == 0
 }
 
 fn encode(command: &impl Serialize) -> Bytes {

@@ -71,12 +71,19 @@ pub struct PartitionMachine {
     producers: Producers,
     /// Lease cursors by the ids of their queues.
     queues: BTreeMap<u64, Cursor>,
+    /// The highest metadata version that attached, changed or detached a queue.
+    queues_version: u64,
 }
 
 impl PartitionMachine {
     /// Returns the cursors of the attached queues, by id.
     pub fn queues(&self) -> &BTreeMap<u64, Cursor> {
         &self.queues
+    }
+
+    /// Returns the metadata version below which [`Attach`] and [`Detach`] are ignored.
+    pub fn queues_version(&self) -> u64 {
+        self.queues_version
     }
 
     /// The offset that the next record gets.
@@ -173,6 +180,9 @@ impl PartitionMachine {
     }
 
     fn attach(&mut self, attach: &Attach) -> Result<Reply, Refusal> {
+        if attach.version < self.queues_version {
+            return Ok(Reply::Noted);
+        }
         let queues = self.queues.len();
         match self.queues.get_mut(&attach.queue) {
             Some(cursor) => cursor.set(attach),
@@ -182,6 +192,7 @@ impl PartitionMachine {
                 self.queues.insert(attach.queue, Cursor::new(attach, self.log_start, self.next_offset));
             }
         }
+        self.queues_version = attach.version;
         Ok(Reply::Noted)
     }
 
@@ -192,13 +203,19 @@ impl PartitionMachine {
     fn steps(&mut self, Steps { queue, steps }: &Steps, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
         let (next_offset, stamp_ms) = (self.next_offset, self.stamp_ms);
         let cursor = self.queue(*queue)?;
-        let mut records = 0_u64;
+        let (mut records, mut missed) = (0_u64, Vec::new());
         for step in steps {
             let became = cursor.step(step, next_offset, stamp_ms);
+            // A renewal within the same millisecond changes nothing, and still holds.
+            if !matches!(step.change, Change::Lease { .. }) {
+                let firsts = [step.first].into_iter().chain(became.iter().map(|(_, end, _)| *end));
+                let ends = became.iter().map(|(first, ..)| *first).chain([step.end]);
+                missed.extend(firsts.zip(ends).filter(|(first, end)| first < end));
+            }
             records = became.iter().fold(records, |records, (first, end, _)| records.saturating_add(end - first));
             effects.extend(became.into_iter().map(|became| effect(*queue, became)));
         }
-        Ok(Reply::Stepped { records })
+        Ok(Reply::Stepped { records, missed })
     }
 
     fn step(&mut self, at: At, command: &Command, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
@@ -209,8 +226,11 @@ impl PartitionMachine {
             TRIM => self.trim(command::decode(&command.body).map_err(malformed)?, effects),
             ATTACH => self.attach(&command::decode(&command.body).map_err(malformed)?),
             DETACH => {
-                let Detach { queue } = command::decode(&command.body).map_err(malformed)?;
-                self.queues.remove(&queue);
+                let Detach { queue, version } = command::decode(&command.body).map_err(malformed)?;
+                if version >= self.queues_version {
+                    self.queues_version = version;
+                    self.queues.remove(&queue);
+                }
                 Ok(Reply::Noted)
             }
             STEPS => self.steps(&command::decode(&command.body).map_err(malformed)?, effects),

@@ -37,6 +37,8 @@ pub enum Reply {
     Stepped {
         /// The number of records that changed state.
         records: u64,
+        /// The ranges `first .. end` whose state did not allow their step, in the order of the steps. Leases are left out.
+        missed: Vec<(u64, u64)>,
     },
     /// Nothing was changed.
     Refused(Refusal),

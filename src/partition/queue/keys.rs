@@ -14,6 +14,18 @@ pub(super) struct Keys {
     /// Offsets behind the head of each key, ascending.
     parked: BTreeMap<u64, VecDeque<u64>>,
     parked_len: usize,
+    /// Key of each stray, by offset: a parked record that a worker got before the queue became keyed.
+    strays: BTreeMap<u64, u64>,
+    /// Keys that have strays.
+    withheld: BTreeMap<u64, Withheld>,
+}
+
+/// A key whose head is not delivered until the leases of its strays have ended.
+#[derive(Default)]
+struct Withheld {
+    strays: usize,
+    /// The head, once it was due.
+    head: Option<u64>,
 }
 
 impl Keys {
@@ -37,13 +49,39 @@ impl Keys {
         false
     }
 
+    /// Notes that a worker has a parked record.
+    pub(super) fn add_stray(&mut self, key: u64, offset: u64) {
+        self.strays.insert(offset, key);
+        self.withheld.entry(key).or_default().strays += 1;
+    }
+
+    pub(super) fn is_stray(&self, offset: u64) -> bool {
+        self.strays.contains_key(&offset)
+    }
+
+    /// Forgets a stray, and returns the withheld head if it was the last one of its key.
+    pub(super) fn end_stray(&mut self, offset: u64) -> Option<u64> {
+        let key = self.strays.remove(&offset)?;
+        let withheld = self.withheld.get_mut(&key)?;
+        withheld.strays -= 1;
+        if withheld.strays > 0 { None } else { self.withheld.remove(&key)?.head }
+    }
+
+    /// Keeps a head back if its key has strays, and returns whether it did.
+    pub(super) fn withhold(&mut self, head: u64) -> bool {
+        let Some(withheld) = self.heads.get(&head).and_then(|key| self.withheld.get_mut(key)) else { return false };
+        withheld.head = Some(head);
+        true
+    }
+
     /// Removes a head that has left the queue, and returns the next one of its key.
     pub(super) fn advance(&mut self, cursor: &Cursor, head: u64) -> Option<u64> {
         let key = self.heads.remove(&head)?;
         let parked = self.parked.get_mut(&key)?;
         while let Some(next) = parked.pop_front() {
             self.parked_len -= 1;
-            if cursor.next_attempt(next).is_some() {
+            if !matches!(cursor.state(next), Some(State::Settled | State::Dying { .. })) {
+                self.end_stray(next);
                 self.heads.insert(next, key);
                 return Some(next);
             }

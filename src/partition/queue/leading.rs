@@ -39,7 +39,8 @@ enum Then {
     Nothing,
     /// Records expire: one that was given meanwhile would free its key while its worker is at it.
     Resume(std::sync::Arc<()>),
-    Settled(Slot<Vec<Standing>>, Vec<Standing>),
+    /// The standing of each lease, and for each of [`Pending::offsets`] the index of its lease.
+    Settled(Slot<Vec<Standing>>, Vec<Standing>, Vec<usize>),
     Given(Slot<Grant>, Grant),
     Entered(Slot<u64>),
 }
@@ -59,11 +60,11 @@ impl Pending {
         status: &Status,
     ) -> Option<Undone> {
         let Self { queue, offsets, then } = self;
-        let mut changed = 0;
+        let (mut changed, mut unchanged) = (0, Vec::new());
         let failed = match outcome {
             Outcome::Applied(_, Reply::Refused(_)) | Outcome::Gone => Some(Unavailable::Gone),
-            Outcome::Applied(_, Reply::Stepped { records }) => {
-                changed = records;
+            Outcome::Applied(_, Reply::Stepped { records, missed }) => {
+                (changed, unchanged) = (records, missed);
                 None
             }
             Outcome::Applied(..) | Outcome::Shown => None,
@@ -76,7 +77,16 @@ impl Pending {
         match then {
             Then::Nothing => {}
             Then::Resume(pause) => drop(pause),
-            Then::Settled(slot, standing) => slot.answer(failed.clone().map_or(Ok(standing), Err)),
+            Then::Settled(slot, mut standing, lease_of) => {
+                // A purge or a trim ahead of the verdict in the log has taken the record.
+                for (offset, lease) in offsets.iter().zip(lease_of) {
+                    let range = unchanged.get(unchanged.partition_point(|(_, end)| end <= offset));
+                    if range.is_some_and(|(first, _)| first <= offset) {
+                        standing[lease] = Standing::Lost;
+                    }
+                }
+                slot.answer(failed.clone().map_or(Ok(standing), Err));
+            }
             Then::Entered(slot) => slot.answer(failed.clone().map_or(Ok(changed), Err)),
             Then::Given(slot, grant) => slot.answer(failed.clone().map_or(Ok(grant), Err)),
         }
@@ -365,16 +375,20 @@ impl Queues {
 
 /// Attaches and detaches queues to match the topic's. Queues newer than metadata `version` stay.
 fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, out: &mut Out) {
+    // An earlier leader had newer metadata than this node.
+    if version < machine.queues_version() {
+        return;
+    }
     for attach in queues {
         if !machine.queues().get(&attach.queue).is_some_and(|cursor| cursor.is_as(attach)) {
-            out.propose(attach.command(), actor::Slot::Own);
+            out.propose(Attach { version, ..*attach }.command(), actor::Slot::Own);
         }
     }
     // A queue's id tells since which version there is one.
     let was_known = |queue: u64| queue / (limits::QUEUES_PER_TOPIC_MAX as u64) <= version;
     for queue in machine.queues().keys().copied().filter(|queue| was_known(*queue)) {
         if !queues.iter().any(|attach| attach.queue == queue) {
-            out.propose(Detach { queue }.command(), actor::Slot::Own);
+            out.propose(Detach { queue, version }.command(), actor::Slot::Own);
         }
     }
 }
@@ -419,7 +433,7 @@ fn settle(
     slot: Slot<Vec<Standing>>,
     out: &mut Out,
 ) {
-    let (mut steps, mut all, mut standing) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut steps, mut all, mut lease_of, mut standing) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for (said, verdict) in settled {
         let offsets = match leases.settle(cursor, &said, (owner, term, at.machine.next_offset()), at.now) {
             Ok(offsets) => offsets,
@@ -443,11 +457,19 @@ fn settle(
         };
         // Where no entry said that they were given, none says that they were not.
         let is_known = |offset: &u64| matches!(cursor.state(*offset), Some(State::Leased { .. }));
-        let (offsets, unknown): (Vec<_>, Vec<_>) =
+        let (mut offsets, unknown): (Vec<_>, Vec<_>) =
             offsets.into_iter().partition(|offset| verdict != Verdict::Return || is_known(offset));
-        leases.give_back(cursor, &unknown);
         steps.extend(leases.steps(&offsets, change));
+        if are_logged(cursor) {
+            // Leases from mode `any` enter the log by a renewal, which may be in flight. The pair of steps ends them either way.
+            steps.extend(leases.steps(&unknown, |_| Change::Lease { lease: said.lease, until_ms: 0 }));
+            steps.extend(leases.steps(&unknown, change));
+            offsets.extend(unknown);
+        } else {
+            leases.give_back(cursor, &unknown);
+        }
         all.extend(offsets);
+        lease_of.resize(all.len(), standing.len() - 1);
     }
     if steps.is_empty() {
         return slot.answer(Ok(standing));
@@ -465,7 +487,7 @@ fn settle(
         slot.answer(Ok(standing));
         return propose(queue, steps, all, Then::Nothing, out);
     }
-    propose(queue, steps, all, Then::Settled(slot, standing), out);
+    propose(queue, steps, all, Then::Settled(slot, standing, lease_of), out);
 }
 
 #[expect(clippy::too_many_arguments, reason = "a request with what it is about")]
@@ -498,7 +520,7 @@ fn renew(
     if !are_logged(cursor) || steps.is_empty() {
         return slot.answer(Ok(standing));
     }
-    propose(queue, steps, Vec::new(), Then::Settled(slot, standing), out);
+    propose(queue, steps, Vec::new(), Then::Settled(slot, standing, Vec::new()), out);
 }
 
 /// Proposes a failed attempt for records whose worker is silent or gone.

@@ -5,6 +5,7 @@
 //!   time (`ready`), or behind another one of its key (`keys`).
 //! - A leased record is `busy` while an entry about it is in flight: nothing else is done to it until that is applied.
 //! - Of a key, and in modes `exclusive` and `failover` of the partition, one record at a time is in `ready` or `leased`: the first.
+//!   Leases from before a change of mode are the exception; nothing of their key is given until they have ended.
 //!
 //! State that outlives the term is in the machine's cursor, from which this table is rebuilt.
 
@@ -32,7 +33,14 @@ struct Held {
     until: Instant,
     /// Length of the lease when it was given, in milliseconds: its worker renews by that, also when the queue has a shorter one since.
     length_ms: u64,
-    busy: bool,
+    busy: Option<Busy>,
+}
+
+/// What the entry in flight does to a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Busy {
+    Granting,
+    Ending,
 }
 
 /// A connection's request for records: the lease to grant and the limit on their number.
@@ -98,7 +106,7 @@ impl Leases {
                     let until = now + Duration::from_millis(cursor.lease_ms());
                     let attempt = failures.attempts.saturating_add(1);
                     let held =
-                        Held { lease: *lease, owner: 0, attempt, until, length_ms: cursor.lease_ms(), busy: false };
+                        Held { lease: *lease, owner: 0, attempt, until, length_ms: cursor.lease_ms(), busy: None };
                     leases.leased.extend((first..end).map(|offset| (offset, held.clone())));
                     leases.deadlines.extend((first..end).map(|offset| (until, offset)));
                 }
@@ -108,11 +116,11 @@ impl Leases {
         leases
     }
 
-    /// Rebuilds the table if the queue's mode has changed. Existing leases stay.
+    /// Rebuilds the table if the queue's mode has changed. Existing leases and pauses stay.
     pub(super) fn follow(&mut self, cursor: &Cursor, now: Instant) {
         if self.mode != cursor.mode() {
             let before = std::mem::replace(self, Self::new(cursor, now));
-            (self.leased, self.deadlines) = (before.leased, before.deadlines);
+            (self.leased, self.deadlines, self.pauses) = (before.leased, before.deadlines, before.pauses);
         }
     }
 
@@ -219,7 +227,9 @@ impl Leases {
     /// Counts the records that can be delivered now, up to `most`.
     pub(super) fn count(&mut self, cursor: &Cursor, end: u64, now_ms: u64, most: usize) -> usize {
         self.look(cursor, end, now_ms);
-        if self.is_paused(cursor) {
+        // A leased record whose key is not read yet may share it with any other.
+        let has_unknown_keys = self.mode == QueueMode::Keyed && self.leased.range(self.seen..).next().is_some();
+        if has_unknown_keys || self.is_paused(cursor) {
             return 0;
         }
         let ready = self.ready.range(..=(now_ms, u64::MAX)).take(most).count();
@@ -248,6 +258,10 @@ impl Leases {
 
     /// Takes the hashes of the keys of records from `first` on.
     pub(super) fn learn(&mut self, cursor: &Cursor, first: u64, keys: &[Option<u64>]) {
+        // The mode may have changed while they were read.
+        if self.mode != QueueMode::Keyed {
+            return;
+        }
         self.seen = self.seen.max(cursor.start());
         for (offset, key) in (first..).zip(keys) {
             if offset != self.seen {
@@ -259,6 +273,8 @@ impl Leases {
             }
             if key.is_none_or(|key| self.keys.push(key, offset)) {
                 self.be_ready(cursor, offset);
+            } else if let Some(key) = key.filter(|_| self.has(offset)) {
+                self.keys.add_stray(key, offset);
             }
         }
     }
@@ -283,7 +299,10 @@ impl Leases {
             self.ready.remove(&(at, offset));
             // It may have been settled, or released again, since.
             let attempt = cursor.next_attempt(offset).filter(|(_, not_before_ms)| at == 0 || *not_before_ms <= at);
-            if let Some((attempt, _)) = attempt.filter(|_| !self.leased.contains_key(&offset)) {
+            if let Some((attempt, _)) = attempt
+                && !self.has(offset)
+                && !self.keys.withhold(offset)
+            {
                 taken.push((offset, attempt));
             }
         }
@@ -298,7 +317,7 @@ impl Leases {
         // A record that a worker of an earlier term gave back may have been ready already, or not given yet.
         taken.dedup_by_key(|(offset, _)| *offset);
         let until = now + Duration::from_millis(cursor.lease_ms());
-        let busy = are_logged(cursor);
+        let busy = are_logged(cursor).then_some(Busy::Granting);
         let mut given: Vec<Lease> = Vec::new();
         for (offset, attempt) in taken {
             let Asked { owner, lease, .. } = asked;
@@ -315,18 +334,21 @@ impl Leases {
     /// Whether an entry about this lease's records is in flight; their state is unknown until it is applied.
     pub(super) fn is_busy(&self, said: &Lease, owner: u64) -> bool {
         let mut held = self.leased.range(said.first..said.end.max(said.first)).map(|(_, held)| held);
-        held.any(|held| held.busy && if said.lease == 0 { held.owner == owner } else { held.lease == said.lease })
+        held.any(|held| {
+            held.busy.is_some() && if said.lease == 0 { held.owner == owner } else { held.lease == said.lease }
+        })
     }
 
     /// Checks whether a worker's report on a record counts. Leases from before `term` are recognised by the attempt number.
     fn standing(&self, cursor: &Cursor, offset: u64, said: &Lease, term: u64) -> Standing {
         match self.leased.get(&offset) {
-            Some(held) if held.lease == said.lease && held.busy => Standing::Before,
+            Some(held) if held.lease == said.lease && held.busy.is_some() => Standing::Before,
             Some(held) if held.lease == said.lease => Standing::Done,
             Some(_) => Standing::Lost,
             None if cursor.state(offset) == Some(&State::Settled) => Standing::Before,
-            // Nobody else has it, and nothing has happened to it since: the work counts.
+            // Nobody else has it, and nothing has happened to it since: the work counts. Ordered modes go by the log alone.
             None if said.lease >> 32 < term
+                && !are_logged(cursor)
                 && cursor.next_attempt(offset).is_some_and(|(attempt, _)| attempt == said.attempt) =>
             {
                 Standing::Done
@@ -345,7 +367,7 @@ impl Leases {
     ) -> Result<Vec<u64>, Standing> {
         let offsets: Vec<u64> = if said.lease == 0 {
             let all = self.leased.range(said.first..said.end);
-            all.filter(|(_, held)| held.owner == owner && !held.busy).map(|(offset, _)| *offset).collect()
+            all.filter(|(_, held)| held.owner == owner && held.busy.is_none()).map(|(offset, _)| *offset).collect()
         } else {
             let until = said.end.min(end);
             if until < said.end {
@@ -373,9 +395,9 @@ impl Leases {
             let (lease, attempt) = (said.lease, said.attempt);
             let held = self.leased.entry(*offset).or_insert_with(|| {
                 self.deadlines.insert((now, *offset));
-                Held { lease, owner, attempt, until: now, length_ms: 0, busy: true }
+                Held { lease, owner, attempt, until: now, length_ms: 0, busy: Some(Busy::Ending) }
             });
-            held.busy = true;
+            held.busy = Some(Busy::Ending);
         }
         Ok(offsets)
     }
@@ -406,7 +428,7 @@ impl Leases {
                 attempt,
                 until,
                 length_ms: cursor.lease_ms(),
-                busy: false,
+                busy: None,
             });
             self.deadlines.remove(&(held.until, offset));
             let until = until + Duration::from_millis(held.length_ms.saturating_sub(cursor.lease_ms()));
@@ -422,8 +444,8 @@ impl Leases {
         let mut offsets = Vec::new();
         while let Some((until, offset)) = self.deadlines.first().copied().filter(|(until, _)| *until <= now) {
             self.deadlines.remove(&(until, offset));
-            if let Some(held) = self.leased.get_mut(&offset).filter(|held| !held.busy) {
-                held.busy = true;
+            if let Some(held) = self.leased.get_mut(&offset).filter(|held| held.busy.is_none()) {
+                held.busy = Some(Busy::Ending);
                 offsets.push(offset);
                 self.active = None;
             }
@@ -434,9 +456,9 @@ impl Leases {
 
     /// Records that a connection has, in the order of their offsets; they are `busy` from now on.
     pub(super) fn forsaken(&mut self, owner: u64) -> Vec<u64> {
-        let mine = self.leased.iter_mut().filter(|(_, held)| held.owner == owner && !held.busy);
+        let mine = self.leased.iter_mut().filter(|(_, held)| held.owner == owner && held.busy.is_none());
         let busy = |(offset, held): (&u64, &mut Held)| {
-            held.busy = true;
+            held.busy = Some(Busy::Ending);
             *offset
         };
         mine.map(busy).collect()
@@ -458,7 +480,7 @@ impl Leases {
     /// Makes unprocessed or undelivered records ready again. No entry is needed, because none recorded their lease.
     pub(super) fn give_back(&mut self, cursor: &Cursor, offsets: &[u64]) {
         for offset in offsets {
-            if self.drop_lease(*offset) && cursor.next_attempt(*offset).is_some() {
+            if self.drop_lease(cursor, *offset) && cursor.next_attempt(*offset).is_some() {
                 self.ready.insert((0, *offset));
             }
         }
@@ -468,18 +490,22 @@ impl Leases {
     pub(super) fn undo(&mut self, offsets: &[u64]) {
         for offset in offsets {
             if let Some(held) = self.leased.get_mut(offset) {
-                held.busy = false;
+                held.busy = None;
                 self.deadlines.insert((held.until, *offset));
             }
         }
     }
 
-    fn drop_lease(&mut self, offset: u64) -> bool {
-        let held = self.leased.remove(&offset);
-        if let Some(held) = &held {
-            self.deadlines.remove(&(held.until, offset));
+    /// Ends a record's lease. Returns whether there was one and the record may go to `ready`: one whose key is not read yet, or
+    /// that is parked, gets there in the order of its key.
+    fn drop_lease(&mut self, cursor: &Cursor, offset: u64) -> bool {
+        let Some(held) = self.leased.remove(&offset) else { return false };
+        self.deadlines.remove(&(held.until, offset));
+        let is_next = self.mode != QueueMode::Keyed || (offset < self.seen && !self.keys.is_stray(offset));
+        if let Some(head) = self.keys.end_stray(offset) {
+            self.be_ready(cursor, head);
         }
-        held.is_some()
+        is_next
     }
 
     /// Updates the table with a state change from an applied entry.
@@ -490,19 +516,20 @@ impl Leases {
         for offset in touched {
             match became {
                 Became::Leased => {
-                    if let Some(held) = self.leased.get_mut(&offset) {
-                        held.busy = false;
+                    // A renewal has this effect too, and may be applied while the lease's end is in flight.
+                    if let Some(held) = self.leased.get_mut(&offset).filter(|held| held.busy == Some(Busy::Granting)) {
+                        held.busy = None;
                         // Its time may have run out on the way.
                         self.deadlines.insert((held.until, offset));
                     }
                 }
                 Became::Waiting(not_before_ms) => {
-                    if self.drop_lease(offset) {
+                    if self.drop_lease(cursor, offset) {
                         self.ready.insert((not_before_ms, offset));
                     }
                 }
                 Became::Settled | Became::Dying => {
-                    self.drop_lease(offset);
+                    self.drop_lease(cursor, offset);
                     if let Some(next) = self.keys.advance(cursor, offset) {
                         self.be_ready(cursor, next);
                     }

@@ -1,5 +1,6 @@
 //! Tests of leases, without a partition around them: any order of what workers, clocks and elections do.
 
+mod modes;
 mod scale;
 
 use super::leases::{Asked, Leases};
@@ -37,7 +38,7 @@ impl World {
     fn new(mode: QueueMode) -> Self {
         let mut machine = PartitionMachine::default();
         let lease_ms = u64::try_from(LEASE.as_millis()).unwrap();
-        let attach = Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms };
+        let attach = Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms, version: 0 };
         let at = At { index: 1, term: 1, stamp_ms: 1_000 };
         machine.apply(at, &attach.command(), &mut Vec::new());
         let leases = Leases::new(&machine.queues()[&QUEUE], clock::now());
@@ -132,8 +133,8 @@ impl World {
         let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
         let offsets = self.leases.settle(cursor, &said, (5, self.term, end), self.now).expect("it has it");
         let steps = self.leases.steps(&offsets, |_| change.clone());
-        match (&change, self.mode) {
-            (Change::Return, QueueMode::Any) => self.leases.give_back(cursor, &offsets),
+        match (&change, cursor.state(said.first)) {
+            (Change::Return, None | Some(State::Waiting { .. })) => self.leases.give_back(cursor, &offsets),
             _ => self.apply(&Steps { queue: QUEUE, steps }.command()),
         }
     }
@@ -195,31 +196,37 @@ proptest! {
         operations in operations(),
     ) {
         let mut world = World::new(mode);
-        for operation in operations {
-            match operation {
-                Operation::Produce(records) => world.produce(records),
-                Operation::Take(records) => drop(world.take(records)),
-                Operation::Settle(nth, change) => world.settle(nth, change),
-                Operation::Wait(ms) => world.wait(ms),
-                Operation::Elect => world.elect(),
-            }
-        }
-        // None is forgotten.
-        for _ in 0..2_000 {
-            if world.take(3) == 0 && world.held.is_empty() {
-                world.wait(20_000);
-                if world.take(3) == 0 {
-                    break;
-                }
-            }
-            world.settle(0, Change::Accept);
-        }
-        let cursor = &world.machine.queues()[&QUEUE];
-        prop_assert_eq!(cursor.unsettled(world.machine.next_offset()), cursor.dying_len());
+        operations.into_iter().for_each(|operation| world.run(operation));
+        world.drain();
     }
 }
 
 impl World {
+    fn run(&mut self, operation: Operation) {
+        match operation {
+            Operation::Produce(records) => self.produce(records),
+            Operation::Take(records) => drop(self.take(records)),
+            Operation::Settle(nth, change) => self.settle(nth, change),
+            Operation::Wait(ms) => self.wait(ms),
+            Operation::Elect => self.elect(),
+        }
+    }
+
+    /// Accepts all that is given, and checks that no record is forgotten.
+    fn drain(&mut self) {
+        for _ in 0..2_000 {
+            if self.take(3) == 0 && self.held.is_empty() {
+                self.wait(20_000);
+                if self.take(3) == 0 {
+                    break;
+                }
+            }
+            self.settle(0, Change::Accept);
+        }
+        let cursor = &self.machine.queues()[&QUEUE];
+        assert_eq!(cursor.unsettled(self.machine.next_offset()), cursor.dying_len());
+    }
+
     /// Handles a worker's verdict on a leased record, as far as the leader's view goes.
     fn says(&mut self, said: &Lease) -> Result<Vec<u64>, Standing> {
         let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
@@ -269,6 +276,19 @@ fn a_lease_whose_time_ran_out_before_its_entry_was_applied_ends_all_the_same() {
 }
 
 #[test]
+fn a_lease_ends_once_though_its_renewal_is_applied_late() {
+    let mut world = World::new(QueueMode::Exclusive);
+    world.produce(1);
+    world.take(1);
+    let said = world.held[0];
+    world.renew(&said).unwrap();
+    world.now += 2 * LEASE;
+    assert_eq!(world.leases.expired(world.now), [0]);
+    world.step(0, Change::Lease { lease: said.lease, until_ms: 99_000 });
+    assert!(world.leases.expired(world.now).is_empty(), "a second release would cost a second attempt");
+}
+
+#[test]
 fn a_new_leader_learns_from_workers_who_has_what() {
     let mut world = World::new(QueueMode::Any);
     world.produce(4);
@@ -303,7 +323,8 @@ fn what_waits_for_its_time_and_is_purged_holds_up_nothing() {
 fn what_failed_is_given_again_by_the_rules_that_came_since() {
     let mut world = World::new(QueueMode::Any);
     let alter = |world: &mut World, mode| {
-        let attach = Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000 };
+        let attach =
+            Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000, version: 0 };
         world.apply(&attach.command());
         (world.mode, world.judge) = (mode, QueueMode::Any);
     };
@@ -324,7 +345,8 @@ fn records_outlive_a_change_of_mode() {
         world.produce(20);
         assert_eq!(world.take(2), 2);
         world.settle(0, Change::Release { not_before_ms: 0, reason: "x".into() });
-        let attach = Attach { queue: QUEUE, start: 0, mode: to, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000 };
+        let attach =
+            Attach { queue: QUEUE, start: 0, mode: to, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000, version: 0 };
         world.apply(&attach.command());
         (world.mode, world.judge) = (to, QueueMode::Any);
         world.leases.follow(&world.machine.queues()[&QUEUE], world.now);
@@ -353,7 +375,9 @@ fn records_that_are_out_keep_the_length_of_their_lease_and_come_back_in_the_orde
     world.produce(3);
     world.take(3);
     let mode = QueueMode::Exclusive;
-    world.apply(&Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 1_000 }.command());
+    world.apply(
+        &Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 1_000, version: 0 }.command(),
+    );
     (world.mode, world.judge) = (mode, mode);
     let cursor = &world.machine.queues()[&QUEUE];
     world.leases.follow(cursor, world.now);

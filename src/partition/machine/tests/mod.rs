@@ -81,7 +81,7 @@ fn run(script: &str) -> String {
             }
             Reply::Trimmed { log_start } => format!("starts at {log_start}"),
             Reply::Expired { producers } => format!("{producers} forgotten"),
-            Reply::Stepped { records } => format!("{records} changed"),
+            Reply::Stepped { records, .. } => format!("{records} changed"),
             Reply::Noted => "noted".into(),
             Reply::Refused(refusal) => format!("refused: {refusal}"),
         };

@@ -46,7 +46,8 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
 }
 
 fn attach(attempts_max: u32) -> Command {
-    Attach { queue: 64, start: 0, mode: QueueMode::Any, attempts_max, backoff_ms: 0, lease_ms: 1_000 }.command()
+    Attach { queue: 64, start: 0, mode: QueueMode::Any, attempts_max, backoff_ms: 0, lease_ms: 1_000, version: 0 }
+        .command()
 }
 
 /// The list, and how records left it.

@@ -32,7 +32,7 @@ impl Leader {
         leader.apply(&produce(batch.build().unwrap().into_bytes()));
         for queue in QUEUE..QUEUE + queues {
             let (mode, lease_ms) = (QueueMode::Any, 30_000);
-            let attach = Attach { queue, start: 0, mode, attempts_max: 5, backoff_ms: 1_000, lease_ms };
+            let attach = Attach { queue, start: 0, mode, attempts_max: 5, backoff_ms: 1_000, lease_ms, version: 0 };
             leader.apply(&attach.command());
         }
         leader
@@ -50,6 +50,17 @@ impl Leader {
 
     fn serve(&mut self, request: Request) {
         self.queues.serve(&self.machine, &self.status, &self.env, request, &mut Out::default());
+    }
+
+    /// Serves a request and returns the commands that it proposes.
+    fn proposals(&mut self, request: Request) -> Vec<Command> {
+        let mut out = Out::default();
+        self.queues.serve(&self.machine, &self.status, &self.env, request, &mut out);
+        out.commands().cloned().collect()
+    }
+
+    fn commit(&mut self, request: Request) {
+        self.proposals(request).iter().for_each(|command| self.apply(command));
     }
 
     /// The end of a turn.
@@ -166,4 +177,45 @@ async fn nothing_is_given_while_an_expiry_is_on_its_way() {
     leader.step(QUEUE, 0, Change::Expire);
     drop(proposed);
     assert_eq!(leader.acquire().first, 1);
+}
+
+/// Returns the request of a node whose metadata has the queue in this mode, or does not have it.
+fn wanted(mode: Option<QueueMode>, version: u64) -> Request {
+    let attach =
+        |mode| Attach { queue: QUEUE, start: 0, mode, attempts_max: 5, backoff_ms: 0, lease_ms: 30_000, version: 0 };
+    Request::Wanted { queues: mode.map(attach).into_iter().collect(), version }
+}
+
+#[tokio::test]
+async fn stale_metadata_brings_back_neither_old_settings_nor_a_removed_queue() {
+    for mode in [Some(QueueMode::Keyed), None] {
+        let mut leader = Leader::new(1, 1);
+        // A new leader may propose before it has applied the entries of its predecessor.
+        let stale = leader.proposals(wanted(Some(QueueMode::Exclusive), 2));
+        leader.commit(wanted(mode, 3));
+        leader.machine.restore(&leader.machine.checkpoint()).unwrap();
+        leader.apply(&stale[0]);
+        assert_eq!(leader.machine.queues().get(&QUEUE).map(Cursor::mode), mode);
+        assert!(leader.proposals(wanted(Some(QueueMode::Exclusive), 2)).is_empty());
+        leader.commit(wanted(Some(QueueMode::Failover), 4));
+        assert_eq!(leader.machine.queues()[&QUEUE].mode(), QueueMode::Failover);
+    }
+}
+
+#[tokio::test]
+async fn a_record_is_given_back_also_while_its_first_logged_renewal_is_in_flight() {
+    let mut leader = Leader::new(1, 1);
+    let said = leader.acquire();
+    leader.commit(wanted(Some(QueueMode::Exclusive), 2));
+    let (queue, owner, slot) = (QUEUE, 5, || ReplySlot::channel().0);
+    let mut log = leader.proposals(Request::Renew { queue, owner, leases: vec![said], slot: slot() });
+    log.extend(leader.proposals(Request::Settle {
+        queue,
+        owner,
+        settled: vec![(said, Verdict::Return)],
+        slot: slot(),
+    }));
+    log.iter().for_each(|command| leader.apply(command));
+    assert_eq!(leader.machine.queues()[&QUEUE].next_attempt(0), Some((1, 0)));
+    assert!(!leader.queues.known[&QUEUE].has(0));
 }

@@ -104,10 +104,11 @@ async fn state_of(client: &Client, record: &Place, group: &GroupName) -> anyhow:
 }
 
 async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: QueuePartition) -> anyhow::Result<Life> {
+    let way_out = way_out(&queue, record.offset);
     let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = queue.record.unwrap_or_default();
     let last = || format!("last {}: {reason}", ago(last_ms));
     let life = |state, attempts, said| Life { group: group.to_string(), kind: "queue", state, attempts, said };
-    let settled = || life("settled", 0, "a worker was done with it, or it expired or was purged".into());
+    let settled = || life("settled", 0, way_out);
     Ok(match stage {
         Stage::Unborn => life("not there yet", 0, String::new()),
         Stage::Fresh => match behind {
@@ -137,6 +138,23 @@ async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: Queu
     })
 }
 
+/// Says how a settled record without a dead letter left. A queue only counts the ways, so all that occurred in the partition are named.
+fn way_out(queue: &QueuePartition, offset: u64) -> String {
+    let counted = queue.unsettled + queue.accepted + queue.dead + queue.expired + queue.purged;
+    let began = queue.end.saturating_sub(counted);
+    if offset < began {
+        return format!("the queue began after it, at offset {began}");
+    }
+    let ways =
+        [(queue.accepted, "a worker was done with it"), (queue.expired, "it expired"), (queue.purged, "it was purged")];
+    let ways: Vec<_> = ways.into_iter().filter(|(records, _)| *records > 0).map(|(_, way)| way).collect();
+    match (ways.join(", or "), queue.dead) {
+        (said, _) if said.is_empty() => "it was moved to another topic, and no dead letter names it".into(),
+        (said, 0) => said,
+        (said, _) => format!("{said} (no dead letter names it)"),
+    }
+}
+
 /// The newest dead letter of a record, also one that was replayed or purged.
 async fn dead(client: &Client, record: &Place, group: &GroupName) -> anyhow::Result<Option<Delivery>> {
     let Some(dead) = dlq::topic_of(client, &record.topic, group).await? else { return Ok(None) };
@@ -162,5 +180,20 @@ fn ago(ms: u64) -> String {
     match since > SignedDuration::ZERO {
         true => format!("{} ago", length(since.unsigned_abs())),
         false => format!("in {}", length(since.unsigned_abs())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_settled_record_is_told_only_the_ways_out_that_occurred() {
+        let queue =
+            |accepted, expired| QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
+        assert_eq!(way_out(&queue(4, 0), 3), "a worker was done with it");
+        assert_eq!(way_out(&queue(0, 4), 3), "it expired");
+        assert_eq!(way_out(&queue(2, 2), 3), "a worker was done with it, or it expired");
+        assert_eq!(way_out(&queue(4, 0), 2), "the queue began after it, at offset 3");
     }
 }

@@ -2,6 +2,7 @@
 //! them on disk. An invalid line fails alone.
 
 mod lines;
+mod scheduled;
 
 use super::{
     Context, output,
@@ -11,7 +12,7 @@ use super::{
 };
 use crate::{
     batch::{Compression, RecordHeader},
-    client::{ProduceError, Producer, Record, SendError, producer::Receipt},
+    client::{Acked, ProduceError, Producer, Record, SendError, producer::Receipt},
     clock,
     types::{AckLevel, Position, SCHEDULE_HEADER, TopicName},
 };
@@ -21,6 +22,7 @@ use futures_util::FutureExt as _;
 use highwater_raft::env::Env;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use lines::{Input, LINE_BYTES_MAX, Lines};
+use scheduled::Scheduled;
 use serde::Serialize;
 use std::{
     collections::VecDeque,
@@ -175,9 +177,11 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
     if is_typed {
         context.hint(|| "each line that you type is a record; Ctrl-D ends".into());
     }
-    let mut load = Load::new(progress(total, target));
+    let scheduled = comes.map(|_| Scheduled::new(to.clone(), args.topic.clone(), context.output));
+    let explained = Scheduled::explainer(scheduled.as_ref());
+    let mut load = Load::new(progress(total, target), scheduled);
     let bar = load.progress.clone();
-    let slow = || producer.stalled(SLOW).map(|error| format!("waits: {}", why(&error)));
+    let slow = || producer.stalled(SLOW).map(|error| format!("waits: {}", explained(why(&error))));
     let (stopped, taken) = tokio::select! {
         biased;
         code = signals.next() => (Some(code), Ok(())),
@@ -194,9 +198,9 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
     load.progress.finish_and_clear();
     let seconds = start.elapsed().as_secs_f64();
     output::tell(format!("{} {} in {seconds:.2} s", output::counted(load.acked, "record"), args.ack.said()));
-    if let Some(at) = comes.filter(|_| load.acked > 0) {
+    if let Some((at, scheduled)) = comes.zip(load.scheduled.as_ref()).filter(|_| load.acked > 0) {
         let at = super::time::spelled(Position::Time(i64::try_from(at).unwrap_or(i64::MAX)));
-        context.hint(|| format!("they come to {to} at {at}; `highwater schedule list {to}` has those that wait"));
+        context.hint(|| format!("they come to {to} at {at}; {}", scheduled.how_to_cancel(load.acked)));
     }
     if let Some(said) = load.said_of_keys() {
         output::tell(said);
@@ -204,11 +208,12 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
     if context.output == output::Output::Json {
         let Load { acked, failed, without_key, .. } = load;
         let unknown = load.open.len();
-        let result = Sent { topic: &args.topic, acknowledged: acked, failed, unknown, without_key, seconds };
+        let scheduled = load.scheduled.as_ref().map(|scheduled| &scheduled.ids[..]);
+        let result = Sent { topic: &to, acknowledged: acked, failed, unknown, without_key, seconds, scheduled };
         context.output.value(&result, String::new)?;
     }
     if given_up.is_some() {
-        let reason = producer.stalled(SLOW).map(|error| format!(" ({})", why(&error))).unwrap_or_default();
+        let reason = producer.stalled(SLOW).map(|error| format!(" ({})", explained(why(&error)))).unwrap_or_default();
         let count = output::counted(load.open.len() as u64, "record");
         output::tell(format!("error: {count} not waited for: they may be in the log{reason}"));
     }
@@ -245,6 +250,8 @@ struct Sent<'a> {
     /// Lines in which the separator was not found.
     without_key: u64,
     seconds: f64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scheduled: Option<&'a [scheduled::Id]>,
 }
 
 struct Load {
@@ -256,12 +263,13 @@ struct Load {
     failed: u64,
     without_key: u64,
     first_failure: Option<String>,
+    scheduled: Option<Scheduled>,
 }
 
 impl Load {
-    fn new(progress: ProgressBar) -> Self {
+    fn new(progress: ProgressBar, scheduled: Option<Scheduled>) -> Self {
         let open = VecDeque::new();
-        Self { progress, open, lines: 0, acked: 0, failed: 0, without_key: 0, first_failure: None }
+        Self { progress, open, lines: 0, acked: 0, failed: 0, without_key: 0, first_failure: None, scheduled }
     }
 
     /// Sends all that is read. May be dropped while it waits: what was taken before is accounted for.
@@ -293,7 +301,12 @@ impl Load {
                             self.fail(self.lines, &super::advise(error).to_string());
                         }
                         // Records accepted before this error are in flight, and are still awaited.
-                        Err(error) => return Err(super::advise(error)),
+                        Err(mut error) => {
+                            if let Some(scheduled) = &self.scheduled {
+                                scheduled.rename(&mut error);
+                            }
+                            return Err(super::advise(error));
+                        }
                     },
                     Ok(None) => {}
                     Err(why) => self.fail(self.lines, &why),
@@ -335,7 +348,7 @@ impl Load {
     fn fail(&mut self, line: u64, why: &str) {
         self.failed += 1;
         if self.first_failure.is_none() {
-            let said = format!("line {line}: {why}");
+            let said = Scheduled::explainer(self.scheduled.as_ref())(format!("line {line}: {why}"));
             self.progress.suspend(|| output::tell(&said));
             self.first_failure = Some(said);
         }
@@ -345,13 +358,18 @@ impl Load {
     async fn settle_one(&mut self) {
         let Some((_, receipt)) = self.open.front_mut() else { return };
         let outcome = receipt.await;
-        self.settled(outcome.map(drop));
+        self.settled(outcome);
     }
 
-    fn settled(&mut self, outcome: Result<(), ProduceError>) {
+    fn settled(&mut self, outcome: Result<Acked, ProduceError>) {
         let line = self.open.pop_front().map_or(0, |(line, _)| line);
         match outcome {
-            Ok(()) => self.acked += 1,
+            Ok(acked) => {
+                self.acked += 1;
+                if let Some(scheduled) = &mut self.scheduled {
+                    scheduled.note(line, &acked);
+                }
+            }
             Err(error) => self.fail(line, &super::advise(error).to_string()),
         }
     }
@@ -373,7 +391,7 @@ impl Load {
         for _ in 0..self.open.len() {
             let Some((_, receipt)) = self.open.front_mut() else { return };
             match receipt.now_or_never() {
-                Some(outcome) => self.settled(outcome.map(drop)),
+                Some(outcome) => self.settled(outcome),
                 None => self.open.rotate_left(1),
             }
         }

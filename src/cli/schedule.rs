@@ -25,7 +25,7 @@ pub(super) enum Command {
     Cancel {
         /// The topic that they would come to
         topic: TopicName,
-        /// Which, by the ids that `schedule list` shows
+        /// Which, by the ids that `produce` and `schedule list` show
         #[arg(value_name = "ID", required = true, value_parser = id)]
         ids: Vec<(u32, u64)>,
     },
@@ -81,8 +81,8 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
 /// The topic's schedule, if it has one: looking makes none.
 async fn schedule_of(admin: &Admin, topic: &TopicName) -> anyhow::Result<Option<TopicName>> {
     admin.describe_topic(topic).await.map_err(super::advise)?;
-    let name = format!("{topic}.later");
-    if admin.topics().await.map_err(super::advise)?.iter().all(|known| known.name.as_str() != name) {
+    let Ok(name) = topic.schedule() else { return Ok(None) };
+    if admin.topics().await.map_err(super::advise)?.iter().all(|known| known.name != name) {
         return Ok(None);
     }
     admin.ensure_schedule(topic).await.map(Some).map_err(super::advise)

@@ -310,14 +310,16 @@ fn left_behind(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
     let own = before.iter().filter(|known| known.name == *topic).flat_map(queues_in);
     let own = own.filter(|(_, queue)| queue.mode != QueueMode::Schedule);
     let dead: Vec<_> = own.filter_map(|(group, queue)| queue.dead_letter_of(topic, &group).ok()).collect();
-    let (schedule, mut said) = (format!("{topic}.later"), Vec::new());
+    let (schedule, mut said) = (topic.schedule().ok(), Vec::new());
     for other in before {
         let name = &other.name;
         if dead.contains(name) {
             said.push(format!(
                 "its dead records stay in topic {name}, and a new {topic} with the same queue would list them"
             ));
-        } else if name.as_str() == schedule && queues_in(other).any(|(_, queue)| queue.mode == QueueMode::Schedule) {
+        } else if Some(name) == schedule.as_ref()
+            && queues_in(other).any(|(_, queue)| queue.mode == QueueMode::Schedule)
+        {
             said.push(format!("its schedule {name} is gone too, with the records that waited there"));
         }
     }

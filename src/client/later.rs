@@ -34,7 +34,10 @@ impl Admin {
     pub async fn ensure_schedule(&self, topic: &TopicName) -> Result<TopicName, AdminError> {
         let described = self.describe_topic(topic).await?;
         let invalid = |error: crate::types::NameError| {
-            let refused = crate::api::Refused::new(Code::BadName, error.to_string());
+            let said = format!(
+                "scheduled records wait in a topic named after theirs, and {topic} is too long for that: {error}"
+            );
+            let refused = crate::api::Refused::new(Code::BadName, said);
             AdminError::Request(RequestError::Refused { refused })
         };
         let schedule = topic.schedule().map_err(invalid)?;
@@ -77,7 +80,8 @@ impl Admin {
     /// call whose answer got lost.
     pub async fn cancel(&self, schedule: &TopicName, partition: u32, offset: u64) -> Result<bool, AdminError> {
         let group = Self::schedule_group();
-        let cancelled = self.remove_from_queue(&group, schedule, partition, vec![(offset, offset + 1)], true).await?;
+        let cancelled =
+            self.remove_from_queue(&group, schedule, partition, vec![(offset, offset.saturating_add(1))], true).await?;
         if cancelled > 0 {
             return Ok(true);
         }

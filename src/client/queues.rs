@@ -2,7 +2,7 @@
 
 use super::{Admin, AdminError, RequestError, cluster::Route, pool::unexpected};
 use crate::{
-    api::{DescribeQueue, Message, PurgeQueue, QueuePartition},
+    api::{Code, DescribeQueue, Message, PurgeQueue, QueuePartition, Refused},
     clock,
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName, TopicPartition},
     wire::Frame,
@@ -146,7 +146,13 @@ impl Admin {
         cancel: bool,
     ) -> Result<u64, AdminError> {
         let (inner, begun) = (self.inner(), clock::now());
-        let at = TopicPartition { topic: inner.cluster.topic_with(topic, partition).await?.id, partition };
+        let known = inner.cluster.topic_with(topic, partition).await?;
+        if partition >= known.partitions {
+            let said = format!("the topic has partitions 0 to {}, not {partition}", known.partitions.saturating_sub(1));
+            let refused = Refused::new(Code::UnknownPartition, said);
+            return Err(AdminError::Partition { topic: topic.to_string(), partition, refused });
+        }
+        let at = TopicPartition { topic: known.id, partition };
         let purge = PurgeQueue { group: group.clone(), topic: at.topic, partition, records, cancel };
         let mut why = String::from("no leader is known");
         while begun.elapsed() < inner.request_timeout {

@@ -167,6 +167,12 @@ fn scheduled_records_wait_are_cancelled_or_come_to_their_keys_partition() {
     says(&cluster, "schedule cancel t 0:0", 1, "too late");
     assert_eq!(document(&cluster, "schedule list t"), json!([]));
 
+    says(&cluster, "produce t --delay 1h --file lines", 0, "`highwater schedule cancel t 0:1`");
+    let sent = document(&cluster, "produce t --delay 1h --file lines");
+    assert_eq!((&sent["topic"], &sent["scheduled"]), (&json!("t"), &json!([{ "line": 1, "id": "0:2" }])));
+    says(&cluster, "produce t --delay 1h --file lines --partition 7", 1, "topic t has partitions 0 to 0");
+    says(&cluster, "produce t --delay 99999h --file lines", 1, "scheduled records of t wait in topic t.later");
+
     run(&cluster, "topic alter t --partitions 3");
     produce(&cluster, "t", "a:now\n");
     produce(&cluster, "t --delay 1s", "a:soon\n");

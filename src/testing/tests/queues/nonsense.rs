@@ -160,3 +160,13 @@ fn a_schedule_takes_the_past_for_now_and_refuses_what_would_never_come() {
         assert!(said.contains("is not the schedule of jobs"), "{said}");
     });
 }
+
+#[test]
+fn a_cancel_in_a_partition_that_does_not_exist_names_those_that_do() {
+    TestCluster::builder().nodes(1).seed(55).run(|cluster| async move {
+        let admin = begin(&cluster, 2, "", 0).await.admin();
+        let schedule = admin.ensure_schedule(&jobs()).await.unwrap();
+        let error = admin.cancel(&schedule, 2, 0).await.unwrap_err();
+        assert!(error.to_string().contains("partitions 0 to 1, not 2"), "{error}");
+    });
+}

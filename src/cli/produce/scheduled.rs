@@ -1,0 +1,67 @@
+//! What `produce --delay` and `--at` report: the ids that `schedule cancel` takes, and where records wait.
+
+use crate::{
+    cli::output::Output,
+    client::{Acked, SendError},
+    types::TopicName,
+};
+use serde::Serialize;
+
+/// Ids shown to a person; JSON has all.
+const SHOWN_MAX: usize = 10;
+
+/// The id of one input line's record.
+#[derive(Serialize)]
+pub(super) struct Id {
+    line: u64,
+    id: String,
+}
+
+/// The scheduled records of one run.
+pub(super) struct Scheduled {
+    topic: TopicName,
+    schedule: TopicName,
+    ids_max: usize,
+    pub(super) ids: Vec<Id>,
+}
+
+impl Scheduled {
+    pub(super) fn new(topic: TopicName, schedule: TopicName, output: Output) -> Self {
+        let ids_max = if output == Output::Json { usize::MAX } else { SHOWN_MAX };
+        Self { topic, schedule, ids_max, ids: Vec::new() }
+    }
+
+    /// Keeps a record's id. Only the acknowledgement of a quorum is sure to carry one.
+    pub(super) fn note(&mut self, line: u64, acked: &Acked) {
+        if let Some(offset) = acked.offset.filter(|_| self.ids.len() < self.ids_max) {
+            self.ids.push(Id { line, id: format!("{}:{offset}", acked.partition) });
+        }
+    }
+
+    /// Says how to cancel the `acked` records.
+    pub(super) fn how_to_cancel(&self, acked: u64) -> String {
+        let topic = &self.topic;
+        if acked > self.ids.len() as u64 {
+            return format!("`highwater schedule list {topic}` has the ids by which to cancel them");
+        }
+        let ids: Vec<_> = self.ids.iter().map(|it| it.id.as_str()).collect();
+        format!("to cancel: `highwater schedule cancel {topic} {}`", ids.join(" "))
+    }
+
+    /// Names the user's topic in an error about partitions, which it shares with its schedule.
+    pub(super) fn rename(&self, error: &mut SendError) {
+        if let SendError::UnknownPartition { topic, .. } = error {
+            topic.clone_from(&self.topic);
+        }
+    }
+
+    /// Returns a function that adds what the schedule is to a message that names it. The name stays, since leaders and settings
+    /// are the schedule's own.
+    pub(super) fn explainer(of: Option<&Self>) -> impl Fn(String) -> String + use<> {
+        let names = of.map(|it| (it.schedule.clone(), it.topic.clone()));
+        move |said| match names.as_ref().filter(|(schedule, _)| said.contains(schedule.as_str())) {
+            Some((schedule, topic)) => format!("{said} (scheduled records of {topic} wait in topic {schedule})"),
+            None => said,
+        }
+    }
+}

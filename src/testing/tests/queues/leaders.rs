@@ -237,3 +237,89 @@ fn a_worker_without_room_for_more_jobs_finds_the_next_leader() {
         });
     }
 }
+
+#[test]
+fn a_job_that_crosses_a_purge_is_done_or_purged_and_its_worker_hears_which() {
+    TestCluster::builder().seed(56).run(|cluster| async move {
+        let client = begin(&cluster, 1, "", 12).await;
+        let (admin, group, topic) = (client.admin(), workers(), jobs());
+        let mut taken = worker(&client, 12).await;
+        for head_start_ms in 0..6 {
+            let (job, beside) = (next(&mut taken).await, next(&mut taken).await);
+            let purge = admin.purge_queue(&group, &topic, 0, vec![(job.record.offset, job.record.offset + 1)]);
+            let (purged, (done, beside)) = tokio::join!(purge, async {
+                tokio::time::sleep(Duration::from_millis(head_start_ms)).await;
+                tokio::join!(job.done(), beside.done())
+            });
+            let both = (purged.unwrap(), done);
+            assert!(matches!(both, (0, Ok(())) | (1, Err(WorkError::Lost { .. }))), "{both:?}");
+            beside.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_cumulative_accept_outlives_its_leader() {
+    in_both_modes("lease=2s", 5, async |cluster, client| {
+        let topic = client.topic(&jobs()).await.unwrap().id;
+        let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
+        let mut link = connection.open().await.unwrap();
+        ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
+        let partitions = vec![(topic, 0)];
+        ask(&mut link, Acquire { group: workers(), partitions, records_max: 5, bytes_max: 0, wait_ms: 9_000 }).await;
+        let settled = vec![(Lease { first: 0, end: 3, lease: 0, attempt: 0 }, Verdict::Accept)];
+        let partitions = vec![SettlePartition { topic, partition: 0, settled }];
+        ask(&mut link, Settle { group: workers(), partitions }).await;
+        replace_leader(cluster).await;
+        assert_eq!(state(client).await.accepted, 3);
+        assert_eq!(take(client, 2).await, [3, 4]);
+    });
+}
+
+#[test]
+fn an_actor_gets_a_job_again_when_its_handler_fails() {
+    use crate::embed::{Work, work_for};
+    struct Hesitant;
+    impl actix::Actor for Hesitant {
+        type Context = actix::Context<Self>;
+    }
+    impl actix::Handler<Work> for Hesitant {
+        type Result = Result<(), Failure>;
+        fn handle(&mut self, Work(record): Work, _: &mut Self::Context) -> Self::Result {
+            if record.attempt > number(&record) { Ok(()) } else { Err(Failure::again("not yet")) }
+        }
+    }
+    in_both_modes("attempts=2", 3, async |cluster, client| {
+        let settled = async {
+            state_when(client, |state| state.accepted > 0).await;
+            replace_leader(cluster).await;
+            state_when(client, |state| state.unsettled == 0).await
+        };
+        tokio::select! {
+            biased;
+            ended = work_for(client.worker(workers()), actix::Actor::start(Hesitant).recipient()) => panic!("{ended:?}"),
+            state = settled => assert_eq!((state.accepted, state.dead), (2, 1)),
+        }
+    });
+}
+
+#[test]
+fn a_queue_holds_no_more_than_its_cap_against_retention() {
+    TestCluster::builder().seed(57).log_file_bytes(64 << 10).run(|cluster| async move {
+        // Queues are refused until each node has told the controller its release.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let client = begin(&cluster, 1, "", 0).await;
+        let producer = client.producer().build();
+        for _ in 0..40 {
+            producer.send(Record::new(jobs(), vec![b'0'; 20_000])).await.unwrap().await.unwrap();
+        }
+        let settings = [("retention.ms", "1000"), ("retention.hold.bytes", "200000")];
+        let settings = settings.map(|(name, value)| (name.into(), Some(value.into())));
+        client.admin().alter_topic(&jobs(), settings.into(), 0).await.unwrap();
+        replace_leader(&cluster).await;
+        tokio::time::sleep(Duration::from_secs(65)).await;
+        let state = state(&client).await;
+        // Whole segments go, so somewhat more than the cap stays.
+        assert!((10..20).contains(&state.unsettled) && state.expired == 40 - state.unsettled, "{state:?}");
+    });
+}

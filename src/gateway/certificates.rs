@@ -7,19 +7,18 @@
 
 use super::Gateway;
 use crate::{
-    clock,
     config::{self, Listener},
     metrics::OfListener,
     runtime::Phase,
-    tls::{self, Clients, Identity, Pem, Revoked, Roots, TlsError},
+    tls::{self, Clients, Identity, Pem, Revoked, Roots, TlsError, Watch},
 };
 use rustls::ServerConfig;
 use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
-/// The interval between checks of the files.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
 /// The time before a certificate's expiry at which warnings begin.
 const WARN_BEFORE_S: u64 = 30 * DAY_S;
+/// The interval between checks of the expiry while no warning is due.
+const CHECK_AGAIN: Duration = Duration::from_secs(60);
 /// The interval between warnings.
 const WARN_AGAIN: Duration = Duration::from_secs(DAY_S);
 const DAY_S: u64 = 24 * 3_600;
@@ -71,15 +70,6 @@ impl Certificates {
     }
 }
 
-/// Reads the files, on another thread because a network folder may stall. An unreadable file counts as empty.
-async fn read(files: Vec<PathBuf>) -> Vec<Vec<u8>> {
-    let mut read = Vec::new();
-    for file in files {
-        read.push(tokio::fs::read(file).await.unwrap_or_default());
-    }
-    read
-}
-
 impl Gateway {
     /// Returns an explanation for failing handshakes if the node's certificate has expired.
     pub fn certificate_over(&self) -> Option<String> {
@@ -112,54 +102,37 @@ impl Gateway {
     ) -> impl Future<Output = ()> {
         // In a simulation time stands still while another thread reads.
         let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.files(&listener) };
-        // Read at once: files that change before the task first runs would pass for those in use.
-        let used = files.iter().map(|file| std::fs::read(file).unwrap_or_default()).collect();
-        self.renew_from(used, certificates, listener, take)
+        self.renew_from(Watch::new(files), certificates, listener, take)
     }
 
-    /// `used` has the contents of the files in use; without any, no files are watched.
     async fn renew_from(
         self,
-        mut used: Vec<Vec<u8>>,
+        mut watch: Watch,
         certificates: Certificates,
         listener: Listener,
         take: impl Fn(ServerConfig),
     ) {
         let mut draining = std::pin::pin!(self.0.phases.reached(Phase::Draining));
-        let (files, reads) = (certificates.files(&listener), !used.is_empty());
-        let mut last = used.clone();
-        let mut warned = None;
         loop {
-            if warned.is_none_or(|warned| clock::now() >= warned + WARN_AGAIN) && self.warn_of_end() {
-                warned = Some(clock::now());
-            }
+            let pause = if self.warn_of_end() || watch.is_empty() { WARN_AGAIN } else { CHECK_AGAIN };
             tokio::select! {
                 biased;
                 () = &mut draining => return,
-                () = tokio::time::sleep(if reads { LOOK_AGAIN } else { WARN_AGAIN }) => {}
+                () = watch.changed() => {}
+                () = tokio::time::sleep(pause) => continue,
             }
-            if !reads {
-                continue;
-            }
-            let found = read(files.clone()).await;
-            // Certificate and key are written one after the other: both are there when nothing changes any more.
-            if found == last && found != used {
-                match certificates.identity().and_then(|it| Ok((certificates.answer(&it, &listener)?, it))) {
-                    Ok((answer, identity)) => {
-                        take(answer);
-                        self.note_end(&listener, &identity);
-                        tracing::info!(listener = %listener.bind, "the files of [tls] have changed and are used from now on");
-                        warned = None;
-                    }
-                    Err(error) => tracing::warn!(
-                        listener = %listener.bind,
-                        %error,
-                        "the files of [tls] have changed and cannot be used: the node goes on with the former ones"
-                    ),
+            match certificates.identity().and_then(|it| Ok((certificates.answer(&it, &listener)?, it))) {
+                Ok((answer, identity)) => {
+                    take(answer);
+                    self.note_end(&listener, &identity);
+                    tracing::info!(listener = %listener.bind, "the files of [tls] have changed and are used from now on");
                 }
-                used.clone_from(&found);
+                Err(error) => tracing::warn!(
+                    listener = %listener.bind,
+                    %error,
+                    "the files of [tls] have changed and cannot be used: the node goes on with the former ones"
+                ),
             }
-            last = found;
         }
     }
 

@@ -1,8 +1,8 @@
 //! The node builder. Parts that are not supplied default to the real implementation.
 
 use super::{
-    Failure, Inner, Node, NodeError, bootstrap::Seeds, burials, lag, no_network::Solo, renewal,
-    replicas::ReplicaManager, segment_repair, startup::Startup, status::NodeHealth,
+    Failure, Inner, Node, NodeError, bootstrap::Seeds, burials, lag, no_network::Solo, replicas::ReplicaManager,
+    segment_repair, startup::Startup, status::NodeHealth,
 };
 use crate::{
     advice::Advice as _,
@@ -148,6 +148,7 @@ impl Builder {
             tracing::warn!(problem, "the config");
         }
         let certificates = Certificates { config: config.tls.clone(), given: certificates };
+        let watch = tls::Watch::new(if env.is_simulated() { Vec::new() } else { certificates.files() });
         let node = config.node.id;
         let boot = boot.unwrap_or_else(|| BootId(env.random_u64()));
         let disk = match disk {
@@ -281,15 +282,10 @@ impl Builder {
             phases,
             failure,
         };
-        let files = certificates.files();
-        if let Some(quic) = life.quic.clone().filter(|_| !files.is_empty()) {
+        if let Some(quic) = life.quic.clone().filter(|_| !watch.is_empty()) {
             let config = life.config.clone();
             life.keep("the renewal of certificates", move || {
-                let (certificates, config, quic) = (certificates.clone(), config.clone(), quic.clone());
-                renewal::run(files.clone(), move || {
-                    let identity = certificates.of_peer(&config).map_err(|error| error.to_string())?;
-                    quic.replace_identity(&identity).map_err(|error| error.to_string())
-                })
+                certificates.clone().renew(watch.clone(), config.clone(), quic.clone())
             });
         }
         life.keep("the measure of lag", move || {
@@ -337,6 +333,21 @@ impl Certificates {
     fn files(&self) -> Vec<std::path::PathBuf> {
         let own = [&self.config.ca, &self.config.certificate, &self.config.key];
         own.into_iter().filter(|_| self.given.is_none()).chain(&self.config.revoked).cloned().collect()
+    }
+
+    /// Gives the network new certificates whenever the files change. Unusable ones leave the former ones in use.
+    async fn renew(self, mut watch: tls::Watch, config: Config, quic: Arc<QuicNetwork>) {
+        loop {
+            watch.changed().await;
+            let identity = self.of_peer(&config).map_err(|error| error.to_string());
+            match identity.and_then(|identity| quic.replace_identity(&identity).map_err(|error| error.to_string())) {
+                Ok(()) => tracing::info!("the files of [tls] have changed and are used for other nodes from now on"),
+                Err(error) => tracing::warn!(
+                    error,
+                    "the files of [tls] have changed and cannot be used for other nodes: the former ones stay in use"
+                ),
+            }
+        }
     }
 
     fn of_peer(&self, config: &Config) -> Result<Identity, NodeError> {

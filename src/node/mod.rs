@@ -23,7 +23,6 @@ mod membership;
 mod no_network;
 mod older_copies;
 mod queues;
-mod renewal;
 mod replicas;
 mod restart_backoff;
 mod retention;

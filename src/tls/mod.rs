@@ -22,12 +22,16 @@ mod error;
 mod make;
 #[cfg(all(test, feature = "node"))]
 mod tests;
+#[cfg(feature = "node")]
+mod watch;
 
 #[cfg(feature = "node")]
 pub use clients::{Clients, Revoked, listener_config, name_in};
 pub use error::TlsError;
 #[cfg(feature = "node")]
 pub use make::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, Issued, Names};
+#[cfg(feature = "node")]
+pub(crate) use watch::Watch;
 
 use crate::limits;
 use ring::hmac;

@@ -2,7 +2,7 @@
 
 use crate::support::{self, BINARY, Cluster};
 use rustix::process::Signal;
-use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
+use std::{fs, io::Write as _, os::unix::fs::PermissionsExt as _, process::Command};
 
 #[test]
 fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in() {
@@ -76,6 +76,27 @@ fn an_older_copy_is_refused_after_starts_that_no_peer_saw() {
     }
     cluster.start(1);
     support::wait("node 2 is refused", || cluster.log_of(2).contains("a restart does not change that").then_some(()));
+}
+
+#[test]
+fn a_certificate_that_changes_during_the_start_is_used_for_peers() {
+    let _turn = support::turn();
+    let listener = "kind = 'native'\nbind = '127.0.0.1:0'\nclient_certificates = true\nclient_ca = 'clients.pem'";
+    let mut cluster = Cluster::prepared(1, &format!("\n[[listener]]\n{listener}\n"));
+    let tls = highwater::config::Config::load(&cluster.config_of(1)).unwrap().tls;
+    let [ca, own, clients] = [tls.ca, tls.certificate, "clients.pem".into()].map(|file| cluster.dir.path().join(file));
+    // A named pipe holds the start at the listeners, after the certificate was read for peers.
+    assert!(Command::new("mkfifo").arg(&clients).status().unwrap().success());
+    cluster.start(1);
+    let path = clients.clone();
+    let opening = std::thread::spawn(move || fs::File::create(path).unwrap());
+    support::wait("the node reads the pipe", || opening.is_finished().then_some(()));
+    fs::write(&own, fs::read_to_string(&own).unwrap() + "\n").unwrap();
+    fs::remove_file(&clients).unwrap();
+    fs::copy(&ca, &clients).unwrap();
+    opening.join().unwrap().write_all(&fs::read(&ca).unwrap()).unwrap();
+    cluster.ready();
+    support::wait("the change is seen", || cluster.log_of(1).contains("are used for other nodes").then_some(()));
 }
 
 #[test]

@@ -1,29 +1,44 @@
-//! Certificates that nodes show each other: read again when their files change, as those of listeners are.
+//! The watch over certificate files, which listeners and peers read again when they change.
 
 use std::{path::PathBuf, time::Duration};
 
 /// The interval between checks of the files.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Calls `take` whenever the files have changed. If it fails, the error is logged and the old certificates stay in use.
-pub(super) async fn run(files: Vec<PathBuf>, take: impl Fn() -> Result<(), String>) {
-    let mut used = read(&files).await;
-    let mut last = used.clone();
-    loop {
-        tokio::time::sleep(LOOK_AGAIN).await;
-        let found = read(&files).await;
-        // Certificate and key are written one after the other: both are there when nothing changes any more.
-        if found == last && found != used {
-            match take() {
-                Ok(()) => tracing::info!("the files of [tls] have changed and are used for other nodes from now on"),
-                Err(error) => tracing::warn!(
-                    error,
-                    "the files of [tls] have changed and cannot be used for other nodes: the former ones stay in use"
-                ),
-            }
-            used.clone_from(&found);
+/// Files, and their contents that are in use.
+#[derive(Clone)]
+pub(crate) struct Watch {
+    files: Vec<PathBuf>,
+    used: Vec<Vec<u8>>,
+}
+
+impl Watch {
+    /// Reads the files at once: what changes before a task first runs would else pass for the contents in use.
+    pub(crate) fn new(files: Vec<PathBuf>) -> Self {
+        let used = files.iter().map(|file| std::fs::read(file).unwrap_or_default()).collect();
+        Self { files, used }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    /// Waits until the files have new contents, which count as in use from then on. Cancel-safe; never resolves without files.
+    pub(crate) async fn changed(&mut self) {
+        if self.is_empty() {
+            return std::future::pending().await;
         }
-        last = found;
+        let mut last = self.used.clone();
+        loop {
+            tokio::time::sleep(LOOK_AGAIN).await;
+            let found = read(&self.files).await;
+            // Certificate and key are written one after the other: both are there when nothing changes any more.
+            if found == last && found != self.used {
+                self.used = found;
+                return;
+            }
+            last = found;
+        }
     }
 }
 
@@ -51,9 +66,12 @@ mod tests {
         };
         write("a", "a");
         let taken = RefCell::new(Vec::new());
-        let take = || {
-            taken.borrow_mut().push(files.each_ref().map(|file| fs::read_to_string(file).unwrap()));
-            Ok(())
+        let mut watch = Watch::new(files.to_vec());
+        let take = async {
+            loop {
+                watch.changed().await;
+                taken.borrow_mut().push(files.each_ref().map(|file| fs::read_to_string(file).unwrap()));
+            }
         };
         let written = async {
             // Halfway between two looks: the files are read on another thread, which would race with a write at the same instant.
@@ -65,7 +83,7 @@ mod tests {
             tokio::time::sleep(LOOK_AGAIN * 9).await;
         };
         tokio::select! {
-            () = run(files.to_vec(), take) => unreachable!("it goes on for ever"),
+            () = take => unreachable!("it goes on for ever"),
             () = written => {}
         }
         assert_eq!(*taken.borrow(), [["b", "b"]]);

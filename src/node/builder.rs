@@ -1,8 +1,8 @@
 //! The node builder. Parts that are not supplied default to the real implementation.
 
 use super::{
-    Failure, Inner, Node, NodeError, bootstrap::Seeds, burials, lag, no_network::Solo, replicas::ReplicaManager,
-    segment_repair, startup::Startup, status::NodeHealth,
+    Failure, Inner, Node, NodeError, bootstrap::Seeds, burials, lag, no_network::Solo, older_copies,
+    replicas::ReplicaManager, segment_repair, startup::Startup, status::NodeHealth,
 };
 use crate::{
     advice::Advice as _,
@@ -114,8 +114,8 @@ impl Builder {
         self
     }
 
-    /// Forgets which starts of its peers this node has seen, so that it lets in older copies of their data directories. For one start
-    /// of a cluster that was restored from backups: records that were acknowledged since the backups may be lost.
+    /// Forgets, durably, the known starts of peers and any refusal of this node's directory, so that older copies are let in. For one
+    /// start of all nodes of a cluster that was restored from backups: records that were acknowledged since the backups may be lost.
     pub fn accept_older_copies(mut self, accept: bool) -> Self {
         self.accept_older_copies = accept;
         self
@@ -376,11 +376,10 @@ async fn dial(
     let (peer, control) = config.advertised_to_peers();
     let mut options = quic::Options::new(identity, boot, config.node.peer_bind, config.node.control_bind);
     options.advertised = Some((peer.to_string(), control.to_string()));
-    options.directory = Some((directory.id(), directory.starts()));
-    options.boots = super::older_copies::note_boot(directory, boot).await.map_err(NodeError::Storage)?;
-    if !accept_older_copies {
-        options.peer_starts = super::older_copies::remembered(directory);
+    if accept_older_copies {
+        older_copies::accept(directory).await.map_err(NodeError::Storage)?;
     }
+    older_copies::prepare(directory, &mut options).await?;
     QuicNetwork::start(options, env.clone()).await.map_err(NodeError::Network)
 }
 

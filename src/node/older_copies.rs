@@ -4,26 +4,51 @@
 //! - A node remembers its peers' newest starts over its own restarts. Raft alone may never notice an older copy: it can elect a second
 //!   leader in a term, whose entries pass for those of the first.
 //! - Restarts do not make an older copy a new one: a boot id is durable before a peer hears it, and peers look for the one they know
-//!   among the last ones. A start that a peer refused does not count, so it pushes none of them out.
+//!   among the last ones.
+//! - A refused copy ends its node and does not start again, so it forms no majority later. Its records stay on disk: they may be the
+//!   only ones of their history, so emptying it is left to the operator.
 
+use super::{Failure, NodeError};
 use crate::types::decode;
 use bytes::Bytes;
 use highwater_raft::{
     BootId,
     log::Directory,
-    transport::quic::{BOOTS_MAX, Boots, PeerStarts, QuicNetwork},
+    transport::quic::{BOOTS_MAX, Boots, Lineages, Options, PeerStarts, QuicNetwork},
 };
-use serde::Serialize;
+use serde::{Serialize, de::DeserializeOwned};
 use std::{io, sync::Arc};
 
 /// Key of the directory's note with the peers' starts.
 const PEER_STARTS: &str = "peer.starts";
 /// Key of the directory's note with its own last starts.
 const BOOTS: &str = "node.boots";
+/// Key of the directory's note with the starts that nodes pass on to each other.
+const LINEAGES: &str = "peer.lineages";
+/// Key of the directory's note that says whether a peer has refused it.
+const REFUSED: &str = "node.refused";
+
+/// Forgets the peers' starts and any refusal of this directory, durably.
+pub(super) async fn accept(directory: &Directory) -> io::Result<()> {
+    note_peers(directory, &PeerStarts::new(), &Lineages::default()).await?;
+    directory.note(REFUSED, encode(&false)).await
+}
+
+/// Notes this start and gives the transport what earlier lives knew. Fails if a peer has refused the directory.
+pub(super) async fn prepare(directory: &Directory, options: &mut Options) -> Result<(), NodeError> {
+    if noted(directory, REFUSED) {
+        return Err(refusal());
+    }
+    options.directory = Some((directory.id(), directory.starts()));
+    options.boots = note_boot(directory, options.boot).await.map_err(NodeError::Storage)?;
+    options.peer_starts = noted(directory, PEER_STARTS);
+    options.lineages = noted(directory, LINEAGES);
+    Ok(())
+}
 
 /// Adds this start to the directory's last ones, durably, and returns them.
-pub(super) async fn note_boot(directory: &Directory, boot: BootId) -> io::Result<Boots> {
-    let mut boots: Boots = directory.noted(BOOTS).and_then(|bytes| decode(&bytes).ok()).unwrap_or_default();
+async fn note_boot(directory: &Directory, boot: BootId) -> io::Result<Boots> {
+    let mut boots: Boots = noted(directory, BOOTS);
     boots.insert(directory.starts(), boot);
     while boots.len() > BOOTS_MAX {
         boots.pop_first();
@@ -32,29 +57,36 @@ pub(super) async fn note_boot(directory: &Directory, boot: BootId) -> io::Result
     Ok(boots)
 }
 
-/// Reads the peers' starts that earlier lives of this node saw.
-pub(super) fn remembered(directory: &Directory) -> PeerStarts {
-    directory.noted(PEER_STARTS).and_then(|bytes| decode(&bytes).ok()).unwrap_or_default()
-}
-
 /// Runs for as long as the node lives. Storage errors are left to the watch over storage, which ends the node.
-pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory) {
-    let of_peers = async { while directory.note(PEER_STARTS, encode(&quic.changed_starts().await)).await.is_ok() {} };
+pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, failure: Failure) {
+    let of_peers =
+        async { while note_peers(&directory, &quic.changed_starts().await, &quic.lineages()).await.is_ok() {} };
     let own = async {
         quic.refused_as_older_copy().await;
-        let _ = directory.uncount_start().await;
-        tracing::error!(
-            "the data directory is an older copy, and a restart does not change that: stop the node, and start it with its newest \
-             directory, or with an empty one, which the other nodes fill. If it has served with this copy, replicas may differ: first \
-             stop all nodes and keep a copy of each directory. If most nodes were restored from backups, start all of them once with \
-             `highwater serve --accept-older-copies`"
-        );
+        let _ = directory.note(REFUSED, encode(&true)).await;
+        failure.set(refusal());
     };
     tokio::join!(of_peers, own);
 }
 
-fn encode(starts: &impl Serialize) -> Bytes {
-    rmp_serde::to_vec(starts).expect("plain values in memory always encode").into()
+fn refusal() -> NodeError {
+    let why = "the data directory is an older copy, and a restart does not change that. If the other nodes serve without this one, \
+               start it with its newest directory, or move this one aside: they fill an empty one. If not, stop all nodes, keep a \
+               copy of each directory, and see \"Restoring from backups\" in config/README.md before you use \
+               `highwater serve --accept-older-copies`";
+    NodeError::Refused { why: why.into() }
+}
+
+async fn note_peers(directory: &Directory, starts: &PeerStarts, lineages: &Lineages) -> io::Result<()> {
+    tokio::try_join!(directory.note(PEER_STARTS, encode(starts)), directory.note(LINEAGES, encode(lineages))).map(drop)
+}
+
+fn noted<T: DeserializeOwned + Default>(directory: &Directory, key: &str) -> T {
+    directory.noted(key).and_then(|bytes| decode(&bytes).ok()).unwrap_or_default()
+}
+
+fn encode(value: &impl Serialize) -> Bytes {
+    rmp_serde::to_vec(value).expect("plain values in memory always encode").into()
 }
 
 #[cfg(test)]

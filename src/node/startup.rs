@@ -60,7 +60,10 @@ impl Startup {
             failure.set(NodeError::Storage(directory.failed().await));
         });
         if let Some(quic) = self.quic.clone() {
-            self.until_closed("the watch for older copies", older_copies::run(quic, self.directory.clone()));
+            self.until_closed(
+                "the watch for older copies",
+                older_copies::run(quic, self.directory.clone(), self.failure.clone()),
+            );
         }
         let (vital, failure) = (self.env.clone(), self.failure.clone());
         self.until_closed("the watch over replication", async move {

@@ -33,5 +33,6 @@ mod parked;
 mod queues;
 mod quick_start;
 mod repair;
+mod restoring;
 mod retention;
 mod support;

@@ -25,18 +25,13 @@ fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in(
         is_let_in
     };
     assert!(is_let_in(&mut cluster));
-    let restart_peers = |cluster: &mut Cluster, option: &str| {
-        for id in [1, 3] {
-            cluster.stop(id, Signal::INT);
-            let mut command = Command::new("sh");
-            command.args(["-c", &format!("exec \"$0\" \"$@\" {option}"), BINARY]);
-            cluster.start_by(command, id);
-        }
-        cluster.ready();
-    };
     // Both peers write this behind their notes of that start.
     support::runtime().block_on(async { support::create(&cluster.client().await, &support::topic("t"), 1).await });
-    restart_peers(&mut cluster, "");
+    for id in [1, 3] {
+        cluster.stop(id, Signal::INT);
+        cluster.start(id);
+    }
+    cluster.ready();
     fs::rename(&data, &newest).unwrap();
     fs::rename(&older, &data).unwrap();
     assert_eq!([(); 3].map(|()| is_let_in(&mut cluster)), [false; 3]);
@@ -49,7 +44,10 @@ fn an_older_copy_of_a_disk_stays_refused_over_restarts_and_the_newest_is_let_in(
     // The operator may insist.
     fs::rename(&data, &newest).unwrap();
     fs::rename(&older, &data).unwrap();
-    restart_peers(&mut cluster, "--accept-older-copies");
+    cluster.kill_all();
+    (1..=3).for_each(|id| crate::restoring::start_accepting(&mut cluster, id));
+    cluster.ready();
+    cluster.stop(2, Signal::INT);
     assert!(is_let_in(&mut cluster));
 }
 

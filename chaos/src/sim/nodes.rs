@@ -68,6 +68,10 @@ pub(super) async fn start_again(world: std::rc::Weak<World>, mut stops: mpsc::Un
             continue;
         }
         world.fault(format!("node {id} stopped: {why}"));
+        if world.is_refused_copy(id, &why) {
+            world.end(id, Outage::Killed);
+            continue;
+        }
         let disk_failed = Failures { files: 0, ..world.failures_of(id) } != Failures::default();
         world.note(id, What::Stopped { why, disk_failed });
         world.end(id, Outage::PowerLost);
@@ -88,6 +92,11 @@ impl World {
     /// The node, if it lives.
     pub(super) fn node(&self, node: u32) -> Option<Rc<Node>> {
         self.nodes.borrow().get(&node)?.server.node.clone()
+    }
+
+    /// Checks whether a node ended because its disk went back to a backup. It stays down until it gets an empty disk.
+    fn is_refused_copy(&self, id: u32, why: &str) -> bool {
+        why.contains("is an older copy") && self.on_place(id, |place| place.went_back)
     }
 
     /// Whether the node was told to close.
@@ -122,6 +131,9 @@ impl World {
             let Err(why) = started else { return };
             self.net.cut(id);
             self.fault(format!("node {id} does not start: {why}"));
+            if self.is_refused_copy(id, &why) {
+                return;
+            }
             if self.damaged.get().is_some_and(|damage| damage.node == id) && attempt > 1 {
                 // A disk that was damaged may be of no use at all: then the node gets another.
                 self.wipe(id);

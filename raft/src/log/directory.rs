@@ -125,12 +125,6 @@ impl Directory {
         open::starts(&self.notes())
     }
 
-    /// Takes this start out of the count, durably. An older copy that peers refuse would else reach the number that they know by
-    /// being restarted.
-    pub async fn uncount_start(&self) -> io::Result<()> {
-        self.note(open::STARTS, Bytes::copy_from_slice(&self.starts().saturating_sub(1).to_be_bytes())).await
-    }
-
     /// All groups by ascending id, faulty ones included.
     pub fn groups(&self) -> Vec<(GroupId, ReplicaId, Health)> {
         let mut all: BTreeMap<GroupId, (ReplicaId, Health)> = BTreeMap::new();

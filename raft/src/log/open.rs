@@ -132,7 +132,7 @@ async fn store_identity(disk: &dyn Disk, id: DirectoryId) -> io::Result<()> {
 
 /// Key of the note that counts the starts of the directory. It is in each file's first frame, so it is durable before a start
 /// answers anything: a peer that remembers a higher count, or the same one from another process, has seen data that this disk lost.
-pub(super) const STARTS: &str = "log.starts";
+const STARTS: &str = "log.starts";
 
 /// Number of starts according to these notes.
 pub(super) fn starts(notes: &BTreeMap<String, Bytes>) -> u64 {

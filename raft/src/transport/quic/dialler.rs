@@ -220,6 +220,7 @@ impl Dialler {
             control_address: shared.advertised.control_address.clone(),
             directory: shared.options.directory,
             boots: shared.options.boots.clone(),
+            lineages: shared.lineages().clone(),
         }
     }
 

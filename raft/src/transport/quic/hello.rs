@@ -2,7 +2,7 @@
 //!
 //! `length u32 │ MessagePack map with one-letter names`: fields that are not known are skipped.
 
-use super::{BOOTS_MAX, Boots};
+use super::{BOOTS_MAX, Boots, Lineages, lineage};
 use crate::{BootId, DirectoryId, NodeId, transport::Lane};
 use quinn::{Connection, ConnectionError, RecvStream, SendStream, VarInt};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 /// The version of the protocol between nodes.
 pub(super) const VERSION: u16 = 1;
 const HELLO_BYTES_MAX: usize = 4096;
-// Two numbers of up to nine bytes for each boot; the other half is for names and addresses.
-const _: () = assert!(BOOTS_MAX * 18 <= HELLO_BYTES_MAX / 2);
+// Two numbers of up to nine bytes for each boot; 900 bytes are for names and addresses.
+const _: () = assert!(BOOTS_MAX * 18 + lineage::BYTES_MAX + 900 <= HELLO_BYTES_MAX);
 /// Maximum nesting of maps and lists in a message.
 const NESTED_MAX: usize = 32;
 /// Code of [`Close::OlderCopy`].
@@ -45,6 +45,9 @@ pub(super) struct Hello {
     /// The last starts of that directory.
     #[serde(rename = "s", default, skip_serializing_if = "Boots::is_empty")]
     pub(super) boots: Boots,
+    /// The starts that it knows of other nodes' directories.
+    #[serde(rename = "w", default, skip_serializing_if = "Lineages::is_empty")]
+    pub(super) lineages: Lineages,
 }
 
 /// The acceptor's answer.
@@ -102,9 +105,17 @@ pub(super) enum Close {
     Double { node: NodeId, one: String, other: String },
     #[error(
         "node {node} has an older copy of its data directory, from before its start number {known}: what it acknowledged \
-         since is not there. Start it with an empty one, which the other nodes fill"
+         since is not there. It stops, and its log says what to do"
     )]
     OlderCopy { node: NodeId, known: u64 },
+    #[error("node {node} runs on another copy of its data directory than its peer knows: see the log of node {node}")]
+    OtherCopy { node: NodeId },
+    #[error(
+        "these two nodes know different copies of the data directory of node {node}, so the cluster may have two histories, each \
+         with acknowledged records. Stop all nodes, keep a copy of each data directory, and choose one history: see \
+         \"Restoring from backups\" in config/README.md"
+    )]
+    TwoHistories { node: NodeId },
 }
 
 impl Close {
@@ -122,6 +133,8 @@ impl Close {
             Close::Broken { .. } => 9,
             Close::Double { .. } => 10,
             Close::OlderCopy { .. } => OLDER_COPY,
+            Close::OtherCopy { .. } => 12,
+            Close::TwoHistories { .. } => 13,
         })
     }
 
@@ -204,6 +217,7 @@ mod tests {
             control_address: "host:7422".into(),
             directory: None,
             boots: Boots::new(),
+            lineages: Lineages::default(),
         };
         golden("peers/hello-v1.hex", &encode(&hello).unwrap());
         golden("peers/welcome-v1.hex", &encode(&Welcome { version: VERSION, cluster_id, node, boot }).unwrap());

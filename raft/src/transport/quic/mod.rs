@@ -19,11 +19,13 @@ mod acceptor;
 mod config;
 mod dialler;
 mod hello;
+mod lineage;
 mod link;
 mod outbox;
 mod starts;
 
 pub use config::Mtu;
+pub use lineage::Lineages;
 pub use starts::{BOOTS_MAX, Boots};
 
 use super::{
@@ -46,7 +48,7 @@ use std::{
     io,
     net::SocketAddr,
     pin::pin,
-    sync::{Arc, Mutex, OnceLock, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{
@@ -72,6 +74,8 @@ pub struct Options {
     pub boots: Boots,
     /// Peers' starts as an earlier life of this node saw them ([`QuicNetwork::changed_starts`]).
     pub peer_starts: PeerStarts,
+    /// Lineages as an earlier life of this node knew them ([`QuicNetwork::lineages`]).
+    pub lineages: Lineages,
     /// Listen address for data and bulk connections.
     pub address: SocketAddr,
     /// Listen address for control connections.
@@ -102,6 +106,7 @@ impl Options {
             directory: None,
             boots: Boots::new(),
             peer_starts: PeerStarts::new(),
+            lineages: Lineages::default(),
             address,
             control_address,
             advertised: None,
@@ -184,6 +189,7 @@ struct Shared {
     /// Signal that a peer refused this node for an older copy of its data directory.
     older_copy: Notify,
     peer_starts: Mutex<PeerStarts>,
+    lineages: Mutex<Lineages>,
     starts_changed: Notify,
     env: Env,
     advertised: Peer,
@@ -218,6 +224,7 @@ impl QuicNetwork {
         let (to_control, control_links) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared {
             peer_starts: Mutex::new(options.peer_starts.clone()),
+            lineages: Mutex::new(options.lineages.clone()),
             starts_changed: Notify::new(),
             options,
             credentials: watch::Sender::new(credentials),
@@ -296,10 +303,15 @@ impl QuicNetwork {
         self.shared.older_copy.notified().await;
     }
 
-    /// Waits until a peer was let in with a new start, and returns those of all peers. One task may wait for it.
+    /// Waits until a new start was seen or heard of, and returns the newest one seen of each peer. One task may wait for it.
     pub async fn changed_starts(&self) -> PeerStarts {
         self.shared.starts_changed.notified().await;
         self.shared.peer_starts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the known starts of other nodes' directories. They change with [`changed_starts`](Self::changed_starts).
+    pub fn lineages(&self) -> Lineages {
+        self.shared.lineages().clone()
     }
 
     /// Lists the lanes that are not connected, with reasons.
@@ -381,23 +393,35 @@ impl Shared {
         }
     }
 
-    /// Refuses a peer whose data directory is older than it was here before, and notes the start of any other.
+    fn lineages(&self) -> MutexGuard<'_, Lineages> {
+        self.lineages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Refuses a peer whose data directory is an older copy or has another history, and notes the start of any other.
     fn check_start(
         &self,
         node: NodeId,
         boot: BootId,
         (directory, start): (DirectoryId, u64),
-        boots: &Boots,
+        boots: Boots,
+        told: &Lineages,
     ) -> Result<(), Close> {
+        if sabotage::on(Bug::OldDiskVotes) {
+            return Ok(());
+        }
         let said = (boot, directory, start);
         let mut newest = self.peer_starts.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(&known) = newest.get(&node)
-            && !sabotage::on(Bug::OldDiskVotes)
-            && starts::is_older_copy(known, said, boots)
+            && starts::is_older_copy(known, said, &boots)
         {
             return Err(Close::OlderCopy { node, known: known.2 });
         }
-        if newest.insert(node, said) != Some(said) {
+        let options = &self.options;
+        let own = options.directory.map(|(own, _)| (options.identity.node, own, options.boots.clone()));
+        let mut lineages = self.lineages();
+        let before = lineages.clone();
+        lineages.admit(own.as_ref(), &(node, directory, boots), told)?;
+        if newest.insert(node, said) != Some(said) || *lineages != before {
             self.starts_changed.notify_one();
         }
         Ok(())
@@ -563,6 +587,7 @@ pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
         control_address: "host:7422".into(),
         directory: Some((DirectoryId(7), 3)),
         boots: [(3, BootId(99))].into(),
+        lineages: Lineages::default(),
     };
     let answer = hello::Welcome { version: hello::VERSION, cluster_id: None, node: NodeId(1), boot: BootId(5) };
     let encoded = [rmp_serde::to_vec_named(&said), rmp_serde::to_vec_named(&answer)];

@@ -340,6 +340,7 @@ async fn told(node: &Node, liar: &Identity, lie: impl FnOnce(&mut hello::Hello),
         control_address: "127.0.0.1:1".into(),
         directory: None,
         boots: super::Boots::new(),
+        lineages: super::Lineages::default(),
     };
     lie(&mut said);
     let (mut stream, _answer) = connection.open_bi().await.unwrap();

@@ -1,0 +1,136 @@
+//! The starts of data directories that nodes pass on in each HELLO, to keep two histories of a cluster apart.
+//!
+//! An older copy of a directory can form a majority with nodes that never saw its later start. That majority may reuse terms, so
+//! Raft takes its entries for those of the first history. The two sides do differ in the starts that they know of that directory.
+//!
+//! **Invariants**
+//! - Two nodes that know conflicting starts of a directory refuse each other, also after that directory is gone.
+//! - A refused HELLO changes nothing.
+
+use super::{Boots, hello::Close};
+use crate::{DirectoryId, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of directories in [`Lineages`], and of starts for each: they must fit into a HELLO.
+const DIRECTORIES_MAX: usize = 12;
+const STARTS_MAX: usize = 8;
+/// Maximum size of encoded [`Lineages`]: a number takes up to nine bytes.
+pub(super) const BYTES_MAX: usize = 1 + DIRECTORIES_MAX * (20 + STARTS_MAX * 18);
+
+/// A node, its data directory, and the last starts of that.
+pub(super) type Lineage = (NodeId, DirectoryId, Boots);
+
+/// The last starts of other nodes' data directories, seen or heard of. The directory last seen to start comes first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Lineages(Vec<Lineage>);
+
+impl Lineages {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Checks a peer's directory and those that it `told` of against the known ones and this node's `own`, then adds them.
+    pub(super) fn admit(&mut self, own: Option<&Lineage>, peer: &Lineage, told: &Self) -> Result<(), Close> {
+        if let Some(known) = self.0.iter().find_map(|known| conflict(known, peer)) {
+            return Err(Close::OlderCopy { node: peer.0, known });
+        }
+        for told in &told.0 {
+            if own.is_some_and(|own| conflict(own, told).is_some()) {
+                return Err(Close::OtherCopy { node: told.0 });
+            }
+            if self.0.iter().any(|known| conflict(known, told).is_some()) {
+                return Err(Close::TwoHistories { node: told.0 });
+            }
+        }
+        if let Some(place) = self.learn(peer) {
+            self.0[..=place].rotate_right(1);
+        }
+        for told in told.0.iter().filter(|told| own.is_none_or(|own| !is_same_directory(own, told))) {
+            self.learn(told);
+        }
+        self.0.truncate(DIRECTORIES_MAX);
+        Ok(())
+    }
+
+    /// Stores a lineage that has a later start than is known, and returns its place.
+    fn learn(&mut self, new: &Lineage) -> Option<usize> {
+        let last = new.2.keys().next_back()?;
+        let place = self.0.iter().position(|known| is_same_directory(known, new)).unwrap_or_else(|| {
+            self.0.push((new.0, new.1, Boots::new()));
+            self.0.len() - 1
+        });
+        let known = &mut self.0[place].2;
+        if known.keys().next_back() >= Some(last) {
+            return None;
+        }
+        *known = new.2.iter().rev().take(STARTS_MAX).map(|(start, boot)| (*start, *boot)).collect();
+        Some(place)
+    }
+}
+
+fn is_same_directory(one: &Lineage, other: &Lineage) -> bool {
+    (one.0, one.1) == (other.0, other.1)
+}
+
+/// Returns the last start of the shorter lineage if the longer one reaches back to it and does not have it.
+fn conflict(one: &Lineage, other: &Lineage) -> Option<u64> {
+    let start = *one.2.keys().next_back()?.min(other.2.keys().next_back()?);
+    let differ = one.2.range(..=start).next_back()? != other.2.range(..=start).next_back()?;
+    (is_same_directory(one, other) && differ).then_some(start)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::BootId;
+
+    /// Makes a lineage from boot ids whose tens are the number of the start.
+    fn of(node: u32, boots: &[u64]) -> Lineage {
+        (NodeId(node), DirectoryId(node.into()), boots.iter().map(|boot| (boot / 10, BootId(*boot))).collect())
+    }
+
+    #[test]
+    fn witnesses_of_different_copies_refuse_each_other() {
+        let cases: [(&[u64], bool); 7] = [
+            (&[10], false),
+            (&[10, 20], false),
+            (&[20, 30], false),
+            (&[30, 40], false),
+            (&[10, 21], true),
+            (&[10, 21, 31], true),
+            (&[10, 31], true),
+        ];
+        for (boots, is_refused) in cases {
+            let both = [Lineages(vec![of(2, &[10, 20])]), Lineages(vec![of(2, boots)])];
+            for (before, told) in [(&both[0], &both[1]), (&both[1], &both[0])] {
+                let mut known = before.clone();
+                let refusal = known.admit(None, &of(3, &[10]), told).err();
+                assert_eq!(refusal, is_refused.then_some(Close::TwoHistories { node: NodeId(2) }), "{boots:?}");
+                assert_eq!(known == *before, is_refused);
+            }
+        }
+    }
+
+    #[test]
+    fn a_start_that_was_only_heard_of_refuses_the_copy() {
+        let (mut known, copy) = (Lineages::default(), of(2, &[10, 21]));
+        let told = Lineages(vec![of(2, &[10, 20])]);
+        assert_eq!(known.admit(Some(&copy), &of(1, &[10]), &told), Err(Close::OtherCopy { node: NodeId(2) }));
+        known.admit(None, &of(1, &[10]), &told).unwrap();
+        known.admit(None, &of(4, &[10]), &Lineages(vec![of(2, &[10])])).unwrap();
+        assert_eq!(known.admit(None, &copy, &Lineages::default()), Err(Close::OlderCopy { node: NodeId(2), known: 2 }));
+    }
+
+    #[test]
+    fn lineages_keep_their_bytes_and_their_bound() {
+        assert_eq!(rmp_serde::to_vec(&Lineages(vec![of(2, &[10])])).unwrap(), [0x91, 0x93, 2, 2, 0x81, 1, 10]);
+        let boots: Vec<_> = (0..64).map(|back| u64::MAX - 10 * back).collect();
+        let mut known = Lineages::default();
+        for node in 1..=40 {
+            known.admit(None, &of(node, &boots), &Lineages::default()).unwrap();
+        }
+        assert_eq!(known.0[0], of(40, &boots[..STARTS_MAX]));
+        assert!(rmp_serde::to_vec(&known).unwrap().len() <= BYTES_MAX);
+    }
+}

@@ -27,12 +27,12 @@ pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
 // ---- releases
 
 /// Feature level of this release: nodes tell it each other, so that no entry is written that replicas of an older release refuse. The first
-/// release tells none, which counts as 0. Level 1 has the setting `message.timestamp.after.max.ms`, level 2 work queues and the deletion of
-/// committed offsets.
+/// release tells none, which counts as 0. Level 1 has the setting `message.timestamp.after.max.ms`, level 2 work queues and the commands
+/// for Kafka's clients.
 pub const FEATURE_LEVEL: u32 = 2;
 
-/// Feature level from which committed offsets can be deleted.
-pub const OFFSETS_DELETED_SINCE: u32 = 2;
+/// Feature level of the commands for Kafka's clients: deleting committed offsets, storing a group's roster, resuming a producer.
+pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 
 // ---- topics and groups
 

@@ -17,13 +17,15 @@ use std::time::Duration;
 /// Time for which a list of groups waits for coordinators that elect a leader, and the pause between two looks.
 const COORDINATORS_WAIT: Duration = Duration::from_secs(3);
 const COORDINATORS_AGAIN: Duration = Duration::from_millis(100);
+/// Longest wait for the controller to raise the feature level.
+const RAISE_WAIT: Duration = Duration::from_secs(2);
 /// Separator between a member's id and the digest of its owner, and the bytes of that digest.
 const OWNER_MARK: &str = ".of-";
 const OWNER_BYTES: usize = 12;
 
-/// Cuts the owner's suffix off a member's id, if it has one.
-fn without_owner(member: &str) -> Option<&str> {
-    member.rsplit_once(OWNER_MARK).filter(|(_, digest)| digest.len() == 2 * OWNER_BYTES).map(|(id, _)| id)
+/// Whether a member's id ends in an owner's suffix.
+fn has_owner(member: &str) -> bool {
+    member.rsplit_once(OWNER_MARK).is_some_and(|(_, digest)| digest.len() == 2 * OWNER_BYTES)
 }
 
 impl Broker {
@@ -36,7 +38,7 @@ impl Broker {
 
     /// Whether a member's id is the caller's, or has no owner.
     pub fn may_act_as(&self, member: &str) -> bool {
-        without_owner(member).is_none() || self.owner_suffix().is_some_and(|suffix| member.ends_with(suffix.as_str()))
+        !has_owner(member) || self.owner_suffix().is_some_and(|suffix| member.ends_with(suffix.as_str()))
     }
 
     /// Gives a member that names no session time the config's.
@@ -66,7 +68,7 @@ impl Broker {
     }
 
     pub(super) async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
-        self.check_offset_deletion()?;
+        self.enable_kafka_commands().await?;
         self.groups.delete_offsets(delete).await
     }
 
@@ -76,21 +78,19 @@ impl Broker {
         who: classic::Who,
         partitions: Vec<TopicPartition>,
     ) -> Result<Result<api::Committed, classic::Wrong>, Refused> {
-        self.check_offset_deletion()?;
+        self.enable_kafka_commands().await?;
         self.groups.uncommit_classic(who, partitions).await
     }
 
-    /// Checks that all nodes can delete committed offsets: replicas of earlier releases would keep them.
-    fn check_offset_deletion(&self) -> Result<(), Refused> {
-        let health = self.controller.replica_health();
-        let level = |node: &NodeId| if *node == self.node() { limits::FEATURE_LEVEL } else { health.level_of(*node) };
-        let metadata = self.controller.metadata();
-        if let Some(node) = metadata.nodes.keys().find(|node| level(node) < limits::OFFSETS_DELETED_SINCE) {
-            let said =
-                format!("node {node} is of an earlier release, or has not been heard yet: bring all nodes to this one");
-            return Err(Refused::new(Code::Unsupported, said));
-        }
-        Ok(())
+    /// Raises the cluster to the feature level of [`limits::KAFKA_COMMANDS_SINCE`]. Ordinary requests call it too and ignore a refusal,
+    /// so that the level is in the log before a node goes away.
+    pub async fn enable_kafka_commands(&self) -> Result<(), Refused> {
+        self.controller.require_level(limits::KAFKA_COMMANDS_SINCE, RAISE_WAIT).await
+    }
+
+    /// Whether a partition exists.
+    pub fn has_partition(&self, partition: TopicPartition) -> bool {
+        self.controller.metadata().group_of(partition).is_some()
     }
 
     pub(super) fn find_group(&self, find: &api::FindGroup) -> api::GroupFound {

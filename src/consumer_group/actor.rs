@@ -75,7 +75,7 @@ pub(super) enum Slot {
     Commit(AnswerSlot<api::Committed>),
     /// A heartbeat, which continues once leadership is confirmed and the member's report is in the log.
     Heard(Beat),
-    /// Carries the members that speak Kafka's protocol, which only this leader knows.
+    /// Carries the members that speak Kafka's protocol.
     Describe(GroupName, Option<classic::Description>, AnswerSlot<api::GroupDescription>),
     List(Vec<classic::Overview>, AnswerSlot<Vec<api::GroupSummary>>),
     CommitClassic(classic::Reply<api::Committed>),
@@ -84,6 +84,8 @@ pub(super) enum Slot {
     Overview(Vec<classic::Overview>, AnswerSlot<Vec<classic::Overview>>),
     /// This leader's update of topics: proposed again if it is not applied.
     Topics,
+    /// This leader's update of a group's roster.
+    Roster(GroupName),
     /// A proposal of the leader itself, which it repeats on its own if needed.
     Own,
 }
@@ -178,6 +180,8 @@ pub(super) struct CoordinatorLogic {
     arrived: Vec<Beat>,
     /// The time to retry a proposal about topics that appears to have failed.
     topics_again: Option<Instant>,
+    /// Groups whose roster proposal is decided, with the time to retry one that failed.
+    rosters_decided: Vec<(GroupName, Option<Instant>)>,
     census: Census,
     last_coordinator: observe::LastCoordinator,
 }
@@ -212,6 +216,7 @@ impl CoordinatorLogic {
             around,
             arrived: Vec::new(),
             topics_again: None,
+            rosters_decided: Vec::new(),
             census,
             last_coordinator: observe::LastCoordinator::default(),
         }
@@ -227,7 +232,7 @@ impl CoordinatorLogic {
     ) {
         let told = std::mem::take(&mut term.told);
         for (group, state) in machine.groups().iter().filter(|(group, _)| !told.contains(*group)) {
-            // Members that speak Kafka's protocol are known to this leader alone: the next one goes by what is in the log.
+            // Members that speak Kafka's protocol may have no roster: the next leader then goes by the time in the log.
             let is_used = term.classic.members(group) > 0;
             let command = match state.idle_since_ms() {
                 Some(since) if since == 0 || (is_used && since < renew_ms) => {
@@ -266,12 +271,16 @@ impl CoordinatorLogic {
     }
 
     /// Refuses native joins and outside changes while a group has Kafka members: the two kinds cannot share partitions.
-    fn mixes(term: &Term, request: &Request) -> Option<Refused> {
+    fn mixes(term: &Term, machine: &CoordinatorMachine, request: &Request) -> Option<Refused> {
         let (group, is_join) = match request {
             Request::Join(join, _) => (&join.group, true),
             Request::Commit(api::Commit { group, member: None, .. }, _) => (group, false),
             Request::Reset(api::ResetGroup { group, .. }, _) | Request::Delete(group, _) => (group, false),
-            Request::DeleteOffsets(api::DeleteOffsets { group, .. }, _) => (group, false),
+            Request::DeleteOffsets(api::DeleteOffsets { group, partitions }, _) => {
+                let topics =
+                    partitions.iter().filter_map(|(topic, _)| Some(machine.topics().get(topic)?.name.as_str()));
+                term.classic.may_read(group, &topics.collect()).then_some((group, false))?
+            }
             _ => return None,
         };
         let members = term.classic.members(group);
@@ -373,6 +382,27 @@ impl CoordinatorLogic {
         }
     }
 
+    /// Handles the deadlines of Kafka's members, and proposes what has changed in their groups.
+    fn settle_classic(
+        &mut self,
+        classic: &mut Classic,
+        machine: &CoordinatorMachine,
+        now: Instant,
+        out: &mut Outbox<Self>,
+    ) {
+        classic.restore(machine, now);
+        classic.tick(now);
+        self.rosters_decided.drain(..).for_each(|(group, again)| classic.roster_decided(group, again));
+        for store in classic.rosters_to_store(machine, self.around.feature_level(), now) {
+            let slot = Slot::Roster(store.group.clone());
+            out.propose(Command::StoreRoster(store).encode(), slot);
+        }
+        for group in classic.take_emptied().into_iter().filter(|group| machine.group(group).is_some()) {
+            // An entry says that it was in use up to now.
+            out.propose(Command::Reset(machine::Reset { group, offsets: Vec::new() }).encode(), Slot::Own);
+        }
+    }
+
     fn settle_beats(&mut self, term: &mut Term, machine: &CoordinatorMachine, now: Instant) {
         let mut beats = std::mem::take(&mut self.arrived);
         for key in std::mem::take(&mut term.news) {
@@ -441,7 +471,10 @@ impl ReplicaLogic for CoordinatorLogic {
         if let Some(name) = convert::makes_reserved(machine, &request) {
             return convert::refuse(request, &Refused::reserved("group", &name));
         }
-        if let Some(refused) = Self::mixes(term, &request) {
+        if status.ready {
+            term.classic.restore(machine, clock::now());
+        }
+        if let Some(refused) = Self::mixes(term, machine, &request) {
             return convert::refuse(request, &refused);
         }
         match request {
@@ -541,6 +574,9 @@ impl ReplicaLogic for CoordinatorLogic {
                 slot.answer(reply.map(|_| known.or_else(|| convert::as_classic(machine, &group))));
             }
             Slot::Overview(known, slot) => slot.answer(reply.map(|_| convert::overview(machine, known))),
+            Slot::Roster(group) => {
+                self.rosters_decided.push((group, reply.is_err().then(|| clock::now() + PROPOSE_AGAIN)))
+            }
             Slot::Topics | Slot::Own => {}
         }
     }
@@ -560,6 +596,7 @@ impl ReplicaLogic for CoordinatorLogic {
     ) -> Option<Instant> {
         let Some(term) = term else {
             self.topics_again = None;
+            self.rosters_decided.clear();
             self.census.show(0, 0);
             self.arrived.drain(..).for_each(|beat| beat.slot.answer(Err(convert::not_coordinator())));
             return None;
@@ -578,10 +615,8 @@ impl ReplicaLogic for CoordinatorLogic {
             term.hear_all(now);
             term.classic.hear_all(now);
         }
-        term.classic.tick(now);
-        for group in term.classic.take_emptied().into_iter().filter(|group| machine.group(group).is_some()) {
-            // An entry says that it was in use up to now.
-            out.propose(Command::Reset(machine::Reset { group, offsets: Vec::new() }).encode(), Slot::Own);
+        if status.ready {
+            self.settle_classic(&mut term.classic, machine, now, out);
         }
         if self.topics_again.is_some_and(|at| at <= now) {
             self.topics_again = None;

@@ -39,6 +39,8 @@ pub trait ClusterView: Send + Sync + 'static {
     fn coordinators(&self) -> u64;
     /// Returns the known leader of each Raft group.
     fn leaders(&self) -> &Leaders;
+    /// The cluster's feature level.
+    fn feature_level(&self) -> u32;
     /// The version of what [`ClusterView::topics`] gives now.
     fn version(&self) -> u64;
     /// All topics, with that version.
@@ -251,7 +253,7 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Reset(reset, slot)).await
     }
 
-    /// Deletes committed offsets of a group without members.
+    /// Deletes committed offsets, unless the group has native members or a Kafka member reads one of the topics.
     pub async fn delete_offsets(&self, delete: api::DeleteOffsets) -> Result<api::Done, Refused> {
         let group = delete.group.clone();
         self.ask(&group, Duration::ZERO, |slot| Request::DeleteOffsets(delete, slot)).await

@@ -125,6 +125,7 @@ impl ReplicaLogic for ControllerLogic {
         // This fails the replica before its state is used: it would refuse commands that others apply.
         let level = machine.feature_level();
         assert!(level <= limits::FEATURE_LEVEL, "the cluster uses feature level {level}: run a release that knows it");
+        self.shared.publish_level(level);
         self.shared.publish(machine.metadata());
     }
 

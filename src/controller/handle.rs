@@ -3,7 +3,7 @@
 use super::{
     actor::{ControllerLogic, Request},
     answer::{Answer, ExecuteError, Executed},
-    machine::{Command, Metadata, TakeProducerBlock},
+    machine::{Command, Metadata, RaiseLevel, TakeProducerBlock},
     replica_health::ReplicaHealth,
 };
 use crate::{
@@ -16,7 +16,13 @@ use crate::{
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use highwater_raft::{GroupId, machine::Command as Raw};
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 use tokio::sync::{Mutex, watch};
 
 /// The Raft group of the controller.
@@ -35,6 +41,7 @@ pub(super) struct Shared {
     pub(super) node: NodeId,
     metadata: ArcSwap<Metadata>,
     version: watch::Sender<u64>,
+    feature_level: AtomicU32,
     address: ActorAddress<Request>,
     leaders: Leaders,
     pub(super) replica_health: ReplicaHealth,
@@ -43,6 +50,11 @@ pub(super) struct Shared {
 }
 
 impl Shared {
+    /// Records a feature level that is committed.
+    pub(super) fn publish_level(&self, level: u32) {
+        self.feature_level.fetch_max(level, Relaxed);
+    }
+
     pub(super) fn publish(&self, metadata: Arc<Metadata>) {
         let version = metadata.version;
         if self.metadata.load().version < version {
@@ -59,6 +71,7 @@ impl Controller {
             node,
             metadata: ArcSwap::default(),
             version: watch::Sender::new(0),
+            feature_level: AtomicU32::new(0),
             address: ActorAddress::default(),
             leaders,
             replica_health: ReplicaHealth::default(),
@@ -80,6 +93,31 @@ impl Controller {
     /// Returns the metadata that this node has applied. Never waits.
     pub fn metadata(&self) -> Arc<Metadata> {
         self.0.metadata.load_full()
+    }
+
+    /// Returns the cluster's feature level, as far as this node knows.
+    pub fn feature_level(&self) -> u32 {
+        self.0.feature_level.load(Relaxed)
+    }
+
+    /// Raises the cluster's feature level to `level` unless it is there. Only the raise needs all nodes to have been heard.
+    pub async fn require_level(&self, level: u32, deadline: Duration) -> Result<(), Refused> {
+        if self.feature_level() >= level {
+            return Ok(());
+        }
+        // The leader cannot be left to check: one of the first release proposes any command.
+        let is_older = |node: &NodeId| *node != self.0.node && self.0.replica_health.level_of(*node) < level;
+        if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
+            let said =
+                format!("node {node} is of an earlier release, or has not been heard yet: bring all nodes to this one");
+            return Err(Refused::new(Code::Unsupported, said));
+        }
+        if self.metadata().nodes.is_empty() {
+            return Err(Refused::new(Code::NotReady, "this node does not know its cluster yet; try again"));
+        }
+        self.execute(Command::RaiseLevel(RaiseLevel { level }), deadline).await.map_err(|error| error.refused())?;
+        self.0.publish_level(level);
+        Ok(())
     }
 
     /// Subscribes to the version of [`Controller::metadata`].

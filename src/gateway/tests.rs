@@ -109,6 +109,7 @@ impl PeerClient for Alone {
 
 struct World {
     gateway: Gateway,
+    controller: Controller,
     phases: Phases,
     /// Of the topic's two partitions.
     replica_handles: Vec<ReplicaHandle>,
@@ -161,13 +162,13 @@ impl World {
         }
         let pools = Pools::new(&pools);
         let groups = Groups::new(Arc::new(controller.clone()), metrics.clone());
-        let parts = (partitions, controller, groups);
+        let parts = (partitions, controller.clone(), groups);
         let responses = pools.response.clone();
         let broker = Broker::new(env.clone(), &config::Config::default(), metrics, parts, peer_client, responses);
         let phases = Phases::default();
         phases.enter(Phase::Serving);
         let gateway = Gateway::new(env, Arbiters::here(), phases.clone(), pools, broker);
-        Self { gateway, phases, replica_handles, topic }
+        Self { gateway, controller, phases, replica_handles, topic }
     }
 
     /// A connection that was welcomed.

@@ -22,6 +22,10 @@ impl ClusterView for Controller {
         Controller::leaders(self)
     }
 
+    fn feature_level(&self) -> u32 {
+        Controller::feature_level(self)
+    }
+
     fn version(&self) -> u64 {
         self.metadata().version
     }

@@ -35,6 +35,10 @@ impl ClusterView for PartitionContext {
         &self.leaders
     }
 
+    fn feature_level(&self) -> u32 {
+        limits::FEATURE_LEVEL
+    }
+
     fn version(&self) -> u64 {
         self.version
     }
@@ -215,7 +219,6 @@ fn commits_above_what_a_coordinator_keeps_of_clients_words_are_taken_without() {
     assert_eq!(machine.metadata_bytes(), 0);
 }
 
-/// A new leader knows none of them before they join again, and goes by the log.
 #[tokio::test(start_paused = true)]
 async fn a_group_that_members_of_kafkas_protocol_use_is_not_forgotten_though_nobody_commits() {
     let mut world = World::new(PartitionContext::default());

@@ -1,6 +1,10 @@
 //! A consumer group of Kafka's classic protocol, and its members.
 
-use super::{Description, GATHER, Join, Joined, Member as Described, Overview, Reply, Sync, Synced, Who, Wrong};
+mod roster;
+
+use super::{
+    Description, GATHER, Join, Joined, Member as Described, Overview, Reply, Sync, Synced, Who, Wrong, subscribed,
+};
 use crate::{limits, types::GroupName};
 use bytes::Bytes;
 use std::{
@@ -41,6 +45,8 @@ struct Member {
     syncing: Option<Reply<Synced>>,
     /// The deadline of its session.
     expires: Instant,
+    /// Whether it is known only from a roster, and has not been heard by this leader.
+    is_restored: bool,
 }
 
 impl Member {
@@ -76,6 +82,8 @@ pub(super) struct Group {
     pending: BTreeMap<String, Instant>,
     instances: BTreeMap<String, String>,
     begun: Instant,
+    /// Whether the log has all that it will get of the members and their assignments.
+    is_stored: bool,
 }
 
 impl Group {
@@ -90,6 +98,7 @@ impl Group {
             pending: BTreeMap::new(),
             instances: BTreeMap::new(),
             begun: now,
+            is_stored: false,
         }
     }
 
@@ -141,7 +150,7 @@ impl Group {
                 self.take(member, join, now, reply);
                 self.prepare(now);
             }
-            (false, Some(member)) if member != join.member => refuse(reply, Wrong::FencedInstance),
+            (false, Some(member)) if member != join.member => refuse(reply, self.fenced_by(&member)),
             (false, _) if self.pending.remove(&join.member).is_some() => {
                 let member = join.member.clone();
                 self.take(member, join, now, reply);
@@ -179,8 +188,20 @@ impl Group {
         }
         let assignment = self.members.remove(&id).map(|member| member.assignment).unwrap_or_default();
         let (joining, syncing, expires) = (Some(reply), None, now + session);
-        let member =
-            Member { instance, client, host, session, rebalance, protocols, assignment, joining, syncing, expires };
+        let member = Member {
+            instance,
+            client,
+            host,
+            session,
+            rebalance,
+            protocols,
+            assignment,
+            joining,
+            syncing,
+            expires,
+            is_restored: false,
+        };
+        self.is_stored = false;
         self.members.insert(id, member);
     }
 
@@ -327,11 +348,12 @@ impl Group {
         let of_instance = who.instance.as_ref().map(|instance| self.instances.get(instance));
         match of_instance {
             Some(None) => return Err(Wrong::UnknownMember),
-            Some(Some(id)) if *id != who.member => return Err(Wrong::FencedInstance),
+            Some(Some(id)) if *id != who.member => return Err(self.fenced_by(id)),
             _ => {}
         }
         let generation = self.generation;
         let member = self.members.get_mut(&who.member).ok_or(Wrong::UnknownMember)?;
+        member.is_restored = false;
         if who.generation == generation { Ok(member) } else { Err(Wrong::IllegalGeneration) }
     }
 
@@ -358,9 +380,14 @@ impl Group {
                 // A slice would keep the whole request.
                 member.assignment = Bytes::copy_from_slice(&assignments.remove(id).unwrap_or_default());
             }
-            self.state = State::Stable;
+            (self.state, self.is_stored) = (State::Stable, false);
         }
-        if self.state == State::Stable {
+        self.send_assignments(now);
+    }
+
+    /// Answers waiting syncs once the generation is stable and stored.
+    fn send_assignments(&mut self, now: Instant) {
+        if self.state == State::Stable && self.is_stored {
             let (kind, protocol) = (self.kind.clone(), self.protocol.clone());
             for member in self.members.values_mut() {
                 let Some(syncing) = member.syncing.take() else { continue };
@@ -444,6 +471,14 @@ impl Group {
             member.joining.into_iter().for_each(|joining| joining.answer(Ok(Err(Wrong::InconsistentProtocol))));
             member.syncing.into_iter().for_each(|syncing| syncing.answer(Ok(Err(Wrong::InconsistentProtocol))));
         }
+    }
+
+    /// Whether a member subscribes to one of the topics, or has metadata that do not tell.
+    pub(super) fn may_read(&self, topics: &BTreeSet<&str>) -> bool {
+        self.members.values().flat_map(|member| &member.protocols).any(|(_, metadata)| {
+            let read = subscribed(metadata).filter(|_| self.kind == "consumer");
+            read.is_none_or(|read| read.iter().any(|topic| topics.contains(topic)))
+        })
     }
 
     fn state(&self) -> &'static str {

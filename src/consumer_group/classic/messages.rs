@@ -198,3 +198,18 @@ pub struct Overview {
     /// The current number of members.
     pub members: usize,
 }
+
+/// Reads the topics with which a consumer's metadata begin in every version. Metadata of another shape are no error: only members
+/// need to understand them.
+pub fn subscribed(metadata: &[u8]) -> Option<Vec<&str>> {
+    let (_version, rest) = metadata.split_first_chunk::<2>()?;
+    let (count, mut rest) = rest.split_first_chunk::<4>()?;
+    let mut topics = Vec::new();
+    for _ in 0..i32::from_be_bytes(*count) {
+        let (len, after) = rest.split_first_chunk::<2>()?;
+        let (name, after) = after.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
+        topics.push(std::str::from_utf8(name).ok()?);
+        rest = after;
+    }
+    Some(topics)
+}

@@ -7,8 +7,8 @@
 //!                      └──────────────────── join, leave, silence ───┴──────────────────────────────────────┘
 //! ```
 //! **Invariants**
-//! - Members live with the term of their coordinator's leader: a new one knows none of them, and they join again. Offsets are in the
-//!   log, where native members have theirs.
+//! - Members get their assignments only after the log has the generation's roster, or no older one (`store`). A new leader continues from
+//!   the rosters. Offsets are in the log where native members have theirs.
 //! - A generation has one protocol, which all of its members support, and one leader among them.
 //! - Every waiting request is answered: by the next state, or by the end of the term.
 //! - Bytes of all members together are bounded (`BYTES_MAX`).
@@ -17,10 +17,11 @@
 
 mod group;
 mod messages;
+mod store;
 #[cfg(test)]
 mod tests;
 
-pub use messages::{Description, Join, Joined, Member, Overview, Sync, Synced, Who, Wrong};
+pub use messages::{Description, Join, Joined, Member, Overview, Sync, Synced, Who, Wrong, subscribed};
 pub(super) use messages::{Reply, Request};
 
 use crate::{limits, types::GroupName};
@@ -43,6 +44,7 @@ pub(super) struct Classic {
     bytes: usize,
     /// Groups that have lost their last member.
     emptied: Vec<GroupName>,
+    store: store::Store,
 }
 
 impl Classic {
@@ -61,9 +63,9 @@ impl Classic {
         std::mem::take(&mut self.emptied)
     }
 
-    /// When [`tick`](Self::tick) is due.
+    /// When [`tick`](Self::tick) or [`rosters_to_store`](Self::rosters_to_store) is due.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.due.first().map(|(at, _)| *at)
+        self.due.first().map(|(at, _)| *at).into_iter().chain(self.store.paused_until).min()
     }
 
     /// Handles deadlines: expires silent members and advances groups whose wait is over.
@@ -132,9 +134,13 @@ impl Classic {
         match self.with(&who.group, now, |group| group.commit(who, is_outside, now)) {
             Some(allowed) => allowed,
             None if is_outside || who.generation < 0 => Ok(()),
-            // It was a member at another coordinator.
             None => Err(Wrong::UnknownMember),
         }
+    }
+
+    /// Whether a member of the group may read one of the topics.
+    pub(super) fn may_read(&self, name: &GroupName, topics: &BTreeSet<&str>) -> bool {
+        self.groups.get(name).is_some_and(|group| group.may_read(topics))
     }
 
     pub(super) fn describe(&self, name: &GroupName) -> Option<Description> {
@@ -151,6 +157,7 @@ impl Classic {
             self.bytes -= group.bytes();
             group.due().into_iter().for_each(|at| _ = self.due.remove(&(at, name.clone())));
             group.dismiss();
+            self.store.changed.insert(name.clone());
         }
     }
 
@@ -165,6 +172,9 @@ impl Classic {
         if before != after {
             before.into_iter().for_each(|at| _ = self.due.remove(&(at, name.clone())));
             after.into_iter().for_each(|at| _ = self.due.insert((at, name.clone())));
+        }
+        if group.awaits_store() || (had_members && group.len() == 0) {
+            self.store.changed.insert(name.clone());
         }
         if group.len() == 0 {
             self.groups.remove(name);

@@ -1,9 +1,20 @@
 //! Members by the protocol's rules, without a clock.
 
 use super::{Classic, Join, Joined, Sync, Synced, Who, Wrong};
-use crate::{api::Refused, consumer_group::handle::AnswerSlot, limits};
+use crate::{
+    api::Refused,
+    consumer_group::{
+        handle::AnswerSlot,
+        machine::{Command, CoordinatorMachine, StoreRoster},
+    },
+    limits,
+};
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
+use highwater_raft::{
+    machine::{At, Machine},
+    testing::golden,
+};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -11,6 +22,7 @@ type Told<T> = BoxFuture<'static, Result<Result<T, Wrong>, Refused>>;
 
 struct World {
     classic: Classic,
+    machine: CoordinatorMachine,
     now: Instant,
 }
 
@@ -21,7 +33,7 @@ fn who(member: &str, generation: i32) -> Who {
 impl World {
     fn new() -> Self {
         // One clock for all of a test.
-        Self { classic: Classic::default(), now: crate::clock::now() }
+        Self { classic: Classic::default(), machine: CoordinatorMachine::default(), now: crate::clock::now() }
     }
 
     fn join(&mut self, member: &str, change: impl Fn(&mut Join)) -> Told<Joined> {
@@ -45,7 +57,39 @@ impl World {
         told.boxed()
     }
 
+    fn proposals(&mut self) -> Vec<StoreRoster> {
+        self.classic.rosters_to_store(&self.machine, limits::FEATURE_LEVEL, self.now)
+    }
+
+    /// Applies what the leader proposes.
+    fn store(&mut self) {
+        for store in self.proposals() {
+            self.classic.roster_decided(store.group.clone(), None);
+            self.machine.apply(
+                At { index: 1, term: 1, stamp_ms: 0 },
+                &Command::StoreRoster(store).encode(),
+                &mut Vec::new(),
+            );
+        }
+        assert_eq!(self.proposals(), []);
+    }
+
+    /// A new leader that starts from a checkpoint.
+    fn moved(&self) -> Self {
+        let mut next = Self { now: self.now, ..Self::new() };
+        next.machine.restore(&self.machine.checkpoint()).unwrap();
+        assert_eq!(next.machine, self.machine);
+        next.classic.restore(&next.machine, next.now);
+        next
+    }
+
     fn sync(&mut self, who: Who, assignments: &[(&str, &'static str)]) -> Told<Synced> {
+        let told = self.begin_sync(who, assignments);
+        self.store();
+        told
+    }
+
+    fn begin_sync(&mut self, who: Who, assignments: &[(&str, &'static str)]) -> Told<Synced> {
         let (reply, told) = AnswerSlot::channel();
         let assignments = assignments.iter().map(|(member, said)| ((*member).to_owned(), Bytes::from(*said))).collect();
         self.classic.sync(Sync { who, kind: None, protocol: None, assignments }, self.now, reply);
@@ -236,4 +280,68 @@ fn a_member_has_one_instance_id_and_few_protocols() {
     assert_eq!(world.classic.heartbeat(&stale, world.now), Err(Wrong::UnknownMember));
     let many = world.join("c", |join| join.protocols = vec![("range".into(), Bytes::new()); 33]);
     assert_eq!(told(many), Err(Wrong::InconsistentProtocol));
+}
+
+#[test]
+fn a_new_leader_continues_the_last_stable_generation() {
+    let mut before = World::pair();
+    let _unfinished = before.join("c", |_| ());
+    before.store();
+    let mut world = before.moved();
+    assert_eq!(world.classic.commit(&who("a", 1), world.now), Ok(()));
+    assert_eq!(told(world.join("b", |join| join.member = "b".into())).unwrap().generation, 1);
+    assert_eq!(told(world.sync(who("b", 1), &[])).unwrap().assignment, "two");
+    world.pass(10_000);
+    world.store();
+    assert_eq!((world.classic.bytes, world.machine.roster_bytes(), world.moved().classic.count()), (0, 0, (0, 0)));
+}
+
+#[test]
+fn assignments_wait_for_the_log_and_a_failed_proposal_is_repeated() {
+    let mut world = World::new();
+    let _joined = world.join("a", |_| ());
+    world.pass(500);
+    let mut synced = world.begin_sync(who("a", 1), &[("a", "one")]);
+    let (store, again) = (world.proposals().remove(0), world.now + Duration::from_millis(200));
+    world.classic.roster_decided(store.group, Some(again));
+    assert!(world.proposals().is_empty() && waits(&mut synced));
+    assert_eq!(world.classic.next_due(), Some(again));
+    world.now = again;
+    world.store();
+    assert_eq!(told(synced).unwrap().assignment, "one");
+}
+
+#[test]
+fn a_roster_that_is_too_large_leaves_no_older_one() {
+    let mut world = World::pair();
+    let large = Bytes::from(vec![0; 600 << 10]);
+    let _joined =
+        ["a", "b"].map(|id| world.join(id, |join| (join.member, join.protocols[0].1) = (id.into(), large.clone())));
+    assert!(told(world.sync(who("a", 2), &[])).is_ok());
+    assert_eq!(world.moved().classic.count(), (0, 0));
+}
+
+#[test]
+fn a_static_member_is_not_fenced_by_its_own_stored_id() {
+    let mut world = World::new();
+    let named = |join: &mut Join| join.instance = Some("one".into());
+    let beat =
+        |world: &mut World, id| world.classic.heartbeat(&Who { instance: Some("one".into()), ..who(id, 1) }, world.now);
+    let _joined = world.join("a", named);
+    world.pass(500);
+    told(world.sync(who("a", 1), &[("a", "all")])).unwrap();
+    told(world.join("a2", named)).unwrap();
+    assert_eq!(beat(&mut world.moved(), "a2"), Err(Wrong::UnknownMember), "the new id was not stored yet");
+    world.store();
+    let mut world = world.moved();
+    assert_eq!(["a2", "a"].map(|id| beat(&mut world, id)), [Ok(()), Err(Wrong::FencedInstance)]);
+}
+
+#[test]
+fn rosters_keep_their_stored_format() {
+    let machine = World::pair().machine;
+    let (group, roster) = machine.rosters().clone().pop_first().unwrap();
+    let command = Command::StoreRoster(StoreRoster { group, roster: Some(roster) }).encode();
+    golden("machines/home-roster-command.hex", &[&[command.kind], &command.body[..]].concat());
+    golden("machines/home-checkpoint-v2-rosters.hex", &machine.checkpoint());
 }

@@ -1,6 +1,6 @@
 //! A coordinator's state as bytes: a version byte, then an rmp-serde map. Ordered, so equal states are equal bytes.
 
-use super::{CoordinatorMachine, Group, TopicFacts, state::Cursor};
+use super::{CoordinatorMachine, Group, Roster, TopicFacts, state::Cursor};
 use crate::{
     limits,
     types::{Generation, GroupName, TopicId},
@@ -29,6 +29,9 @@ struct Stored<'a> {
     next_session: u64,
     #[serde(rename = "f", default)]
     generation_floor: Generation,
+    /// Absent when empty, so that all releases write the same bytes during an upgrade.
+    #[serde(rename = "r", default, skip_serializing_if = "BTreeMap::is_empty")]
+    rosters: Cow<'a, BTreeMap<GroupName, Roster>>,
 }
 
 pub(super) fn write(machine: &CoordinatorMachine) -> Bytes {
@@ -40,6 +43,7 @@ pub(super) fn write(machine: &CoordinatorMachine) -> Bytes {
         next_member: machine.next_member,
         next_session: machine.next_session,
         generation_floor: machine.generation_floor,
+        rosters: Cow::Borrowed(&machine.rosters),
     };
     let mut out = vec![CHECKPOINT_VERSION];
     rmp_serde::encode::write_named(&mut out, &stored).expect("plain values in memory always encode");
@@ -87,5 +91,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<CoordinatorMachine, Damaged> {
         next_session,
         generation_floor,
         metadata_bytes,
+        roster_bytes: stored.rosters.values().map(Roster::bytes).sum(),
+        rosters: stored.rosters.into_owned(),
     })
 }

@@ -1,6 +1,6 @@
 //! Commands of a consumer group coordinator. Bodies are rmp-serde maps with one-letter names.
 
-use super::spec::Kind;
+use super::{Roster, spec::Kind};
 use crate::types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition};
 use bytes::Bytes;
 use highwater_raft::machine::Command as Raw;
@@ -27,6 +27,8 @@ pub const TOPICS_CHANGED: u8 = 9;
 
 /// Kind of [`DeleteOffsets`].
 pub const DELETE_OFFSETS: u8 = 10;
+/// Kind of [`StoreRoster`].
+pub const STORE_ROSTER: u8 = 11;
 
 /// Adds a member or changes its subscription. Creates the group if it does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,6 +181,17 @@ pub struct DeleteOffsets {
     pub partitions: Vec<TopicPartition>,
 }
 
+/// Replaces or removes the roster of a group of Kafka's classic protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreRoster {
+    /// The consumer group.
+    #[serde(rename = "g")]
+    pub group: GroupName,
+    /// The new roster, if any.
+    #[serde(rename = "r", default)]
+    pub roster: Option<Roster>,
+}
+
 /// A topic as a coordinator knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicFacts {
@@ -227,6 +240,8 @@ pub enum Command {
     TopicsChanged(TopicsChanged),
     /// See [`DeleteOffsets`].
     DeleteOffsets(DeleteOffsets),
+    /// See [`StoreRoster`].
+    StoreRoster(StoreRoster),
 }
 
 impl Command {
@@ -243,6 +258,7 @@ impl Command {
             Self::Delete(command) => (DELETE, bytes(command)),
             Self::TopicsChanged(command) => (TOPICS_CHANGED, bytes(command)),
             Self::DeleteOffsets(command) => (DELETE_OFFSETS, bytes(command)),
+            Self::StoreRoster(command) => (STORE_ROSTER, bytes(command)),
         };
         Raw { kind, body }
     }
@@ -260,6 +276,7 @@ impl Command {
             DELETE => read(&raw.body).map(Self::Delete),
             TOPICS_CHANGED => read(&raw.body).map(Self::TopicsChanged),
             DELETE_OFFSETS => read(&raw.body).map(Self::DeleteOffsets),
+            STORE_ROSTER => read(&raw.body).map(Self::StoreRoster),
             _ => return None,
         })
     }

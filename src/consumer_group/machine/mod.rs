@@ -22,6 +22,7 @@ mod command;
 mod membership;
 mod offsets;
 mod reply;
+mod roster;
 mod spec;
 mod state;
 #[cfg(test)]
@@ -32,9 +33,11 @@ pub use assign::assign;
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use command::{
     COMMIT, Command, Commit, CommitOffset, DELETE, DELETE_OFFSETS, Delete, DeleteOffsets, EXPIRE, Expire, JOIN, Join,
-    LEAVE, Leave, RECONCILED, RESET, Reconciled, Reset, START, Start, TOPICS_CHANGED, TopicFacts, TopicsChanged,
+    LEAVE, Leave, RECONCILED, RESET, Reconciled, Reset, START, STORE_ROSTER, Start, StoreRoster, TOPICS_CHANGED,
+    TopicFacts, TopicsChanged,
 };
 pub use reply::{Effect, Refusal, Reply};
+pub use roster::{Opaque, Roster, RosterMember};
 pub use spec::{GroupSpec, Kind};
 pub use state::{Assigned, Committed, Group, Member};
 
@@ -63,6 +66,9 @@ pub struct CoordinatorMachine {
     generation_floor: Generation,
     /// Derived from `groups`.
     metadata_bytes: u64,
+    rosters: BTreeMap<GroupName, Roster>,
+    /// Derived from `rosters`.
+    roster_bytes: usize,
 }
 
 impl CoordinatorMachine {
@@ -100,6 +106,7 @@ impl CoordinatorMachine {
             | Command::Leave(Leave { group, .. })
             | Command::Expire(Expire { group, .. })
             | Command::Commit(Commit { group, member: None, .. })
+            | Command::StoreRoster(StoreRoster { group, .. })
             | Command::Reset(Reset { group, .. }) => Some(group.clone()),
             _ => None,
         };
@@ -114,6 +121,7 @@ impl CoordinatorMachine {
             Command::Delete(command) => self.delete(&command),
             Command::TopicsChanged(command) => Ok(self.topics_changed(command, effects)),
             Command::DeleteOffsets(command) => self.delete_offsets(&command),
+            Command::StoreRoster(command) => self.store_roster(command),
         }?;
         if let Some(group) = used.and_then(|name| self.groups.get_mut(&name)) {
             group.used_ms = group.used_ms.max(at.stamp_ms);

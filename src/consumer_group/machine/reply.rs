@@ -48,6 +48,8 @@ pub enum Reply {
     },
     /// Offsets were moved.
     Reset,
+    /// A roster was stored or removed.
+    Stored,
     /// The group is gone.
     Deleted,
     /// Topics are known as of this version.

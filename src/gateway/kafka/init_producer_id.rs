@@ -16,6 +16,7 @@ impl Serve for InitProducerIdRequest {
         if self.transactional_id.is_some() {
             return refused(ErrorCode::TransactionalIdAuthorizationFailed);
         }
+        let _ = client.broker.enable_kafka_commands().await;
         match client.ask(InitProducer {}).await {
             Ok(Message::ProducerReady(ready)) => {
                 message!(InitProducerIdResponse { producer_id: ready.producer.0, producer_epoch: ready.epoch })

@@ -7,7 +7,7 @@ use super::{
     group_id,
     wire::{JoinGroupRequest, JoinGroupResponse, StrBytes, join_group_response::JoinGroupResponseMember, message},
 };
-use crate::broker::classic::{Join, Wrong};
+use crate::broker::classic::{Join, Wrong, subscribed};
 use bytes::Bytes;
 use std::time::Duration;
 
@@ -68,6 +68,7 @@ impl Serve for JoinGroupRequest {
             is_asked_twice: version >= ASKS_TWICE,
             may_skip: version >= MAY_SKIP,
         };
+        let _ = client.broker.enable_kafka_commands().await;
         let joined = match client.broker.groups().join_classic(join).await {
             Ok(Ok(joined)) => joined,
             Ok(Err(Wrong::MemberIdRequired(member))) => return refused(ErrorCode::MemberIdRequired, member.into()),
@@ -90,19 +91,4 @@ impl Serve for JoinGroupRequest {
             members: joined.members.into_iter().map(member).collect(),
         })
     }
-}
-
-/// Reads the topics with which a consumer's metadata begin in every version. Metadata of another shape are no error: only members
-/// need to understand them.
-fn subscribed(metadata: &[u8]) -> Option<Vec<&str>> {
-    let (_version, rest) = metadata.split_first_chunk::<2>()?;
-    let (count, mut rest) = rest.split_first_chunk::<4>()?;
-    let mut topics = Vec::new();
-    for _ in 0..i32::from_be_bytes(*count) {
-        let (len, after) = rest.split_first_chunk::<2>()?;
-        let (name, after) = after.split_at_checked(usize::from(u16::from_be_bytes(*len)))?;
-        topics.push(std::str::from_utf8(name).ok()?);
-        rest = after;
-    }
-    Some(topics)
 }

@@ -67,6 +67,7 @@ impl Serve for OffsetCommitRequest {
             // An empty commit would create the group.
             return message!(OffsetCommitResponse { topics });
         }
+        let _ = client.broker.enable_kafka_commands().await;
         let committed = match who {
             Ok(who) => match client.broker.groups().commit_classic(who.clone(), offsets).await {
                 Ok(Ok(committed)) => Ok((who, committed)),

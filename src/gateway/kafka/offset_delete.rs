@@ -10,38 +10,66 @@ use super::{
         offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
     },
 };
-use crate::api;
+use crate::{
+    api,
+    types::{GroupName, TopicId, TopicPartition},
+};
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Serve for OffsetDeleteRequest {
     async fn serve(self, client: &Client, _: i16) -> OffsetDeleteResponse {
-        let (mut partitions, mut topics) = (Vec::new(), Vec::new());
-        for topic in self.topics {
-            let id = client.broker.topic_named(&topic.name);
-            let of_topic = topic.partitions.into_iter().map(|asked| {
-                let known = id.zip(u32::try_from(asked.partition_index).ok());
-                partitions.extend(known);
-                let code = if known.is_some() { ErrorCode::None } else { ErrorCode::UnknownTopicOrPartition };
-                message!(OffsetDeleteResponsePartition {
-                    partition_index: asked.partition_index,
-                    error_code: code.into()
-                })
-            });
-            topics.push(message!(OffsetDeleteResponseTopic { name: topic.name, partitions: of_topic.collect() }));
-        }
-        let code = match group_id::parse(&self.group_id) {
-            Ok(group) => match client.ask(api::DeleteOffsets { group, partitions }).await {
-                Ok(_) => ErrorCode::None,
-                Err(refused) => ErrorCode::of(&refused, About::Group),
-            },
-            Err(_) => ErrorCode::InvalidGroupId,
+        let refused = |code: ErrorCode| message!(OffsetDeleteResponse { error_code: code.into() });
+        let Ok(group) = group_id::parse(&self.group_id) else { return refused(ErrorCode::InvalidGroupId) };
+        let find = |topic: &str, index: i32| {
+            let at = TopicPartition { topic: client.broker.topic_named(topic)?, partition: index.try_into().ok()? };
+            client.broker.has_partition(at).then_some(at)
         };
-        // Members that are there may read these topics.
-        if code == ErrorCode::NonEmptyGroup {
-            let all = topics.iter_mut().flat_map(|topic| &mut topic.partitions);
-            all.for_each(|partition| partition.error_code = ErrorCode::GroupSubscribedToTopic.into());
-            return message!(OffsetDeleteResponse { topics });
+        let mut wanted: BTreeMap<TopicId, Vec<_>> = BTreeMap::new();
+        for topic in &self.topics {
+            for at in topic.partitions.iter().filter_map(|asked| find(&topic.name, asked.partition_index)) {
+                wanted.entry(at.topic).or_default().push((at.topic, at.partition));
+            }
         }
-        let topics = if code == ErrorCode::None { topics } else { Vec::new() };
-        message!(OffsetDeleteResponse { error_code: code.into(), topics })
+        let read = match delete(client, group, wanted).await {
+            Ok(read) => read,
+            Err(code) => return refused(code),
+        };
+        let topics = self.topics.iter().map(|topic| {
+            let partitions = topic.partitions.iter().map(|asked| {
+                let partition_index = asked.partition_index;
+                let code = match find(&topic.name, partition_index) {
+                    None => ErrorCode::UnknownTopicOrPartition,
+                    Some(at) if read.contains(&at.topic) => ErrorCode::GroupSubscribedToTopic,
+                    Some(_) => ErrorCode::None,
+                };
+                message!(OffsetDeleteResponsePartition { partition_index, error_code: code.into() })
+            });
+            message!(OffsetDeleteResponseTopic { name: topic.name.clone(), partitions: partitions.collect() })
+        });
+        message!(OffsetDeleteResponse { topics: topics.collect() })
     }
+}
+
+/// Deletes offsets, and returns the topics that keep theirs because members may read them.
+async fn delete(
+    client: &Client,
+    group: GroupName,
+    wanted: BTreeMap<TopicId, Vec<(TopicId, u32)>>,
+) -> Result<BTreeSet<TopicId>, ErrorCode> {
+    let is_deleted = async |partitions| match client.ask(api::DeleteOffsets { group: group.clone(), partitions }).await
+    {
+        Ok(_) => Ok(true),
+        Err(refused) if refused.code == api::Code::GroupNotEmpty => Ok(false),
+        Err(refused) => Err(ErrorCode::of(&refused, About::Group)),
+    };
+    let mut read = BTreeSet::new();
+    // The coordinator takes or refuses a request as a whole.
+    if !is_deleted(wanted.values().flatten().copied().collect()).await? {
+        for (topic, partitions) in wanted {
+            if !is_deleted(partitions).await? {
+                read.insert(topic);
+            }
+        }
+    }
+    Ok(read)
 }

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     auth::Caller,
+    controller::machine::{Command, RegisterNode},
     gateway::kafka::{
         fuzz,
         wire::{self, KafkaDecode as _},
@@ -24,6 +25,16 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, DuplexStream},
     time::timeout,
 };
+
+impl World {
+    /// Registers node 2, which reports a feature level. Level 0 is the first release, or a node that was not heard.
+    async fn second_node(&self, level: u32) {
+        let (node, directory) = (NodeId(2), highwater_raft::DirectoryId(Default::default()));
+        let register = Command::RegisterNode(RegisterNode { node, directory, addresses: Default::default() });
+        self.controller.execute(register, Duration::from_secs(1)).await.unwrap();
+        self.controller.replica_health().note_level(node, level);
+    }
+}
 
 struct Client {
     stream: DuplexStream,

@@ -86,6 +86,18 @@ def transactions_are_refused(cluster):
         raise AssertionError("a transaction could begin")
 
 
+def member_survives_its_coordinator(cluster):
+    """The member commits at the new coordinator under the id that the killed one gave it."""
+    topic = cluster.create("survivor", 1)
+    cluster.produce(topic, [dict(value="v")])
+    with member(cluster, topic, {"enable.auto.commit": False, "session.timeout.ms": 200_000}) as consumer:
+        message, before = record(consumer), consumer.memberid()
+        cluster.kill(cluster.coordinator(topic))
+        until("a commit", lambda: consumer.poll(0.1) or consumer.commit(message, asynchronous=False))
+        assert consumer.memberid() == before, "it has joined again"
+        assert cluster.committed(topic) == 1
+
+
 def fetch_from_rack(cluster):
     """Restarts a follower with a rack; a consumer of that rack then gets its bytes from there."""
     topic, received = cluster.create("racks", 1), {}
@@ -119,5 +131,5 @@ def client_certificates(cluster):
             assert not cluster.ask(4, 3, 1, bytes(4), tls), "a client without a certificate was answered"
 
 
-WITH_RESTARTS = [fetch_from_rack, client_certificates]
+WITH_RESTARTS = [member_survives_its_coordinator, fetch_from_rack, client_certificates]
 WITHOUT_FAULTS = [log_append_time, offsets_by_time, cooperative_rebalance, static_member, offsets_shared_with_native, tls, transactions_are_refused]

@@ -1,6 +1,6 @@
 //! Members and commits, with a real coordinator.
 
-use super::{Client, World, local, world};
+use super::{Client, World, local, settle, world};
 use crate::{
     api,
     auth::Caller,
@@ -10,26 +10,45 @@ use crate::{
             join_group_request::JoinGroupRequestProtocol,
             message,
             offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+            offset_delete_request::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic},
+            sync_group_request::SyncGroupRequestAssignment,
         },
-        tests::host,
+        tests::{host, set_role},
     },
+    limits,
     replica::{Identity, Leaders},
     types::GroupName,
 };
 use bytes::Bytes;
 use highwater_raft::{GroupId, ReplicaId};
-use std::rc::Rc;
+use std::{rc::Rc, time::Duration};
 
 const BILLING: GroupName = GroupName::from_static("billing");
 /// A consumer's subscription to two topics.
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x02\0\x05other\0\x06orders\xff\xff\xff\xff";
 
+/// A world whose last replica is the coordinator.
 async fn with_coordinator() -> World {
-    let world = world().await;
+    let mut world = world().await;
     let on_failed = Rc::new(|why: String| assert!(std::thread::panicking(), "the coordinator failed: {why}"));
     let identity = Identity { group: GroupId(1), replica: ReplicaId(1), leaders: Leaders::default(), on_failed };
-    host(&world.gateway.0.broker.groups().host(&world.gateway.0.env, identity)).await;
+    let coordinator = world.gateway.0.broker.groups().host(&world.gateway.0.env, identity);
+    host(&coordinator).await;
+    world.replica_handles.push(coordinator);
     world
+}
+
+/// Ends the coordinator's term, and with it all that is not in the log, and lets it lead in `term`.
+async fn elect(world: &World, term: u64) {
+    for (term, leading) in [(term - 1, false), (term, true)] {
+        settle().await;
+        set_role(world.replica_handles.last().unwrap(), term, leading);
+    }
+    settle().await;
+}
+
+async fn state(world: &World) -> Option<&'static str> {
+    world.gateway.0.broker.groups().describe_classic(BILLING).await.unwrap().map(|group| group.state)
 }
 
 async fn committed(world: &World) -> Vec<(u32, u64)> {
@@ -56,9 +75,21 @@ impl Client {
     async fn become_member(&mut self) -> String {
         let member_id = self.join("", SUBSCRIPTION).await.member_id;
         let id = member_id.to_string();
-        let sync = message!(wire::SyncGroupRequest { group_id: "billing".into(), generation_id: 1, member_id });
+        let assignments =
+            vec![message!(SyncGroupRequestAssignment { member_id: member_id.clone(), assignment: "all".into() })];
+        let sync =
+            message!(wire::SyncGroupRequest { group_id: "billing".into(), generation_id: 1, member_id, assignments });
         assert_eq!(self.ask(2, sync).await.error_code, 0);
         id
+    }
+
+    /// Deletes the offsets of partition 0 and of one that does not exist, and returns the codes.
+    async fn delete_offsets(&mut self) -> Vec<i16> {
+        let partitions =
+            [0, 9].map(|partition_index| message!(OffsetDeleteRequestPartition { partition_index })).into();
+        let topics = vec![message!(OffsetDeleteRequestTopic { name: "orders".into(), partitions })];
+        let answer = self.ask(0, message!(wire::OffsetDeleteRequest { group_id: "billing".into(), topics })).await;
+        answer.topics[0].partitions.iter().map(|one| one.error_code).collect()
     }
 
     /// Commits offsets of partitions 0 and 1, from outside if `member` is empty, and returns the codes.
@@ -132,6 +163,92 @@ async fn a_kafka_member_belongs_to_its_certificate() {
         let mut again = connect(Some("shop"));
         assert_eq!(again.commit(id, [1, 1]).await, [0, 0]);
         assert_eq!(again.ask(1, leave()).await.error_code, 0);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_generation_survives_its_coordinator_until_its_sessions_end() {
+    local(async {
+        let world = with_coordinator().await;
+        let mut client = Client::new(&world);
+        let member = client.become_member().await;
+        let describe = || world.gateway.0.broker.groups().describe_classic(BILLING);
+        let before = describe().await;
+        elect(&world, 3).await;
+        assert_eq!(client.commit(&member, [5, 6]).await, [0, 0]);
+        assert_eq!(client.commit("", [1, 1]).await, [25, 25], "from outside");
+        assert_eq!(describe().await, before);
+        tokio::time::sleep(Duration::from_secs(50)).await;
+        elect(&world, 5).await;
+        tokio::time::sleep(Duration::from_secs(59)).await;
+        assert_eq!(state(&world).await, Some("Stable"), "a whole session at the new leader");
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        elect(&world, 7).await;
+        assert_eq!(state(&world).await, Some("Empty"));
+        assert_eq!(client.commit(&member, [7, 8]).await, [25, 25]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_without_offsets_outlives_its_last_member() {
+    local(async {
+        let world = with_coordinator().await;
+        let mut client = Client::new(&world);
+        let member_id = client.become_member().await.into();
+        client.ask(1, message!(wire::LeaveGroupRequest { group_id: "billing".into(), member_id })).await;
+        assert_eq!(state(&world).await, Some("Empty"));
+        let delete = message!(wire::DeleteGroupsRequest { groups_names: vec!["billing".into()] });
+        assert_eq!(client.ask(1, delete).await.results[0].error_code, 0);
+        elect(&world, 3).await;
+        assert_eq!(state(&world).await, None);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn groups_write_nothing_that_an_older_node_cannot_read() {
+    local(async {
+        let world = with_coordinator().await;
+        let mut client = Client::new(&world);
+        world.second_node(0).await;
+        let member = client.become_member().await;
+        assert_eq!(client.commit(&member, [5, -1]).await, [0, 35]);
+        elect(&world, 3).await;
+        assert_eq!(state(&world).await, Some("Empty"));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn offsets_are_deleted_while_a_node_is_not_heard() {
+    local(async {
+        let world = with_coordinator().await;
+        let mut client = Client::new(&world);
+        world.second_node(limits::FEATURE_LEVEL).await;
+        assert_eq!(client.commit("", [5, 6]).await, [0, 0]);
+        world.second_node(0).await;
+        assert_eq!(client.commit("", [5, -1]).await, [0, 0]);
+        assert_eq!(client.delete_offsets().await, [0, 3]);
+        assert_eq!(committed(&world).await, []);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn offsets_are_deleted_for_topics_that_no_member_reads() {
+    local(async {
+        let world = with_coordinator().await;
+        let mut client = Client::new(&world);
+        let member = client.become_member().await;
+        client.commit(&member, [5, 6]).await;
+        assert_eq!(client.delete_offsets().await[0], 86);
+        client.join(&member, b"opaque").await;
+        assert_eq!(client.delete_offsets().await[0], 86, "it may read any topic");
+        client.join(&member, b"\0\0\0\0\0\x01\0\x05other").await;
+        assert_eq!(client.delete_offsets().await, [0, 3]);
+        assert_eq!(committed(&world).await, [(1, 6)]);
     })
     .await;
 }

@@ -1,0 +1,73 @@
+//! A group's way into a roster and back.
+
+use super::{Group, Member, State, Wrong};
+use crate::consumer_group::machine::{Opaque, Roster, RosterMember};
+use std::time::Duration;
+use tokio::time::Instant;
+
+impl Group {
+    /// Continues a stored generation. Each member's session begins now.
+    pub(in super::super) fn restore(&mut self, roster: Roster, now: Instant) {
+        let Roster { generation, kind, protocol, leader, members } = roster;
+        *self = Self { state: State::Stable, generation, kind, protocol, leader, is_stored: true, ..Self::new(now) };
+        for (id, stored) in members {
+            self.instances.extend(stored.instance.clone().map(|instance| (instance, id.clone())));
+            let session = Duration::from_millis(stored.session_ms.into());
+            let member = Member {
+                instance: stored.instance,
+                client: stored.client,
+                host: stored.host,
+                session,
+                rebalance: Duration::from_millis(stored.rebalance_ms.into()),
+                protocols: stored.protocols.into_iter().map(|(name, metadata)| (name, metadata.0)).collect(),
+                assignment: stored.assignment.0,
+                joining: None,
+                syncing: None,
+                expires: now + session,
+                is_restored: true,
+            };
+            self.members.insert(id, member);
+        }
+    }
+
+    /// Returns the roster of a stable group.
+    pub(in super::super) fn roster(&self) -> Option<Roster> {
+        let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let stored = |member: &Member| RosterMember {
+            instance: member.instance.clone(),
+            client: member.client.clone(),
+            host: member.host.clone(),
+            session_ms: ms(member.session),
+            rebalance_ms: ms(member.rebalance),
+            protocols: member.protocols.iter().cloned().map(|(name, metadata)| (name, Opaque(metadata))).collect(),
+            assignment: Opaque(member.assignment.clone()),
+        };
+        (self.state == State::Stable).then(|| Roster {
+            generation: self.generation,
+            kind: self.kind.clone(),
+            protocol: self.protocol.clone(),
+            leader: self.leader.clone(),
+            members: self.members.iter().map(|(id, member)| (id.clone(), stored(member))).collect(),
+        })
+    }
+
+    /// Whether the group is stable and has changed since it was stored.
+    pub(in super::super) fn awaits_store(&self) -> bool {
+        self.state == State::Stable && !self.is_stored
+    }
+
+    /// Releases the assignments that waited for the log.
+    pub(in super::super) fn stored(&mut self, now: Instant) {
+        self.is_stored = true;
+        self.send_assignments(now);
+    }
+
+    /// Returns the error for a member whose instance id belongs to `holder`. The member may have replaced a restored holder after the
+    /// roster was stored; it then joins anew, as being fenced would end its client.
+    pub(super) fn fenced_by(&self, holder: &str) -> Wrong {
+        match self.members.get(holder) {
+            Some(holder) if holder.is_restored => Wrong::UnknownMember,
+            _ => Wrong::FencedInstance,
+        }
+    }
+}

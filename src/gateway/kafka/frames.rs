@@ -56,7 +56,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             Ok(Err(error)) => return Err(gone(&error)),
             Err(_) => return Err(format!("no request within {} s", wait.as_secs()).into()),
         };
-        let len = usize::try_from(len).ok().filter(|len| *len >= HEAD_BYTES);
+        let len =
+            usize::try_from(len).ok().filter(|len| (HEAD_BYTES..=limits::FRAME_BODY_BYTES_MAX as usize).contains(len));
         let len = len.ok_or("a frame announces a length that none has")?;
         let mut bytes = BytesMut::with_capacity(HEAD_BYTES);
         self.fill(&mut bytes, HEAD_BYTES).await?;
@@ -135,6 +136,33 @@ mod tests {
             frame[..8].copy_from_slice(&[0, 1, 0, 1, 0, key, 0, version]);
             let mut frames = Frames::new(&frame[..], Pools::new(&config::Pools::default()));
             assert_eq!(frames.next().await.is_ok(), is_read, "request {key} of version {version}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_length_that_no_request_has_is_refused_before_more_bytes_come() {
+        let (mut client, there) = tokio::io::duplex(64);
+        client.write_u32(limits::FRAME_BODY_BYTES_MAX + 1).await.unwrap();
+        let Ended(why) = Frames::new(there, Pools::new(&config::Pools::default())).next().await.err().unwrap();
+        assert_eq!(why, "a frame announces a length that none has");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_first_produce_takes_room_only_as_its_bytes_come() {
+        let pools = Pools::new(&config::Pools::default());
+        for (sent, most) in [(HEAD_BYTES, FIRST_BYTES), (3 << 20, (3 << 20) + ROOM_BYTES)] {
+            let (mut client, there) = tokio::io::duplex(4 << 20);
+            let mut begun = vec![0; sent];
+            begun[3] = 3;
+            client.write_u32(limits::FRAME_BODY_BYTES_MAX).await.unwrap();
+            client.write_all(&begun).await.unwrap();
+            let taken = async {
+                tokio::time::sleep(BYTES_WAIT_MAX / 2).await;
+                usize::try_from(pools.produce.taken()).unwrap()
+            };
+            let (call, taken) = join(Frames::new(there, pools.of_connection()).next(), taken).await;
+            assert!(call.is_err() && (sent..=most).contains(&taken), "{taken} bytes for {sent}");
+            assert_eq!(pools.produce.taken(), 0);
         }
     }
 

@@ -177,7 +177,9 @@ async fn read_some(
         Read::Cold(reading) => {
             // The first whole batch comes even when it is larger.
             let ask = ask.max(limits::BATCH_BYTES_MAX.into());
-            if !room.take(ask).await? {
+            // A batch that does not fit would be read and verified for nothing. The next is taken to be as large as the last.
+            let is_full = cursor.batches.last().is_some_and(|last| last.bytes_len() as u64 > left);
+            if is_full || !room.take(ask).await? {
                 cursor.done = true;
                 filled.more = true;
                 return Ok(0);

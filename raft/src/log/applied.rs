@@ -419,7 +419,8 @@ async fn collect(
             return Ok(entries);
         }
         entries.push(applied);
-        if bytes >= bytes_max {
+        // A damaged length only ends this read early: the next one verifies it.
+        if bytes >= bytes_max || cursor.peek_len().await? > bytes_max - bytes {
             return Ok(entries);
         }
     }

@@ -228,6 +228,21 @@ impl Cursor {
         damaged(format!("{}: the entry at {} {what}", self.path, self.position))
     }
 
+    /// Returns the unverified payload length of the next entry, without reading the payload; 0 at the end.
+    pub(super) async fn peek_len(&self) -> io::Result<usize> {
+        let gap = usize::try_from(self.position.next_multiple_of(BLOCK) - self.position).expect("below a block");
+        let need = gap + size_of::<u32>();
+        let mut head = match self.buffer.len() < need && self.position < self.end {
+            true => self.file.read_at(self.position, need).await?,
+            false => self.buffer.clone(),
+        };
+        // Zeros up to the next block are the padding of a write.
+        if head.get(..gap).is_some_and(|rest| rest.iter().all(|byte| *byte == 0)) {
+            head.advance(gap);
+        }
+        Ok(head.try_get_u32_le().map_or(0, |len| len as usize))
+    }
+
     /// Reads and verifies the next entry; returns it with its position.
     pub(super) async fn next(&mut self) -> io::Result<Option<(Applied, u64)>> {
         while let Some(found) = self.here_or_at_the_next_block().await? {

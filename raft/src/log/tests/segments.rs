@@ -152,3 +152,23 @@ async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
     })
     .await;
 }
+
+/// Damage to the second entry's payload shows whether it is read.
+#[tokio::test(start_paused = true)]
+async fn an_entry_beyond_the_limit_of_a_read_is_not_read() {
+    local(async {
+        // After a first write of one entry, padding stands before the second.
+        for written in [1, 10] {
+            let mut node = Node::new(1);
+            die_in_the_middle(&mut node, &[written]).await;
+            let (_directory, group) = move_all(&node).await;
+            // The first read builds the index from all entries.
+            reads_all(&group).await;
+            let path = first(&group).path(group.shared.owner);
+            node.disk.flip_bit(&path, node.find(&path, &entry(1, 1, 700).payload.parts()[0]).unwrap(), 0);
+            assert_eq!(group.read_applied(0, 1_000).await.unwrap().len(), 1);
+            assert!(group.read_applied(1, 1_000).await.is_err());
+        }
+    })
+    .await;
+}

@@ -30,8 +30,8 @@ const TAKES_NOTHING_MAX: Duration = Duration::from_secs(30);
 const GOODBYE_WAIT: Duration = Duration::from_secs(2);
 /// How long a client waits for a node that has just started: names of topics mean nothing to it yet.
 const INFORMED_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Pieces of one write.
-const PIECES_MAX: usize = 64;
+/// Pieces of one write: Linux's `IOV_MAX`. A fetched batch is two.
+const PIECES_MAX: usize = 1_024;
 
 impl Gateway {
     /// Serves a connection on the current arbiter until it ends. `listener` is the index among the Kafka listeners.

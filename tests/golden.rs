@@ -85,7 +85,13 @@ fn partition_machine() {
         partition::Trim { offset: 3 }.command(),
         partition::ExpireProducers { before_ms: 3_500 }.command(),
     ];
-    check::<partition::PartitionMachine>("partition", partition::CHECKPOINT_VERSION, "", &QUEUES, &commands);
+    check::<partition::PartitionMachine>(
+        "partition",
+        partition::CHECKPOINT_VERSION,
+        "",
+        &[&QUEUES[..], &[partition::RESUME]].concat(),
+        &commands,
+    );
 
     use partition::{Attach, Burial, BuryBy, Change, Detach, Step, Steps};
     let attach = |queue| Attach {
@@ -120,7 +126,7 @@ fn partition_machine() {
         BuryBy { queue: 64, burial }.command(),
         Detach { queue: 65, version: 0 }.command(),
     ];
-    let elsewhere = [partition::TRIM, partition::EXPIRE_PRODUCERS];
+    let elsewhere = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::RESUME];
     let version = partition::CHECKPOINT_VERSION_QUEUES;
     check::<partition::PartitionMachine>("partition-queues", version, "", &elsewhere, &commands);
 }
@@ -283,7 +289,7 @@ fn coordinator_machine() {
         "home",
         coordinator::CHECKPOINT_VERSION,
         "-idle",
-        &[coordinator::DELETE_OFFSETS],
+        &[coordinator::DELETE_OFFSETS, coordinator::STORE_ROSTER],
         &commands,
     );
     let mut machine = coordinator::CoordinatorMachine::default();

@@ -6,7 +6,7 @@ use crate::{
     batch::{Batch, BatchError},
     clock,
     metrics::{Metrics, Reason},
-    partition::{Marks, Produce, ProduceError, Role},
+    partition::{Marks, Produce, ProduceError, Role, machine},
     runtime::{BytePermit, ReplySlot},
     types::{AckLevel, TopicId, TopicPartition},
 };
@@ -98,6 +98,25 @@ impl Broker {
             produced
         }
         .boxed()
+    }
+
+    /// Like [`produce_at`](Self::produce_at), but takes any sequence if the partition does not know the batch's producer.
+    /// [`enable_kafka_commands`](Self::enable_kafka_commands) must have succeeded.
+    pub fn resume(
+        &self,
+        produce: &api::Produce,
+        batch: Batch,
+        permit: BytePermit,
+        log_append_time: Option<i64>,
+    ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
+        let mut stamped = [batch.clone()];
+        let checked = stamp(&mut stamped, log_append_time).and_then(|()| self.fits(produce, &stamped));
+        let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
+        if let Ok(handle) = checked.and_then(|()| self.find(partition)) {
+            handle.propose(machine::resume(stamped[0].bytes().clone()));
+        }
+        // The ordinary produce behind it is a duplicate, and so is answered with the batch's offset, or else with the refusal.
+        self.produce_at(produce, vec![batch], permit, log_append_time)
     }
 
     /// Whether the partition's leader here can never commit, because most of its replicas are damaged. A leader that was just elected is

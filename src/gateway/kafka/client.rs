@@ -3,6 +3,7 @@
 use super::{
     error::{About, ErrorCode},
     group_id,
+    produce::sequences::Sequences,
     wire::StrBytes,
 };
 use crate::{
@@ -15,7 +16,11 @@ use crate::{
     session::Session,
     types::NodeId,
 };
-use std::{cell::OnceCell, collections::BTreeMap, time::Duration};
+use std::{
+    cell::{OnceCell, RefCell},
+    collections::BTreeMap,
+    time::Duration,
+};
 
 /// Longest wait for an answer about topics or groups.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -24,6 +29,7 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 pub(super) struct Client {
     pub(super) broker: Broker,
     pub(super) env: Env,
+    pub(super) sequences: RefCell<Sequences>,
     /// The index of the Kafka listener that the client used; it is directed to the same listener of other nodes.
     listener: usize,
     /// The consumer session, started by the first fetch.
@@ -39,7 +45,7 @@ pub(super) struct Endpoint {
 
 impl Client {
     pub(super) fn new(broker: Broker, env: Env, listener: usize) -> Self {
-        Self { broker, env, listener, session: OnceCell::new() }
+        Self { broker, env, sequences: RefCell::default(), listener, session: OnceCell::new() }
     }
 
     /// The session of its fetches.

@@ -13,8 +13,8 @@ use super::{
     },
 };
 use crate::{
-    api::{self, Refused},
-    batch::Batch,
+    api::{self, Code, Refused},
+    batch::{Batch, Producer},
     runtime::BytePermit,
     types::{AckLevel, TopicId, TopicPartition},
 };
@@ -22,6 +22,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use std::rc::Rc;
 
 pub(super) mod decode;
+pub(super) mod sequences;
 
 /// The first version that names topics by their ids.
 const BY_ID: i16 = 13;
@@ -31,6 +32,7 @@ const UNKNOWN: i64 = -1;
 /// A batch that was handed to its partition.
 struct Pending {
     partition: TopicPartition,
+    producer: Option<Producer>,
     log_append_time: Option<i64>,
     produced: BoxFuture<'static, Result<api::Produced, Refused>>,
 }
@@ -128,8 +130,12 @@ fn produce(
     let ack = if request.acks == 0 { AckLevel::None } else { AckLevel::Quorum };
     let produce = api::Produce { topic, partition, ack, timeout_ms: u32::try_from(request.timeout_ms).unwrap_or(0) };
     let permit = permit.split(batch.bytes_len().into());
-    let produced = client.broker.produce_at(&produce, vec![batch], permit, log_append_time);
-    Ok(Pending { partition: TopicPartition { topic, partition }, log_append_time, produced })
+    let (partition, producer) = (TopicPartition { topic, partition }, batch.producer());
+    let produced = match producer.is_some_and(|producer| client.sequences.borrow_mut().arrived(partition, producer)) {
+        true => client.broker.resume(&produce, batch, permit, log_append_time),
+        false => client.broker.produce_at(&produce, vec![batch], permit, log_append_time),
+    };
+    Ok(Pending { partition, producer, log_append_time, produced })
 }
 
 /// Checks a producer's timestamps against the topic's bounds (KIP-937).
@@ -152,12 +158,15 @@ fn check_timestamps(client: &Client, topic: TopicId, batch: &Batch) -> Result<()
 async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending, Wrong>) -> PartitionProduceResponse {
     let (wrong, log_start) = match part {
         Err(wrong) => (wrong, None),
-        Ok(Pending { partition, log_append_time, produced }) => {
+        Ok(Pending { partition, producer, log_append_time, produced }) => {
             let produced = produced.await;
             // Clients compare it with what they sent last when the partition does not know them any more.
             let log_start = client.broker.led(partition).ok().map(|marks| offset_of(marks.log_start));
             match produced {
                 Ok(produced) => {
+                    if let Some(producer) = producer {
+                        client.sequences.borrow_mut().acknowledged(partition, producer);
+                    }
                     let time = match log_append_time.and(produced.base_offset) {
                         // A retry is told the time of the first attempt.
                         Some(offset) if produced.duplicate => client.broker.timestamp_of_batch(partition, offset).await,
@@ -170,7 +179,7 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
                         log_start_offset: log_start.unwrap_or(UNKNOWN),
                     });
                 }
-                Err(refused) => (Wrong(ErrorCode::of(&refused, About::Partition), refused.message), log_start),
+                Err(refused) => (refusal(client, partition, producer, refused).await, log_start),
             }
         }
     };
@@ -183,4 +192,19 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
         log_start_offset: log_start.unwrap_or(UNKNOWN),
         error_message: (version >= 8).then(|| said.into()),
     })
+}
+
+/// Translates a partition's refusal; see [`sequences`] for that of an unknown producer.
+async fn refusal(client: &Client, at: TopicPartition, producer: Option<Producer>, refused: Refused) -> Wrong {
+    if let Some(producer) = producer
+        && refused.code == Code::UnknownProducer
+        && client.broker.enable_kafka_commands().await.is_ok()
+    {
+        return match client.sequences.borrow_mut().unknown(at, producer) {
+            true => Wrong(ErrorCode::OutOfOrderSequenceNumber, "an earlier batch of this producer is missing".into()),
+            // All clients retry on this code, and take it that nothing was appended.
+            false => Wrong(ErrorCode::NotEnoughReplicas, "the partition does not know this producer: retry".into()),
+        };
+    }
+    Wrong(ErrorCode::of(&refused, About::Partition), refused.message)
 }

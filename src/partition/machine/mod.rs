@@ -33,6 +33,7 @@ pub use command::{
     Steps, TRIM, Trim, produce,
 };
 pub use cursor::{Became, Burial, Counts, Cursor, Dying, Failures, State};
+pub use producers::{RESUME, resume};
 pub use reply::{Refusal, Reply};
 
 use crate::{
@@ -141,14 +142,17 @@ impl PartitionMachine {
         batch.producer().map_or(Ok(()), |producer| self.producers.fence(producer))
     }
 
-    fn append(&mut self, at: At, body: &Bytes) -> Result<Reply, Refusal> {
-        let batch = checked(body)?;
+    fn append(&mut self, at: At, command: &Command) -> Result<Reply, Refusal> {
+        let batch = checked(&command.body)?;
         let records = batch.count();
         let max_timestamp = batch.header().max_timestamp;
         if sabotage::on(Bug::ProducersDropped) && self.epochs.list().last().is_some_and(|(epoch, _)| *epoch < at.term) {
             self.producers = Producers::default();
         }
         let standing = match batch.producer() {
+            Some(producer) if command.kind == RESUME && !self.producers.map().contains_key(&producer.id) => {
+                Standing::Next
+            }
             Some(producer) => self.producers.standing(producer, records)?,
             None => Standing::Next,
         };
@@ -222,7 +226,7 @@ impl PartitionMachine {
         self.stamp_ms = self.stamp_ms.max(at.stamp_ms);
         let malformed = |why| Refusal::Malformed { kind: command.kind, why };
         match command.kind {
-            PRODUCE => self.append(at, &command.body),
+            PRODUCE | RESUME => self.append(at, command),
             TRIM => self.trim(command::decode(&command.body).map_err(malformed)?, effects),
             ATTACH => self.attach(&command::decode(&command.body).map_err(malformed)?),
             DETACH => {

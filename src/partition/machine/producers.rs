@@ -7,7 +7,8 @@
 //! * the expected batch is appended; a remembered one gets its original offset; anything else is refused;
 //! * sequences wrap from `i32::MAX` to 0;
 //! * a higher epoch begins at 0 and fences the lower ones for good;
-//! * a producer that is not known begins at 0: a later sequence may be the retry of a batch that was forgotten.
+//! * a producer that is not known begins at 0: a later sequence may be the retry of a batch that was forgotten. Only
+//!   [`resume`] takes any sequence from it.
 //!
 //! **Invariant:** `recent` holds each producer exactly once, under the base offset of its last batch: offsets rise, so
 //! its order is that of the last appends, and stamps rise with it.
@@ -19,10 +20,20 @@ use crate::{
     sabotage::{self, Bug},
     types::ProducerId,
 };
+use bytes::Bytes;
+use highwater_raft::machine::Command;
 use std::collections::{BTreeMap, VecDeque};
 
 const REMEMBERED: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
 const SEQUENCES: u64 = 1 << 31;
+
+/// Kind of [`resume`].
+pub const RESUME: u8 = 8;
+
+/// Appends one record batch as [`produce`](super::produce) does, but at any sequence if its producer is unknown.
+pub fn resume(batch: Bytes) -> Command {
+    Command { kind: RESUME, body: batch }
+}
 
 /// One batch of a producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -89,7 +89,7 @@ async fn sequence_errors_have_kafkas_codes() {
         let world = world().await;
         let mut client = Client::new(&world);
         for (what, epoch, sequence, code, offset) in [
-            ("an unknown producer", 0, 3, 59, -1),
+            ("an unknown producer", 0, 3, 19, -1),
             ("the first", 0, 0, 0, 0),
             ("the next", 0, 1, 0, 1),
             ("a retry", 0, 0, 0, 0),
@@ -149,6 +149,53 @@ async fn a_follower_that_does_not_hear_its_leader_sends_readers_of_its_rack_away
         set_role(&world.replica_handles[0], 2, false);
         settle().await;
         assert_eq!(client.fetch(FetchPartition::default(), "a").await.error_code, 6);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_producer_goes_on_with_the_batch_that_it_retries_first() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        for (sequence, code, offset) in [(3, 19, -1), (4, 45, -1), (3, 0, 0), (4, 0, 1), (3, 0, 0), (6, 45, -1)] {
+            let answer = client.produce(sequenced(0, sequence)).await;
+            assert_eq!((answer.error_code, answer.base_offset), (code, offset), "sequence {sequence}");
+        }
+        assert_eq!(batch::split(client.fetch(FetchPartition::default(), "").await.records.unwrap()).count(), 2);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_batch_does_not_overtake_a_refused_first_one() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        // The first batch has gone to another node, and its retry comes during an election.
+        assert_eq!(client.produce(sequenced(0, 1)).await.error_code, 19);
+        set_role(&world.replica_handles[0], 2, false);
+        settle().await;
+        assert_eq!(client.produce(sequenced(0, 0)).await.error_code, 6);
+        set_role(&world.replica_handles[0], 3, true);
+        settle().await;
+        for (sequence, code, offset) in [(1, 45, -1), (1, 45, -1), (0, 0, 0), (1, 0, 1)] {
+            let answer = client.produce(sequenced(0, sequence)).await;
+            assert_eq!((answer.error_code, answer.base_offset), (code, offset), "sequence {sequence}");
+        }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_producer_is_refused_beside_an_older_node() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        world.second_node(0).await;
+        for _ in 0..2 {
+            assert_eq!(client.produce(sequenced(0, 3)).await.error_code, 59);
+        }
     })
     .await;
 }

@@ -1,6 +1,7 @@
 """Features of the broker that one client is enough to show."""
 import json
 import ssl
+import struct
 import time
 from contextlib import closing, suppress
 
@@ -70,6 +71,23 @@ def offsets_shared_with_native(cluster):
     assert native() == ["c"]
 
 
+def inspection_and_deletion(cluster):
+    """DescribeCluster, DescribeLogDirs, DescribeProducers, OffsetForLeaderEpoch and DeleteRecords on a log of seven records."""
+    topic = cluster.create("inspected", 1)
+    cluster.produce(topic, [dict(value="v")] * 7)
+    ask = lambda *request: cluster.ask(cluster.leader(topic), *request)
+    until("three nodes", lambda: sorted(node.id for node in cluster.admin.describe_cluster().result().nodes) == list(NODES))
+    until("the log's directory", lambda: b"inspected" in ask(35, 1, struct.pack(">i", -1)))
+    # The only producer's last sequence stands before its timestamp, two fields of transactions and four empty lists of tags.
+    until("sequence 6", lambda: ask(61, 0, b"\0\2\x0ainspected\2" + bytes(6))[-28:-24] == struct.pack(">i", 6))
+    # ListOffsets of version 4 ends with the leader's epoch.
+    epoch = lambda: int.from_bytes(ask(2, 4, struct.pack(">ibih9siiiq", -1, 0, 1, 9, b"inspected", 1, 0, -1, -1))[-4:], "big", signed=True)
+    end = lambda: ask(23, 2, struct.pack(">ih9siiii", 1, 9, b"inspected", 1, 0, -1, epoch()))[-8:]
+    until("the epoch's end", lambda: end() == struct.pack(">q", 7))
+    assert until("a deletion", lambda: result(cluster.admin.delete_records([TopicPartition(topic, 0, 5)]))).low_watermark == 5
+    assert len(cluster.read(topic)) == 2
+
+
 def tls(cluster):
     config = {"security.protocol": "SSL", "ssl.ca.location": str(cluster.folder / "certs/ca.pem")}
     cluster.produce(cluster.create("tls", 1), [dict(value="v")], config)
@@ -132,4 +150,7 @@ def client_certificates(cluster):
 
 
 WITH_RESTARTS = [member_survives_its_coordinator, fetch_from_rack, client_certificates]
-WITHOUT_FAULTS = [log_append_time, offsets_by_time, cooperative_rebalance, static_member, offsets_shared_with_native, tls, transactions_are_refused]
+WITHOUT_FAULTS = [
+    log_append_time, offsets_by_time, cooperative_rebalance, static_member, offsets_shared_with_native,
+    inspection_and_deletion, tls, transactions_are_refused,
+]

@@ -5,11 +5,15 @@
 //!   leader in a term, whose entries pass for those of the first.
 //! - Restarts do not make an older copy a new one: a boot id is durable before a peer hears it, and peers look for the one they know
 //!   among the last ones.
-//! - A refused copy ends its node and does not start again, so it forms no majority later. Its records stay on disk: they may be the
+//! - A refused node that joins no majority ends, and its directory does not start again. Its records stay on disk: they may be the
 //!   only ones of their history, so emptying it is left to the operator.
+//! - A node that a majority has let in is never ended by a refusal: the peer that refuses may be the one with the wrong directory.
 
 use super::{Failure, NodeError};
-use crate::types::decode;
+use crate::{
+    runtime::{Phase, Phases},
+    types::decode,
+};
 use bytes::Bytes;
 use highwater_raft::{
     BootId,
@@ -17,7 +21,7 @@ use highwater_raft::{
     transport::quic::{BOOTS_MAX, Boots, Lineages, Options, PeerStarts, QuicNetwork},
 };
 use serde::{Serialize, de::DeserializeOwned};
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 
 /// Key of the directory's note with the peers' starts.
 const PEER_STARTS: &str = "peer.starts";
@@ -27,6 +31,8 @@ const BOOTS: &str = "node.boots";
 const LINEAGES: &str = "peer.lineages";
 /// Key of the directory's note that says whether a peer has refused it.
 const REFUSED: &str = "node.refused";
+/// Time that a refused node has to join a majority of the other nodes.
+const JOIN_WITHIN: Duration = Duration::from_secs(5);
 
 /// Forgets the peers' starts and any refusal of this directory, durably.
 pub(super) async fn accept(directory: &Directory) -> io::Result<()> {
@@ -58,11 +64,18 @@ async fn note_boot(directory: &Directory, boot: BootId) -> io::Result<Boots> {
 }
 
 /// Runs for as long as the node lives. Storage errors are left to the watch over storage, which ends the node.
-pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, failure: Failure) {
+pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Phases, failure: Failure) {
     let of_peers =
         async { while note_peers(&directory, &quic.changed_starts().await, &quic.lineages()).await.is_ok() {} };
     let own = async {
         quic.refused_as_older_copy().await;
+        if tokio::time::timeout(JOIN_WITHIN, phases.reached(Phase::Serving)).await.is_ok() {
+            tracing::error!(
+                "a peer knows another copy of this node's data directory, and may have records that this node lacks: see \
+                 \"Restoring from backups\" in config/README.md"
+            );
+            return;
+        }
         let _ = directory.note(REFUSED, encode(&true)).await;
         failure.set(refusal());
     };

@@ -62,7 +62,7 @@ impl Startup {
         if let Some(quic) = self.quic.clone() {
             self.until_closed(
                 "the watch for older copies",
-                older_copies::run(quic, self.directory.clone(), self.failure.clone()),
+                older_copies::run(quic, self.directory.clone(), self.phases.clone(), self.failure.clone()),
             );
         }
         let (vital, failure) = (self.env.clone(), self.failure.clone());

@@ -69,7 +69,13 @@ fn is_refused(cluster: &mut Cluster, [id, by]: [u32; 2], reason: &str) -> bool {
 fn two_histories_stay_apart_until_the_operator_chooses_one() {
     let _turn = support::turn();
     let mut cluster = restored();
-    serve(&mut cluster, [2, 3], "other");
+    [2, 3].into_iter().for_each(|id| cluster.start(id));
+    cluster.ready();
+    // A single refusal does not end a node of a majority.
+    cluster.start(1);
+    support::wait("node 2 is told", || cluster.log_of(2).contains("a peer knows another copy").then_some(()));
+    cluster.kill(1);
+    produce(&cluster, 2, "other");
     assert!(is_refused(&mut cluster, [3, 1], "two histories"), "node 1 takes entries of the other history");
     assert!(is_refused(&mut cluster, [1, 3], "two histories"));
     cluster.kill_all();

@@ -105,7 +105,7 @@ pub(super) enum Close {
     Double { node: NodeId, one: String, other: String },
     #[error(
         "node {node} has an older copy of its data directory, from before its start number {known}: what it acknowledged \
-         since is not there. It stops, and its log says what to do"
+         since is not there. Its log says what to do"
     )]
     OlderCopy { node: NodeId, known: u64 },
     #[error("node {node} runs on another copy of its data directory than its peer knows: see the log of node {node}")]

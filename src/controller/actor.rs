@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{
     advice::Advice as _,
+    api::{Code, Refused},
     limits,
     replica::{Entry, Noted, Outbox, Outcome, ReplicaLogic, Status},
     runtime::ReplySlot,
@@ -86,9 +87,15 @@ impl ReplicaLogic for ControllerLogic {
     fn lead(&mut self, (): &mut (), machine: &ControllerMachine, _: &Status, request: Request, out: &mut Outbox<Self>) {
         let Request::Execute(command, slot) = request;
         let replica_health = &self.shared.replica_health;
-        let level = |node| if node == self.shared.node { limits::FEATURE_LEVEL } else { replica_health.level_of(node) };
+        let level = |node| {
+            if node == self.shared.node { limits::FEATURE_LEVEL } else { replica_health.level_of(node).unwrap_or(0) }
+        };
         let objection = || machine.objection(&command, |node| replica_health.room_of(node), level);
         match self.came_late(machine, &command).or_else(objection) {
+            // A node that has just started reports its level in a moment.
+            Some(refusal @ Refusal::OlderNode { node, .. }) if replica_health.level_of(node).is_none() => {
+                slot.answer(Err(ExecuteError::Refused(Refused { code: Code::NotReady, ..refused(&refusal) })));
+            }
             Some(refusal) => slot.answer(Err(ExecuteError::Refused(refused(&refusal)))),
             None => {
                 self.note_deletion(machine, &command);

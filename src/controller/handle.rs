@@ -106,7 +106,7 @@ impl Controller {
             return Ok(());
         }
         // The leader cannot be left to check: one of the first release proposes any command.
-        let is_older = |node: &NodeId| *node != self.0.node && self.0.replica_health.level_of(*node) < level;
+        let is_older = |node: &NodeId| *node != self.0.node && self.0.replica_health.level_of(*node) < Some(level);
         if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
             let said =
                 format!("node {node} is of an earlier release, or has not been heard yet: bring all nodes to this one");

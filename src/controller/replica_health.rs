@@ -80,9 +80,9 @@ impl ReplicaHealth {
         self.said().levels.insert(node, level);
     }
 
-    /// Returns a node's feature level; 0 if it has not reported yet.
-    pub fn level_of(&self, node: NodeId) -> u32 {
-        self.said().levels.get(&node).copied().unwrap_or(0)
+    /// Returns a node's feature level, once it has reported one.
+    pub fn level_of(&self, node: NodeId) -> Option<u32> {
+        self.said().levels.get(&node).copied()
     }
 
     /// Records a node's addresses for Kafka clients: one per listener, in the order of its config.

@@ -306,8 +306,6 @@ fn an_actor_gets_a_job_again_when_its_handler_fails() {
 #[test]
 fn a_queue_holds_no_more_than_its_cap_against_retention() {
     TestCluster::builder().seed(57).log_file_bytes(64 << 10).run(|cluster| async move {
-        // Queues are refused until each node has told the controller its release.
-        tokio::time::sleep(Duration::from_secs(5)).await;
         let client = begin(&cluster, 1, "", 0).await;
         let producer = client.producer().build();
         for _ in 0..40 {

@@ -176,11 +176,10 @@ pub mod client;
 #[cfg(feature = "node")]
 pub mod embed;
 
-#[cfg(feature = "node")]
 mod released;
 #[cfg(feature = "node")]
 #[doc(hidden)]
-pub use released::*;
+pub use released::group;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

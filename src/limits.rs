@@ -3,9 +3,12 @@
 //! Limits that depend on each other are held together by the assertions at the end: a build with a contradiction
 //! does not compile.
 
-/// One kibibyte.
+#[doc(hidden)]
+pub use crate::released::limits::*;
+
+/// Bytes in a kibibyte.
 pub const KIB: u32 = 1 << 10;
-/// One mebibyte.
+/// Bytes in a mebibyte.
 pub const MIB: u32 = 1 << 20;
 
 // ---- records and batches
@@ -84,7 +87,7 @@ pub const SESSION_GRACE_MS_MAX: u64 = 30 * 60_000;
 /// Time that a group without members keeps its offsets, in milliseconds: 7 days, as Kafka's users expect.
 pub const GROUP_RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
 /// Groups of one coordinator: each takes about 1 KiB of its checkpoint, and more for its offsets.
-pub const GROUPS_PER_HOME_MAX: u32 = 10_000;
+pub const GROUPS_PER_COORDINATOR_MAX: u32 = 10_000;
 /// Topics that a member subscribes to.
 pub const TOPICS_PER_MEMBER_MAX: u32 = 1_000;
 /// Members of a group: an assignment names each.
@@ -135,9 +138,6 @@ pub const FETCH_WAIT_MS_MAX: u32 = 120_000;
 pub const PARTITIONS_PER_SESSION_MAX: u32 = 10_000;
 /// Connections of a node when nobody says otherwise: about 50 KB each when idle.
 pub const CONNECTIONS_DEFAULT: u32 = 10_000;
-/// [`CONNECTIONS_DEFAULT`] as programs of earlier releases name it.
-#[doc(hidden)]
-pub use CONNECTIONS_DEFAULT as CONNECTIONS_MAX;
 /// Share of all connections, one in this many, that one program (an address with a client's name) can have once half of them are taken: one
 /// that forgets to close its clients locks out nobody else.
 pub const CONNECTIONS_SHARE: u32 = 10;
@@ -232,7 +232,7 @@ pub const SEEDS_MAX: usize = 7;
 /// Raft group of the controller.
 pub const CONTROLLER_GROUP: u64 = 0;
 /// Coordinators of consumer groups: the Raft groups 1 to this.
-pub const HOME_GROUPS: u64 = 16;
+pub const COORDINATORS_MAX: u64 = 16;
 /// First Raft group of a partition.
 pub const PARTITION_GROUP_MIN: u64 = 1_024;
 /// Bits of a producer id that count; above them are 23 bits of the cluster id, so that two clusters never give out the same.
@@ -278,7 +278,7 @@ const _: () = {
     assert!(SUSPICION_MS_DEFAULT <= ELECTION_MS_MAX_DEFAULT, "else the lease has run out long before");
     assert!(ELECTION_MS_MIN_DEFAULT < ELECTION_MS_MAX_DEFAULT);
     assert!(REPLICATION_FACTOR_DEFAULT <= REPLICATION_FACTOR_MAX);
-    assert!(CONTROLLER_GROUP + HOME_GROUPS < PARTITION_GROUP_MIN);
+    assert!(CONTROLLER_GROUP + COORDINATORS_MAX < PARTITION_GROUP_MIN);
     assert!(PRODUCER_COUNTER_BITS + 23 == 63, "producer ids are positive in Kafka's i64");
     assert!(PORT_HTTP - PORT_NATIVE < PORT_STEP);
 };

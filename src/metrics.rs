@@ -73,7 +73,7 @@ pub struct Families {
     pub produce_bytes: Counter,
     /// Produce requests that were refused, by reason. Written by sessions.
     pub produce_refused: Family<Reason, Counter>,
-    /// From admission of a produce request to its answer. Written by sessions.
+    /// Time from admission of a produce request to its answer. Written by sessions.
     pub produce_seconds: Histogram,
     /// Fetches that were answered. Written by sessions.
     pub fetch_requests: Counter,
@@ -137,7 +137,7 @@ pub struct Reason {
 /// A listener, by the address that it is bound to.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OfListener {
-    /// As in the config.
+    /// The bind address, as in the config.
     pub listener: String,
 }
 

@@ -1,6 +1,24 @@
 //! Names that programs of earlier releases use: they lead to today's.
 
+#[cfg(feature = "node")]
 pub use crate::consumer_group as group;
+
+pub(crate) mod limits {
+    pub use crate::limits::{
+        CONNECTIONS_DEFAULT as CONNECTIONS_MAX, COORDINATORS_MAX as HOME_GROUPS,
+        GROUPS_PER_COORDINATOR_MAX as GROUPS_PER_HOME_MAX,
+    };
+}
+
+#[cfg(feature = "node")]
+pub(crate) mod peer {
+    pub use crate::peer::ServiceHandler as Answer;
+}
+
+#[cfg(feature = "node")]
+pub(crate) mod replica {
+    pub use crate::replica::ReplicaIdentity as Identity;
+}
 
 #[cfg(test)]
 mod tests {
@@ -10,6 +28,7 @@ mod tests {
     fn names_of_earlier_releases_mean_what_they_meant() {
         assert!(matches!(Code::from(29), Code::NotHome));
         assert_eq!(limits::CONNECTIONS_MAX, 10_000);
-        let _: Option<crate::group::Groups> = None;
+        assert_eq!((limits::HOME_GROUPS, limits::GROUPS_PER_HOME_MAX), (16, 10_000));
+        let _: Option<(crate::group::Groups, crate::peer::Answer, crate::replica::Identity)> = None;
     }
 }

@@ -381,7 +381,7 @@ fn refusals_of_controller() -> Vec<highwater::controller::machine::Refusal> {
     vec![
         Refusal::NotBootstrapped,
         Refusal::Bootstrapped { cluster_id: 77 },
-        Refusal::BadBootstrap { why: "there are 1 to 16 homes of consumer groups" },
+        Refusal::BadBootstrap { why: "there are 1 to 16 coordinators of consumer groups" },
         Refusal::BadNode { node: NodeId(0) },
         Refusal::UnknownNode { node: NodeId(4) },
         Refusal::TopicExists { name: name() },

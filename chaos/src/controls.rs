@@ -99,7 +99,7 @@ struct Found {
     seconds: f64,
 }
 
-/// One run of a control.
+/// A run of a control.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Run {
     seed: u64,

@@ -215,7 +215,7 @@ fn header<'a>(record: &'a Delivery, name: &str) -> Option<&'a [u8]> {
     record.headers.iter().find(|header| header.name == name)?.value.as_deref()
 }
 
-/// Waits until a queue has nothing left. What the schedule still has is cancelled: its leader's clock may be minutes behind.
+/// Waits until a queue is empty. Records still in the schedule are cancelled: its leader's clock may be minutes behind.
 async fn drained(run: &impl Run, client: &Client, group: &GroupName, topic: TopicName) -> Vec<QueueState> {
     let admin = client.admin();
     loop {

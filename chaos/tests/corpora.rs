@@ -17,7 +17,7 @@ use std::{
 #[global_allocator]
 static ALLOCATED: PeakAlloc = PeakAlloc;
 
-/// All corpora together: they are read by everybody who runs the tests.
+/// Size limit of all corpora together, since every test run reads them.
 const CORPORA_BYTES_MAX: u64 = 768 << 10;
 
 fn folder() -> PathBuf {

@@ -23,7 +23,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// One cluster at a time: together they would be slow enough to fail.
+/// Lock that runs clusters one at a time: together they would be slow enough to fail.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn alone() -> MutexGuard<'static, ()> {

@@ -1,4 +1,4 @@
-//! What the bare replicated log does: durable acks per second, without broker, client or protocol in front of it.
+//! Benchmark of the bare replicated log: durable acks per second, without broker, client or protocol in front of it.
 //!
 //! ```text
 //! cargo run --release -p highwater-raft --example bare -- [--nodes 3] [--groups 1] [--inflight 1,64,1000]
@@ -10,9 +10,9 @@
 //! at most one proposal per group is not yet handed to the log's writer, and all that waits joins the next. A request is
 //! acknowledged in `Committed`: on disk on a majority, and applied.
 //!
-//! One JSON line per load, with the keys that the comparison with other brokers prints. `raw_p50_us` and `raw_p99_us` are
-//! of one write and one `fdatasync` of a frame of that size over a zero-filled file on the same disk, taken right before.
-//! `entries_per_s` and `flushes_per_s` (of the leader's disk) tell how requests were gathered.
+//! A JSON line per load, with the keys that the comparison with other brokers prints. `raw_p50_us` and `raw_p99_us` are
+//! of one write and one `fdatasync` of a frame of that size over a zero-filled file on the same disk, taken right
+//! before. `entries_per_s` and `flushes_per_s` (of the leader's disk) tell how requests were gathered.
 //!
 //! The first process is node 1. The others print `DATA CONTROL` (their addresses), read one line `NODE DATA CONTROL …` of
 //! all, print `open`, and end with their standard input.
@@ -24,13 +24,13 @@ use highwater_raft::{
     BootId, GroupId, NodeId, ReplicaId,
     disk::{Disk, RealDisk},
     env::Env,
-    group::{AppliedAnswer, Committed, Event, Group, Host, HostOptions, MachineState, Owner, Refusal},
+    group::{AppliedAnswer, Committed, Event, Group, HostOptions, MachineState, Owner, RaftHost, Refusal},
     log::{Directory, Options, Stamp},
     machine::{self, Command},
     transport::{
         Peer,
         quic::{self, QuicNetwork},
-        tls::{Identity, dns_name, uri_name},
+        tls::{NodeIdentity, dns_name, uri_name},
     },
 };
 use std::{
@@ -114,12 +114,12 @@ impl Arguments {
 
 // ---- nodes
 
-/// One node: its disk, its network and its host.
+/// A node: its disk, its network and its host.
 struct Node {
     env: Env,
     directory: Directory,
     network: Arc<QuicNetwork>,
-    host: Host,
+    host: RaftHost,
 }
 
 impl Node {
@@ -127,7 +127,7 @@ impl Node {
         let env = Env::real();
         let boot = BootId(env.random_u64());
         let read = |name: String| std::fs::read(folder.join(name));
-        let identity = Identity {
+        let identity = NodeIdentity {
             cluster_name: CLUSTER.into(),
             node: NodeId(node),
             ca_pem: read("ca.pem".into())?,
@@ -138,7 +138,8 @@ impl Node {
         let directory = Directory::open(disk, Options::default(), env.clone()).await?;
         let any = "127.0.0.1:0".parse()?;
         let network = QuicNetwork::start(quic::Options::new(identity, boot, any, any), env.clone()).await?;
-        let host = Host::start(HostOptions::new(NodeId(node), boot), directory.clone(), network.clone(), env.clone())?;
+        let host =
+            RaftHost::start(HostOptions::new(NodeId(node), boot), directory.clone(), network.clone(), env.clone())?;
         Ok(Node { env, directory, network, host })
     }
 
@@ -281,7 +282,7 @@ impl Follower {
     }
 }
 
-/// Also when the measurement fails: none outlives it.
+/// Ends the follower's process, also when the measurement fails.
 impl Drop for Follower {
     fn drop(&mut self) {
         drop(self.stdin.take());
@@ -465,7 +466,7 @@ async fn load(
     Ok(())
 }
 
-/// What a load brought, over all groups; what ends outside of `from..until` is not counted.
+/// Results of a load over all groups; requests that end outside of `from..until` are not counted.
 struct Taken {
     from: Instant,
     until: Instant,
@@ -497,7 +498,7 @@ struct Order {
     done: oneshot::Sender<()>,
 }
 
-/// What the broker's leader of a partition does, without the broker.
+/// A minimal stand-in for the broker's partition leader.
 struct Leader {
     group: Group,
     env: Env,
@@ -593,7 +594,7 @@ impl Leader {
         }
     }
 
-    /// All that waits, in one entry.
+    /// Proposes all waiting requests as one entry.
     fn propose(&mut self) {
         let Some(order) = &self.order else { return };
         if self.on_its_way || self.waiting.is_empty() {

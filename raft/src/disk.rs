@@ -37,7 +37,7 @@ pub trait Disk: Send + Sync + 'static {
 /// Block size in bytes: at least the unit in which disks write.
 pub const BLOCK: u64 = 4096;
 
-/// One open file.
+/// An open file.
 #[allow(clippy::len_without_is_empty, reason = "nobody asks a file whether it is empty")]
 pub trait File: Send + Sync + 'static {
     /// Writes `parts` consecutively at `position`; durable only after `sync`.

@@ -33,6 +33,7 @@ pub mod machine;
 pub mod observe;
 mod openraft;
 mod payload;
+mod released;
 pub mod sabotage;
 #[cfg(feature = "testing")]
 pub mod testing;

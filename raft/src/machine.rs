@@ -24,7 +24,7 @@ pub struct At {
     pub stamp_ms: u64,
 }
 
-/// One command of an entry. `kind` is the machine's own numbering.
+/// A command of an entry. `kind` is the machine's own numbering.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
     /// The command's type.

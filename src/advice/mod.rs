@@ -1,7 +1,7 @@
-//! Advice on errors: for the program that got one ([`Reaction`]) and for the person who reads it.
+//! Advice on errors, for the person who reads them.
 //!
 //! Every public error enum of the workspace implements [`Advice`] by a `match` that names each variant, so that a new
-//! variant does not compile before somebody has thought about both. Those of `highwater-raft`,
+//! variant does not compile without its advice. Those of `highwater-raft`,
 //! which stands below the trait, do so in `raft.rs`.
 
 #[cfg(feature = "node")]
@@ -9,7 +9,8 @@ mod raft;
 
 use crate::types::{NAME_BYTES_MAX, NameError};
 
-/// A program's next step after an error. Clients decide on nothing else, so that a new error needs no new client.
+/// A program's next step after an error.
+#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reaction {
     /// The same request may succeed later, at the same node.
@@ -35,20 +36,15 @@ impl Reaction {
 /// Implemented by every error: `Display` says what happened, with facts; this says what to do.
 pub trait Advice {
     /// Returns the next step for the program that got the error.
-    fn reaction(&self) -> Reaction;
+    #[doc(hidden)]
+    fn reaction(&self) -> Reaction {
+        Reaction::Reject
+    }
     /// Returns the next step for a human reader: one sentence that begins with a verb and has no full stop.
     fn advice(&self) -> String;
 }
 
 impl Advice for NameError {
-    fn reaction(&self) -> Reaction {
-        match self {
-            Self::Empty { .. } | Self::TooLong { .. } | Self::Character { .. } | Self::Reserved { .. } => {
-                Reaction::Reject
-            }
-        }
-    }
-
     fn advice(&self) -> String {
         match self {
             Self::Empty { what } => format!("give the {what} a name"),

@@ -30,9 +30,7 @@ fn ask_another() -> String {
 
 impl Advice for log::OpenError {
     fn reaction(&self) -> Reaction {
-        match self {
-            Self::Io(_) | Self::Damaged { .. } | Self::Version { .. } => Reaction::Stop,
-        }
+        Reaction::Stop
     }
 
     fn advice(&self) -> String {
@@ -168,9 +166,7 @@ impl Advice for group::TransferError {
 
 impl Advice for group::RequestError {
     fn reaction(&self) -> Reaction {
-        match self {
-            Self::Unreachable { .. } | Self::TimedOut { .. } | Self::Lost { .. } => SOON,
-        }
+        SOON
     }
 
     fn advice(&self) -> String {
@@ -236,18 +232,6 @@ impl Advice for transport::rpc::CallError {
 }
 
 impl Advice for transport::tls::NotTrusted {
-    fn reaction(&self) -> Reaction {
-        match self {
-            Self::OtherCa { .. }
-            | Self::Expired { .. }
-            | Self::NotYetValid { .. }
-            | Self::OtherCluster { .. }
-            | Self::OtherNode { .. }
-            | Self::NoNode
-            | Self::Other { .. } => Reaction::Reject,
-        }
-    }
-
     fn advice(&self) -> String {
         match self {
             Self::OtherCa { .. } => {
@@ -269,9 +253,7 @@ impl Advice for transport::tls::NotTrusted {
 
 impl Advice for transport::tls::IdentityError {
     fn reaction(&self) -> Reaction {
-        match self {
-            Self::ClusterName { .. } | Self::Pem { .. } | Self::Key(_) | Self::Own(_) | Self::Tls(_) => Reaction::Stop,
-        }
+        Reaction::Stop
     }
 
     fn advice(&self) -> String {

@@ -64,7 +64,7 @@ pub struct Fetch {
     pub partitions: Vec<FetchPartition>,
 }
 
-/// One partition of a [`Fetch`] or [`Subscribe`].
+/// A partition of a [`Fetch`] or [`Subscribe`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchPartition {
     /// Id of the topic.
@@ -140,7 +140,7 @@ pub struct OffsetQuery {
 /// Answer to [`ListOffsets`], in the order of its partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListedOffsets {
-    /// One answer for each partition.
+    /// An answer for each partition.
     #[serde(rename = "p", default)]
     pub partitions: Vec<OffsetAnswer>,
 }

@@ -34,12 +34,12 @@ pub struct Acquire {
 /// others beside them.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Acquired {
-    /// Partitions with something to say: records, a refusal, or that there are some.
+    /// Partitions that have records, a refusal, or a notice that records are available.
     #[serde(rename = "p", default)]
     pub partitions: Vec<AcquiredPartition>,
 }
 
-/// One partition of an [`Acquired`].
+/// A partition of an [`Acquired`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AcquiredPartition {
     /// The topic's id.
@@ -48,10 +48,10 @@ pub struct AcquiredPartition {
     /// The partition's number.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Instead of records.
+    /// Refusal, in place of records.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
-    /// How long the worker may be silent about them before they go to others, milliseconds.
+    /// Length of the leases, in milliseconds: without a renewal or verdict the records then go to other workers.
     #[serde(rename = "w", default)]
     pub lease_ms: u64,
     /// The records.
@@ -74,23 +74,23 @@ pub struct Lease {
     /// The lease's id. In a request, 0 means all leases that this connection holds on these records.
     #[serde(rename = "i", default)]
     pub lease: u64,
-    /// How often they were given, this time included.
+    /// Number of deliveries of these records, this one included.
     #[serde(rename = "a", default)]
     pub attempt: u32,
 }
 
-/// Says what became of records.
+/// Reports a worker's verdicts on leased records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settle {
     /// The group that owns the queue.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// By partition.
+    /// Verdicts by partition.
     #[serde(rename = "p", default)]
     pub partitions: Vec<SettlePartition>,
 }
 
-/// One partition of a [`Settle`].
+/// A partition of a [`Settle`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettlePartition {
     /// The topic's id.
@@ -99,7 +99,7 @@ pub struct SettlePartition {
     /// The partition's number.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Records, each with what became of them.
+    /// Leases, each with its verdict.
     #[serde(rename = "s", default)]
     pub settled: Vec<(Lease, Verdict)>,
 }
@@ -107,27 +107,27 @@ pub struct SettlePartition {
 /// A worker's verdict on a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It is done.
+    /// The record was processed.
     #[serde(rename = "a")]
     Accept,
-    /// It failed, and is to be given again.
+    /// The attempt failed, and the record is to be delivered again.
     #[serde(rename = "r")]
     Release {
-        /// After so many milliseconds; absent: after the queue's own pause.
+        /// Delay of the next delivery, in milliseconds; absent: the queue's back-off.
         #[serde(rename = "d", default)]
         delay_ms: Option<u64>,
-        /// Why.
+        /// Reason for the failure.
         #[serde(rename = "r", default)]
         reason: String,
     },
-    /// It can never succeed: to the dead letters.
+    /// The record can never succeed, and goes to the dead letters.
     #[serde(rename = "x")]
     Reject {
-        /// Why.
+        /// Reason for the rejection.
         #[serde(rename = "r", default)]
         reason: String,
     },
-    /// Nobody has worked on it: it goes to another worker as if it had not been given.
+    /// The record was not worked on: it goes to another worker, and the attempt does not count.
     #[serde(rename = "b")]
     Return,
     /// Its time to live is over.
@@ -136,7 +136,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// With as much of the reason as queues keep.
+    /// Cuts the reason to the length that queues keep.
     pub fn brief(mut self) -> Self {
         if let Self::Release { reason, .. } | Self::Reject { reason } = &mut self {
             let mut end = reason.len().min(limits::QUEUE_REASON_BYTES_MAX);
@@ -149,13 +149,13 @@ impl Verdict {
     }
 }
 
-/// How a record stands after what was said of it.
+/// Result of a verdict or renewal for one lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Standing {
-    /// As said.
+    /// The verdict or renewal took effect.
     #[serde(rename = "d")]
     Done,
-    /// It was settled before: what is said twice counts once.
+    /// The record was settled before: a repeated verdict counts once.
     #[serde(rename = "b")]
     Before,
     /// The lease is over: another worker has the record, or will have it.
@@ -167,34 +167,34 @@ pub enum Standing {
 /// Answer to [`Settle`] and [`Renew`], in their order.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Settled {
-    /// By partition.
+    /// Results by partition.
     #[serde(rename = "p", default)]
     pub partitions: Vec<SettledPartition>,
 }
 
-/// One partition of a [`Settled`].
+/// A partition of a [`Settled`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SettledPartition {
-    /// Nothing was done.
+    /// Refusal of all entries for this partition.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
-    /// Of each entry.
+    /// Result of each entry, in the order of the request.
     #[serde(rename = "s", default)]
     pub standing: Vec<Standing>,
 }
 
-/// A worker is still at these records: their leases begin anew.
+/// Renews the leases on records that a worker is still processing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renew {
     /// The group that owns the queue.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// By partition.
+    /// Leases by partition.
     #[serde(rename = "p", default)]
     pub partitions: Vec<RenewPartition>,
 }
 
-/// One partition of a [`Renew`].
+/// A partition of a [`Renew`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewPartition {
     /// The topic's id.
@@ -240,7 +240,7 @@ pub struct PurgeQueue {
     /// Records, each `first .. end`.
     #[serde(rename = "r", default)]
     pub records: Vec<(u64, u64)>,
-    /// Only those that are not given up yet.
+    /// Whether to spare records that the queue has given up already.
     #[serde(rename = "c", default)]
     pub cancel: bool,
 }
@@ -261,10 +261,10 @@ pub struct QueueDescription {
     pub partitions: Vec<QueuePartition>,
 }
 
-/// One partition of a [`QueueDescription`].
+/// A partition of a [`QueueDescription`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QueuePartition {
-    /// Instead of all else.
+    /// Refusal, in place of all other fields.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
     /// The oldest record that is not settled, or the next one to come.
@@ -276,16 +276,16 @@ pub struct QueuePartition {
     /// Records that are not settled.
     #[serde(rename = "u", default)]
     pub unsettled: u64,
-    /// Of them: with workers.
+    /// Unsettled records that workers hold.
     #[serde(rename = "l", default)]
     pub leased: u64,
-    /// Of them: failed, and given again.
+    /// Unsettled records that failed and will be delivered again.
     #[serde(rename = "w", default)]
     pub failed: u64,
-    /// Of them: given up, and not in the dead-letter topic yet.
+    /// Unsettled records that were given up and are not in the dead-letter topic yet.
     #[serde(rename = "y", default)]
     pub dying: u64,
-    /// Most failures of one of them.
+    /// Highest number of failures of an unsettled record.
     #[serde(rename = "a", default)]
     pub attempts: u32,
     /// Settled so far: accepted by a worker.
@@ -331,22 +331,22 @@ pub struct Blocked {
 /// The state and history of one record in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordState {
-    /// Where it is in its life.
+    /// The record's stage.
     #[serde(rename = "s", default)]
     pub stage: Stage,
     /// Attempts that failed.
     #[serde(rename = "a", default)]
     pub attempts: u32,
-    /// When the first one did, milliseconds since 1970.
+    /// Time of the first failure, in milliseconds since 1970.
     #[serde(rename = "f", default)]
     pub first_ms: u64,
-    /// When the last one did.
+    /// Time of the last failure, in milliseconds since 1970.
     #[serde(rename = "l", default)]
     pub last_ms: u64,
     /// The reason for the last failure.
     #[serde(rename = "r", default)]
     pub reason: String,
-    /// It is given again from then on.
+    /// Earliest time of the next delivery.
     #[serde(rename = "n", default)]
     pub not_before_ms: u64,
     /// Offset of the record of its key that it waits for.
@@ -354,25 +354,25 @@ pub struct RecordState {
     pub behind: Option<u64>,
 }
 
-/// Where a record is in its life in a queue.
+/// Stage of a record in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Stage {
-    /// It is not there yet.
+    /// The record has not been produced yet.
     #[serde(rename = "n")]
     Unborn,
-    /// It waits for its first worker.
+    /// The record waits for its first worker.
     #[serde(rename = "f")]
     Fresh,
     /// A worker has it.
     #[serde(rename = "l")]
     Leased,
-    /// It failed, and is given again.
+    /// The record failed, and will be delivered again.
     #[serde(rename = "w")]
     Failed,
-    /// It was given up, and is on its way to the dead letters.
+    /// The record was given up, and is on its way to the dead letters.
     #[serde(rename = "y")]
     Dying,
-    /// It left the queue: done, dead or removed.
+    /// The record left the queue: done, dead or removed.
     #[default]
     #[serde(rename = "s", other)]
     Settled,

@@ -12,10 +12,7 @@ mod rights;
 
 pub use rights::{Caller, allow, is_administrative};
 
-use crate::{
-    advice::{Advice, Reaction},
-    config::Listener,
-};
+use crate::{advice::Advice, config::Listener};
 use std::net::SocketAddr;
 
 /// A listener's admission policy.
@@ -39,12 +36,6 @@ pub enum AdmissionError {
 }
 
 impl Advice for AdmissionError {
-    fn reaction(&self) -> Reaction {
-        match self {
-            Self::OpenToNetwork { .. } => Reaction::Reject,
-        }
-    }
-
     fn advice(&self) -> String {
         match self {
             Self::OpenToNetwork { bind } => format!(

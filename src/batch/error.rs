@@ -97,13 +97,9 @@ pub enum BatchError {
 impl Advice for BatchError {
     fn reaction(&self) -> Reaction {
         match self {
-            Self::Truncated { .. } | Self::Trailing { .. } | Self::Length { .. } | Self::TooLarge { .. } => {
-                Reaction::Reject
-            }
-            Self::Magic { .. } | Self::Count { .. } | Self::Records { .. } | Self::Codec { .. } => Reaction::Reject,
-            Self::Attributes { .. } | Self::Producer { .. } => Reaction::Reject,
             // Damaged in flight or in the sender's memory: sent again it may be whole.
             Self::Checksum { .. } => Reaction::Retry { after_ms: 0 },
+            _ => Reaction::Reject,
         }
     }
 
@@ -169,14 +165,6 @@ pub enum RecordsError {
 }
 
 impl Advice for RecordsError {
-    fn reaction(&self) -> Reaction {
-        match self {
-            Self::Compressed { .. } | Self::TooLarge { .. } | Self::Malformed { .. } | Self::Trailing { .. } => {
-                Reaction::Reject
-            }
-        }
-    }
-
     fn advice(&self) -> String {
         match self {
             Self::Compressed { .. } | Self::Malformed { .. } | Self::Trailing { .. } => {
@@ -223,14 +211,6 @@ pub enum BuildError {
 }
 
 impl Advice for BuildError {
-    fn reaction(&self) -> Reaction {
-        match self {
-            Self::Empty | Self::TooLarge { .. } | Self::RecordsTooLarge { .. } | Self::Headers { .. } => {
-                Reaction::Reject
-            }
-        }
-    }
-
     fn advice(&self) -> String {
         match self {
             Self::Empty => "add a record first".into(),

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 /// Most rounds of learning keys or passing expired records, before a request looks at other partitions.
 const ROUNDS_MAX: usize = 32;
 
-/// A connection's part in work queues: what it was given and has said nothing of goes to others when it ends. Clones share.
+/// Owner of a connection's leases. Its unsettled records go to other workers when the connection ends. Clones share.
 #[derive(Clone)]
 pub struct Leaseholder(Arc<Holds>);
 
@@ -55,7 +55,7 @@ impl Drop for Holds {
     }
 }
 
-/// One queue in one partition that is led here.
+/// A queue in one partition that is led here.
 #[derive(Clone)]
 struct Queue {
     id: u64,
@@ -74,7 +74,7 @@ pub struct Acquired {
 }
 
 impl Broker {
-    /// For a connection that begins.
+    /// Creates the owner of a new connection's leases.
     pub fn leaseholder(&self) -> Leaseholder {
         let owner = self.tokens.fetch_add(1, Relaxed) + 1;
         Leaseholder(Arc::new(Holds { owner, partitions: Mutex::default() }))
@@ -140,20 +140,21 @@ impl Broker {
         }
     }
 
-    /// Waits until one of the queues has something, and gives all that were heard by then.
+    /// Waits for a notification from one of the queues, and returns all that have arrived by then.
     async fn heard(
         &self,
         holder: &Leaseholder,
         queues: &[Queue],
         deadline: Instant,
     ) -> Vec<(usize, Result<bool, Unavailable>)> {
-        let rings = queues.iter().enumerate().map(|(n, queue)| {
-            let mut ring = queue.handle.ring(queue.id, holder.0.owner, self.tokens.fetch_add(1, Relaxed) + 1, deadline);
-            async move { (n, ring.heard().await) }
+        let watches = queues.iter().enumerate().map(|(n, queue)| {
+            let mut watch =
+                queue.handle.watch(queue.id, holder.0.owner, self.tokens.fetch_add(1, Relaxed) + 1, deadline);
+            async move { (n, watch.notified().await) }
         });
-        let mut rings: FuturesUnordered<_> = rings.collect();
-        let mut heard: Vec<_> = rings.next().await.into_iter().collect();
-        while let Some(Some(another)) = rings.next().now_or_never() {
+        let mut watches: FuturesUnordered<_> = watches.collect();
+        let mut heard: Vec<_> = watches.next().await.into_iter().collect();
+        while let Some(Some(another)) = watches.next().now_or_never() {
             heard.push(another);
         }
         heard
@@ -292,7 +293,7 @@ impl Broker {
         async move { Ok(api::Settled { partitions: told?.await }) }
     }
 
-    /// Lets leases begin anew.
+    /// Renews leases.
     pub async fn renew(self, holder: Leaseholder, renew: api::Renew) -> Result<api::Settled, Refused> {
         check_count(renew.partitions.len())?;
         check_leases(renew.partitions.iter().flat_map(|it| &it.leases))?;
@@ -374,7 +375,7 @@ fn check_count(partitions: usize) -> Result<(), Refused> {
     if partitions > most { Err(Refused::new(Code::BadRequest, said())) } else { Ok(()) }
 }
 
-/// Ranges are the client's word.
+/// Validates the offset ranges of leases that a client sent.
 fn check_leases<'a>(leases: impl Iterator<Item = &'a Lease>) -> Result<(), Refused> {
     let (mut records, most) = (0_u64, limits::QUEUE_SETTLED_MAX as u64);
     for Lease { first, end, lease, .. } in leases {

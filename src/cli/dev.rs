@@ -481,7 +481,7 @@ mod tests {
         assert!(refused(&args).contains("remove the data"));
     }
 
-    /// As on a full disk, or without file descriptors.
+    /// A restart can fail on a full disk, or without file descriptors.
     #[tokio::test(start_paused = true)]
     async fn a_node_that_cannot_be_started_again_takes_no_other_along() {
         let folder = tempfile::tempdir().unwrap();

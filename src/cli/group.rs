@@ -132,7 +132,7 @@ impl Row for LagRow {
     }
 }
 
-/// One partition of a work queue.
+/// A partition of a work queue.
 #[derive(Serialize)]
 struct QueueRow {
     topic: String,

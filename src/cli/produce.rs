@@ -245,7 +245,7 @@ struct Sent<'a> {
     topic: &'a TopicName,
     acknowledged: u64,
     failed: u64,
-    /// Not waited for: they may be in the log.
+    /// Records whose acknowledgement was not awaited: they may be in the log.
     unknown: usize,
     /// Lines in which the separator was not found.
     without_key: u64,

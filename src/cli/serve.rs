@@ -108,7 +108,7 @@ fn lifeline() -> anyhow::Result<pipe::Receiver> {
     pipe::Receiver::from_owned_fd(stdin).context("with --supervised, stdin has to be a pipe")
 }
 
-/// Resolves when nobody holds the other end any more.
+/// Resolves when the writing end of the pipe is closed.
 async fn cut(lifeline: Option<pipe::Receiver>) {
     let Some(mut lifeline) = lifeline else { return std::future::pending().await };
     while matches!(lifeline.read(&mut [0; 64]).await, Ok(1..)) {}

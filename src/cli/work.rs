@@ -97,13 +97,13 @@ impl Tally {
 
 /// How a command ended.
 enum Ended {
-    /// With the last line that it wrote to stderr.
+    /// The command exited, with this status and last line on stderr.
     Exited(ExitStatus, String),
     /// The record belongs to another worker by now.
     Lost,
     /// The user ended it.
     Interrupted,
-    /// It could not start with this record.
+    /// The record is too large to start the command with.
     TooLarge,
 }
 

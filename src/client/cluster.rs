@@ -78,7 +78,7 @@ pub(super) struct Route {
 /// Ban on a leader that refused: no request goes to it, or to one of an earlier epoch, until the time is up.
 #[derive(Clone, Copy)]
 struct Fence {
-    around: Route,
+    banned: Route,
     until: Instant,
     /// Duration of this ban, and whether an earlier one of the same leader came before it.
     lasts: Duration,
@@ -103,14 +103,14 @@ impl Known {
 
     /// Ban that applies to this leader, be it over or not.
     fn fence(&self, route: Route) -> Option<Fence> {
-        self.fence.filter(|fence| route == fence.around || route.epoch < fence.around.epoch)
+        self.fence.filter(|fence| route == fence.banned || route.epoch < fence.banned.epoch)
     }
 
     /// Bans a leader that refused a request: for longer each time, and longest when it shuts down.
     fn refuse(&mut self, by: Route, code: Code) {
         let now = clock::now();
         let before = self.fence(by);
-        if before.is_some_and(|fence| now < fence.until || by.epoch < fence.around.epoch) {
+        if before.is_some_and(|fence| now < fence.until || by.epoch < fence.banned.epoch) {
             // The refusal answers a request that was under way before the ban.
             return;
         }
@@ -121,7 +121,7 @@ impl Known {
             Some(fence) => (fence.lasts * 2).min(FENCE_MAX),
             None => FENCE_MIN,
         };
-        self.fence = Some(Fence { around: by, until: now + lasts, lasts, again: before.is_some() });
+        self.fence = Some(Fence { banned: by, until: now + lasts, lasts, again: before.is_some() });
     }
 
     /// Whether the known leader is tried again after it refused.

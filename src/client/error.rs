@@ -408,12 +408,7 @@ impl Advice for ConsumeError {
             Self::Lookup(error) => error.reaction(),
             Self::Request(error) => error.reaction(),
             Self::Refused { refused, .. } | Self::Group { refused, .. } => refusal_reaction(refused.code),
-            Self::UnknownPartition { .. }
-            | Self::OutOfRange { .. }
-            | Self::Damaged { .. }
-            | Self::NotAssigned { .. }
-            | Self::NoGroup
-            | Self::Closed => Reaction::Reject,
+            _ => Reaction::Reject,
         }
     }
 

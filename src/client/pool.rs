@@ -37,7 +37,7 @@ const PROTOCOL_MAX: u16 = 2;
 /// Idle links kept per connection.
 const IDLE_LINKS_MAX: usize = 8;
 /// Pipelines per connection: partitions are spread over them, so that a slow one holds up few others.
-const LANES: usize = 16;
+const PIPELINES: usize = 16;
 /// Shortest and longest pause after a failed attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -356,7 +356,7 @@ impl Live {
     /// Pipeline for produce requests, chosen by `key`. `patience` is the time that the node has for an answer.
     pub(super) fn pipeline(self: &Arc<Self>, key: usize, patience: Duration) -> Pipeline {
         let mut pipelines = lock(&self.pipelines);
-        if let Some(pipeline) = pipelines.get(&(key % LANES)).filter(|pipeline| !pipeline.is_closed()) {
+        if let Some(pipeline) = pipelines.get(&(key % PIPELINES)).filter(|pipeline| !pipeline.is_closed()) {
             return pipeline.clone();
         }
         let live = Arc::downgrade(self);
@@ -367,7 +367,7 @@ impl Live {
         };
         let (pipeline, driver) = Pipeline::new(self.connection.clone(), patience, self.unanswered.clone(), ended);
         self.host.spawn(Box::pin(driver));
-        pipelines.insert(key % LANES, pipeline.clone());
+        pipelines.insert(key % PIPELINES, pipeline.clone());
         pipeline
     }
 }

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-/// Before a leader is asked again.
+/// Pause before a leader is asked again.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// A work queue to be made: a group whose workers are given the records of these topics one by one.
@@ -24,18 +24,19 @@ pub struct NewQueue {
 }
 
 impl NewQueue {
-    /// With the defaults: five attempts, a lease of 30 s, a pause of 1 s that doubles, from the first record on.
+    /// Describes a queue with the defaults: five attempts, a lease of 30 s, a pause of 1 s that doubles, from the first
+    /// record on.
     pub fn new(group: GroupName, topics: impl IntoIterator<Item = TopicName>) -> Self {
         Self { group, topics: topics.into_iter().collect(), spec: QueueSpec::default() }
     }
 
-    /// So many attempts before a record is dead.
+    /// Sets the number of attempts after which a record is dead.
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.spec.attempts_max = attempts;
         self
     }
 
-    /// A worker may keep a record for so long without a word.
+    /// Sets how long a worker may keep a record without renewing its lease.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.spec.lease_ms = ms(lease);
         self
@@ -47,7 +48,7 @@ impl NewQueue {
         self
     }
 
-    /// Records that nobody was done with for so long after they came expire.
+    /// Sets the age at which an unsettled record expires.
     pub fn ttl(mut self, time: Duration) -> Self {
         self.spec.ttl_ms = Some(ms(time));
         self
@@ -59,7 +60,7 @@ impl NewQueue {
         self
     }
 
-    /// Where it begins: the first record, the next one to come, or an offset.
+    /// Sets where the queue begins: the first record, the next one to come, or an offset.
     pub fn start(mut self, start: Position) -> Self {
         self.spec.start = start;
         self
@@ -81,14 +82,14 @@ fn ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// One partition of a work queue.
+/// A partition of a work queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueState {
     /// The topic.
     pub topic: TopicName,
     /// Its partition.
     pub partition: u32,
-    /// How it stands there.
+    /// State of the queue in this partition.
     pub state: QueuePartition,
 }
 

@@ -54,8 +54,8 @@ fn cluster(config: &Config, report: &mut Report<'_>) {
         );
         report.about("cluster.seeds", &said);
     }
-    if !(1..=limits::HOME_GROUPS).contains(&cluster.home_groups) {
-        report.about("cluster.home_groups", &format!("home_groups is between 1 and {}", limits::HOME_GROUPS));
+    if !(1..=limits::COORDINATORS_MAX).contains(&cluster.home_groups) {
+        report.about("cluster.home_groups", &format!("home_groups is between 1 and {}", limits::COORDINATORS_MAX));
     }
     let mut ids = BTreeMap::new();
     let mut addresses: BTreeMap<&Address, usize> = BTreeMap::new();

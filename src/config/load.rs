@@ -1,7 +1,7 @@
 //! Reads a [`Config`] from text, and reports every problem with its line.
 
 use super::{Config, Listener, ListenerKind, Listeners, Seed, check};
-use crate::advice::{Advice, Reaction};
+use crate::advice::Advice;
 use serde::de::IntoDeserializer;
 use std::{collections::BTreeMap, fmt, ops::Range, path::Path};
 use toml::{Spanned, de::DeTable, de::DeValue};
@@ -42,10 +42,6 @@ impl fmt::Display for Problems {
 impl std::error::Error for Problems {}
 
 impl Advice for Problems {
-    fn reaction(&self) -> Reaction {
-        Reaction::Reject
-    }
-
     fn advice(&self) -> String {
         "correct these lines (config/highwater.toml explains every key)".into()
     }

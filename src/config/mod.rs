@@ -33,7 +33,7 @@ use std::{
     path::PathBuf,
 };
 
-/// Configuration of a node.
+/// Configuration of a node. Its sections gain fields in later releases: build them with `..Default::default()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Config {
@@ -115,7 +115,7 @@ pub struct Node {
 #[serde(transparent)]
 pub struct Listeners(pub Vec<Listener>);
 
-/// `[[listener]]`: an address at which clients reach the node.
+/// `[[listener]]`: an address at which clients reach the node. It gains fields in later releases: begin with [`Listener::new`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
     /// Protocol of the listener.
@@ -295,7 +295,7 @@ impl Default for Cluster {
             peer: loopback(limits::PORT_PEER).into(),
             control: loopback(limits::PORT_CONTROL).into(),
         };
-        Self { name: "highwater".into(), seeds: vec![seed], home_groups: limits::HOME_GROUPS }
+        Self { name: "highwater".into(), seeds: vec![seed], home_groups: limits::COORDINATORS_MAX }
     }
 }
 

@@ -175,7 +175,7 @@ impl Term {
 }
 
 pub(super) struct CoordinatorLogic {
-    around: Arc<dyn ClusterView>,
+    view: Arc<dyn ClusterView>,
     /// Heartbeats whose proposal is decided, to be answered or parked in this turn.
     arrived: Vec<Beat>,
     /// The time to retry a proposal about topics that appears to have failed.
@@ -210,10 +210,10 @@ impl Drop for Census {
 }
 
 impl CoordinatorLogic {
-    pub(super) fn new(around: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
+    pub(super) fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
         let census = Census { metrics, groups: 0, members: 0 };
         Self {
-            around,
+            view,
             arrived: Vec::new(),
             topics_again: None,
             rosters_decided: Vec::new(),
@@ -252,10 +252,10 @@ impl CoordinatorLogic {
     /// first topic for an old one, and its groups would skip its records.
     fn propose_topics(&self, term: &mut Term, machine: &CoordinatorMachine, out: &mut Outbox<Self>) {
         let known = machine.topics_version().max(term.topics_proposed);
-        if self.around.version() <= known {
+        if self.view.version() <= known {
             return;
         }
-        let (version, now) = self.around.topics();
+        let (version, now) = self.view.topics();
         let set: Vec<_> = now
             .iter()
             .filter(|(id, facts)| machine.topics().get(id) != Some(facts))
@@ -393,7 +393,7 @@ impl CoordinatorLogic {
         classic.restore(machine, now);
         classic.tick(now);
         self.rosters_decided.drain(..).for_each(|(group, again)| classic.roster_decided(group, again));
-        for store in classic.rosters_to_store(machine, self.around.feature_level(), now) {
+        for store in classic.rosters_to_store(machine, self.view.feature_level(), now) {
             let slot = Slot::Roster(store.group.clone());
             out.propose(Command::StoreRoster(store).encode(), slot);
         }

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     api::{self, Code, Refused},
     metrics::Metrics,
-    replica::{self, ActorAddress, Identity, Leaders, ReplicaHandle},
+    replica::{self, ActorAddress, Leaders, ReplicaHandle, ReplicaIdentity},
     runtime::{Env, Lost, ReplySlot},
     types::{GroupName, NodeId, TopicId, TopicPartition},
 };
@@ -59,7 +59,7 @@ pub struct Listed {
 }
 
 struct Shared {
-    around: Arc<dyn ClusterView>,
+    view: Arc<dyn ClusterView>,
     metrics: Metrics,
     retention_ms: OnceLock<Option<u64>>,
     coordinators: ArcSwap<BTreeMap<GroupId, ActorAddress<Request>>>,
@@ -119,8 +119,8 @@ impl<T: std::fmt::Debug + Send + 'static> AnswerSlot<T> {
 
 impl Groups {
     /// Creates a handle that hosts no coordinator yet.
-    pub fn new(around: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
-        Self(Arc::new(Shared { around, metrics, retention_ms: OnceLock::new(), coordinators: ArcSwap::default() }))
+    pub fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
+        Self(Arc::new(Shared { view, metrics, retention_ms: OnceLock::new(), coordinators: ArcSwap::default() }))
     }
 
     /// Sets how long unused groups without members are kept, in milliseconds; `None`, the default, is for ever.
@@ -140,7 +140,7 @@ impl Groups {
     }
 
     /// Starts this node's replica of a coordinator on the current arbiter.
-    pub(crate) fn host(&self, env: &Env, identity: Identity) -> ReplicaHandle {
+    pub(crate) fn host(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
         let address = ActorAddress::default();
         let group = identity.group;
         self.0.coordinators.rcu(|coordinators| {
@@ -151,10 +151,10 @@ impl Groups {
         let replica_handle = replica::start(
             env,
             address.clone(),
-            CoordinatorLogic::new(self.0.around.clone(), self.0.metrics.clone()),
+            CoordinatorLogic::new(self.0.view.clone(), self.0.metrics.clone()),
             identity,
         );
-        let mut changed = self.0.around.changed();
+        let mut changed = self.0.view.changed();
         let coordinator = Arc::downgrade(&self.0);
         env.spawn_local(async move {
             while changed.changed().await.is_ok()
@@ -177,8 +177,8 @@ impl Groups {
 
     /// Returns a group's coordinator: the Raft group, and its current leader as far as this node knows.
     pub fn coordinator_of(&self, group: &GroupName) -> (GroupId, Option<NodeId>) {
-        let coordinator = GroupId(1 + machine::coordinator_of(group, self.0.around.coordinators()));
-        (coordinator, self.0.around.leaders().of(coordinator).and_then(|leader| leader.node))
+        let coordinator = GroupId(1 + machine::coordinator_of(group, self.0.view.coordinators()));
+        (coordinator, self.0.view.leaders().of(coordinator).and_then(|leader| leader.node))
     }
 
     async fn ask<T: Send + 'static>(
@@ -189,7 +189,7 @@ impl Groups {
     ) -> Result<T, Refused> {
         let (coordinator, leader) = self.coordinator_of(group);
         let elsewhere = || Refused {
-            leader: leader.filter(|node| *node != self.0.around.node()),
+            leader: leader.filter(|node| *node != self.0.view.node()),
             ..Refused::new(
                 Code::NotCoordinator,
                 format!("this node is not the coordinator of group {group} now; find it again"),
@@ -359,7 +359,7 @@ impl Groups {
             match answer {
                 Some(some) => groups.extend(some),
                 None => elsewhere
-                    .push((*coordinator, self.0.around.leaders().of(*coordinator).and_then(|leader| leader.node))),
+                    .push((*coordinator, self.0.view.leaders().of(*coordinator).and_then(|leader| leader.node))),
             }
         }
         groups.sort_by(|a, b| a.group.cmp(&b.group));

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     api::{Code, Refused},
     clock, limits,
-    replica::{self, ActorAddress, Identity, Leader, Leaders, ReplicaHandle},
+    replica::{self, ActorAddress, Leader, Leaders, ReplicaHandle, ReplicaIdentity},
     runtime::{Env, PeerClient, ReplySlot, Service},
     types::{NodeId, ProducerId, TopicId, TopicPartition, decode},
 };
@@ -81,7 +81,7 @@ impl Controller {
     }
 
     /// Starts this node's replica on the current arbiter.
-    pub(crate) fn host(&self, env: &Env, identity: Identity) -> ReplicaHandle {
+    pub(crate) fn host(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
         replica::start(env, self.0.address.clone(), ControllerLogic::new(self.0.clone()), identity)
     }
 

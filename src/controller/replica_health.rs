@@ -13,7 +13,7 @@ use std::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ReplicaTrouble {
-    /// It failed again soon after it had been opened anew: it stays out for a while.
+    /// The replica failed again soon after it was reopened, and stays closed for a while.
     Failed = 1,
     /// A damaged segment is being fetched from a peer.
     Mending = 2,

@@ -45,7 +45,7 @@ impl Admin {
     /// Listens until `until` resolves. Must be called within a tokio runtime.
     pub async fn listen(
         listener: &Listener,
-        facts: Arc<dyn Health>,
+        node: Arc<dyn Health>,
         env: &Env,
         until: impl Future<Output = ()> + Send + 'static,
     ) -> Result<Self, ListenError> {
@@ -55,7 +55,7 @@ impl Admin {
         let refused = |error: std::io::Error| ListenError::Bind { bind: listener.bind, why: error.to_string() };
         let socket = TcpListener::bind(listener.bind).await.map_err(refused)?;
         let address = socket.local_addr().map_err(refused)?;
-        let serving = axum::serve(Incoming::new(socket), routes(facts)).with_graceful_shutdown(until);
+        let serving = axum::serve(Incoming::new(socket), routes(node)).with_graceful_shutdown(until);
         env.spawn(vital(env.clone(), "the HTTP listener", async move {
             if let Err(error) = serving.await {
                 tracing::warn!(%error, "the HTTP listener ended");
@@ -83,19 +83,19 @@ type Page = (&'static str, MethodRouter<Arc<dyn Health>>);
 fn pages() -> Vec<Page> {
     vec![
         ("/", get(async || Html(INDEX))),
-        ("/health", get(|State(facts): State<Arc<dyn Health>>| async move { overall(&*facts) })),
-        ("/health/live", get(|State(facts): State<Arc<dyn Health>>| async move { health(facts.live()) })),
-        ("/health/ready", get(|State(facts): State<Arc<dyn Health>>| async move { health(facts.ready()) })),
+        ("/health", get(|State(node): State<Arc<dyn Health>>| async move { overall(&*node) })),
+        ("/health/live", get(|State(node): State<Arc<dyn Health>>| async move { health(node.live()) })),
+        ("/health/ready", get(|State(node): State<Arc<dyn Health>>| async move { health(node.ready()) })),
         ("/metrics", get(metrics)),
     ]
 }
 
-fn routes(facts: Arc<dyn Health>) -> Router {
+fn routes(node: Arc<dyn Health>) -> Router {
     let mut router = Router::<Arc<dyn Health>>::new();
     for (path, page) in pages() {
         router = router.route(path, page);
     }
-    router.with_state(facts)
+    router.with_state(node)
 }
 
 fn health(state: Result<(), String>) -> Response {
@@ -105,18 +105,18 @@ fn health(state: Result<(), String>) -> Response {
     }
 }
 
-fn overall(facts: &dyn Health) -> Response {
-    let (live, ready) = (facts.live(), facts.ready());
+fn overall(node: &dyn Health) -> Response {
+    let (live, ready) = (node.live(), node.ready());
     let status = if live.is_ok() && ready.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let word = |state: Result<(), String>| state.err().unwrap_or_else(|| "ok".to_owned());
     (status, format!("live: {}\nready: {}\n", word(live), word(ready))).into_response()
 }
 
-async fn metrics(State(facts): State<Arc<dyn Health>>, headers: HeaderMap) -> Response {
+async fn metrics(State(node): State<Arc<dyn Health>>, headers: HeaderMap) -> Response {
     let accepts = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     let (kind, text) = match accepts.into_iter().any(|accept| accept.contains("application/openmetrics-text")) {
-        true => (metrics::CONTENT_TYPE, facts.metrics()),
-        false => (metrics::CONTENT_TYPE_TEXT, metrics::as_text(&facts.metrics())),
+        true => (metrics::CONTENT_TYPE, node.metrics()),
+        false => (metrics::CONTENT_TYPE_TEXT, metrics::as_text(&node.metrics())),
     };
     ([(header::CONTENT_TYPE, kind)], text).into_response()
 }
@@ -149,20 +149,20 @@ mod tests {
     }
 
     /// Status and body of a page.
-    async fn page(facts: Said, path: &str) -> (String, String) {
-        let (head, body) = ask(facts, path, "").await;
+    async fn page(node: Said, path: &str) -> (String, String) {
+        let (head, body) = ask(node, path, "").await;
         (head.split(' ').nth(1).unwrap().to_owned(), body)
     }
 
     /// Head and body of the answer.
-    async fn ask(facts: Said, path: &str, more: &str) -> (String, String) {
+    async fn ask(node: Said, path: &str, more: &str) -> (String, String) {
         let (stop, stopped) = oneshot::channel::<()>();
         let until = async {
             let _ = stopped.await;
         };
         let bind = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = Listener::new(ListenerKind::Http, bind);
-        let admin = Admin::listen(&listener, Arc::new(facts), &Env::real(), until).await.unwrap();
+        let admin = Admin::listen(&listener, Arc::new(node), &Env::real(), until).await.unwrap();
         let mut stream = TcpStream::connect(admin.local_addr()).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{more}connection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
@@ -248,7 +248,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_that_cannot_go_on_says_why() {
-        let facts = Said { live: Err("storage failed".to_owned()), ready: Ok(()) };
-        assert_eq!(page(facts, "/health/live").await, ("503".to_owned(), "storage failed\n".to_owned()));
+        let node = Said { live: Err("storage failed".to_owned()), ready: Ok(()) };
+        assert_eq!(page(node, "/health/live").await, ("503".to_owned(), "storage failed\n".to_owned()));
     }
 }

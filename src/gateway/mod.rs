@@ -47,13 +47,13 @@ use std::{
 /// The failure to open a listener.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListenError {
-    /// It would let in anybody.
+    /// The listener would let in anybody.
     #[error(transparent)]
     Admission(#[from] AdmissionError),
     /// Its certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// It cannot ask for certificates.
+    /// The listener cannot ask for certificates.
     #[error(
         "an http listener has no TLS and cannot ask for client_certificates: {bind} would be open to all who reach it"
     )]

@@ -20,7 +20,7 @@ use crate::{
     metrics::Metrics,
     partition::{Handle, PartitionContext, Partitions, TailBudget},
     quota::Pools,
-    replica::{Consensus, Identity, Leaders, ReplicaHandle},
+    replica::{Consensus, Leaders, ReplicaHandle, ReplicaIdentity},
     runtime::{Arbiters, Env, PeerClient, PeerClientError, Phase, Phases, Service, TaskSet},
     tls,
     types::{AckLevel, NodeId, Position, TopicId, TopicPartition},
@@ -111,7 +111,7 @@ struct World {
     gateway: Gateway,
     controller: Controller,
     phases: Phases,
-    /// Of the topic's two partitions.
+    /// Replicas of the topic's two partitions.
     replica_handles: Vec<ReplicaHandle>,
     topic: TopicId,
 }
@@ -125,7 +125,7 @@ impl World {
         let controller = Controller::new(NodeId(1), leaders.clone(), peer_client.clone());
         let identity = |group| {
             let on_failed = Rc::new(|why: String| assert!(std::thread::panicking(), "a replica failed: {why}"));
-            Identity { group, replica: ReplicaId(1), leaders: leaders.clone(), on_failed }
+            ReplicaIdentity { group, replica: ReplicaId(1), leaders: leaders.clone(), on_failed }
         };
         host(&controller.host(&env, identity(controller::GROUP))).await;
         leaders.note(controller::GROUP, Some(NodeId(1)), 1);
@@ -144,7 +144,7 @@ impl World {
         };
         controller.execute(Command::CreateTopic(create), wait).await.unwrap();
         let metrics = Metrics::new(NodeId(1));
-        let around = PartitionContext {
+        let context = PartitionContext {
             env: env.clone(),
             directory: directory.clone(),
             metrics: metrics.clone(),
@@ -155,7 +155,7 @@ impl World {
         for partition in 0..2 {
             let at = TopicPartition { topic, partition };
             let group: GroupId = controller.metadata().group_of(at).unwrap();
-            let (handle, replica_handle) = Handle::host(&around, at, ReplicaId(1), identity(group), None);
+            let (handle, replica_handle) = Handle::host(&context, at, ReplicaId(1), identity(group), None);
             host(&replica_handle).await;
             partitions.insert(handle);
             replica_handles.push(replica_handle);
@@ -683,7 +683,7 @@ async fn metadata_wait_for_news() {
     .await;
 }
 
-/// Those of node 1.
+/// Returns the certificates of node 1.
 fn certificates(authority: &tls::Authority) -> Certificates {
     let issued = authority.issue_node(NodeId(1), &[], 10).unwrap();
     let pem = tls::Pem {

@@ -1,7 +1,7 @@
 //! The node builder. Parts that are not supplied default to the real implementation.
 
 use super::{
-    Failure, Inner, Node, NodeError, bootstrap::Seeds, burials, lag, no_network::Solo, older_copies,
+    Failure, Inner, Node, NodeError, bootstrap::Seeds, burials, lag, no_network::NoNetwork, older_copies,
     replicas::ReplicaManager, segment_repair, startup::Startup, status::NodeHealth,
 };
 use crate::{
@@ -26,12 +26,12 @@ use crate::{
 use highwater_raft::{
     BootId,
     disk::{Disk, RealDisk},
-    group::{self, Host, HostOptions, Timing},
+    group::{self, HostOptions, RaftHost, Timing},
     log::{Directory, Options},
     transport::{
         Network,
         quic::{self, QuicNetwork},
-        tls::{CLUSTER_NAME_BYTES_MAX, Identity},
+        tls::{CLUSTER_NAME_BYTES_MAX, NodeIdentity},
     },
 };
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
@@ -164,7 +164,7 @@ impl Builder {
         let (network, quic) = match network {
             Some(network) => (network, None),
             None if config.listeners.0.is_empty() && config.cluster.is_only(node) => {
-                (Arc::new(Solo) as Arc<dyn Network>, None)
+                (Arc::new(NoNetwork) as Arc<dyn Network>, None)
             }
             None => {
                 let quic = dial(&config, &directory, &certificates, boot, accept_older_copies, &env).await?;
@@ -178,7 +178,7 @@ impl Builder {
         let timing = timing(&config);
         let arbiter_age_max = timing.arbiter_age_max();
         let options = HostOptions { timing, arbiters: Some(ages.clone()), ..HostOptions::new(node.into(), boot) };
-        let host = Host::start(options, directory.clone(), network, env.clone())
+        let host = RaftHost::start(options, directory.clone(), network, env.clone())
             .map_err(|error| NodeError::Threads(error.to_string()))?;
         let peer_client: Arc<dyn PeerClient> = Arc::new(Peers::new(host.clone()));
         let controller = Controller::new(node, Leaders::default(), peer_client.clone());
@@ -192,7 +192,7 @@ impl Builder {
         groups.keep_for(config.groups.retention_ms.0);
         let partitions = Partitions::default();
         let tails = TailBudget::new(config.log.tail_bytes);
-        let around = PartitionContext {
+        let context = PartitionContext {
             env: env.clone(),
             directory: directory.clone(),
             metrics: metrics.clone(),
@@ -203,7 +203,7 @@ impl Builder {
             (host.clone(), directory.clone()),
             controller.clone(),
             groups.clone(),
-            (partitions.clone(), around),
+            (partitions.clone(), context),
         );
         let seeds = Seeds::new(&config, directory.clone(), peer_client.clone(), env.clone());
         if let Some(owner) = seeds.other_owner() {
@@ -230,7 +230,7 @@ impl Builder {
             pools.response.clone(),
         );
         let gateway = Gateway::new(env.clone(), arbiters.clone(), phases.clone(), pools, broker);
-        let facts = Arc::new(NodeHealth {
+        let health = Arc::new(NodeHealth {
             controller: controller.clone(),
             directory: directory.clone(),
             host: host.clone(),
@@ -244,7 +244,7 @@ impl Builder {
             phases: phases.clone(),
             metrics: metrics.clone(),
         });
-        let listeners = open_listeners(&config, &certificates, &gateway, &facts, &phases, &env).await?;
+        let listeners = open_listeners(&config, &certificates, &gateway, &health, &phases, &env).await?;
         let addresses = addresses(&config, &listeners, native_address);
         let failure = Failure::default();
         let inner = Inner {
@@ -260,14 +260,14 @@ impl Builder {
             manager: manager.clone(),
             peer_client: peer_client.clone(),
             gateway: gateway.clone(),
-            facts,
+            health,
             listeners,
             failure: failure.clone(),
             closing: tokio::sync::Mutex::default(),
         };
         let ended = failure.clone();
         inner.arbiters.on_end(move |error| ended.set(NodeError::Threads(error.to_string())));
-        let life = Startup {
+        let startup = Startup {
             config,
             env,
             directory,
@@ -282,16 +282,16 @@ impl Builder {
             phases,
             failure,
         };
-        if let Some(quic) = life.quic.clone().filter(|_| !watch.is_empty()) {
-            let config = life.config.clone();
-            life.keep("the renewal of certificates", move || {
+        if let Some(quic) = startup.quic.clone().filter(|_| !watch.is_empty()) {
+            let config = startup.config.clone();
+            startup.keep("the renewal of certificates", move || {
                 certificates.clone().renew(watch.clone(), config.clone(), quic.clone())
             });
         }
-        life.keep("the measure of lag", move || {
+        startup.keep("the measure of lag", move || {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
-        life.begin(failures);
+        startup.begin(failures);
         Ok(Node(Arc::new(inner)))
     }
 }
@@ -350,7 +350,7 @@ impl Certificates {
         }
     }
 
-    fn of_peer(&self, config: &Config) -> Result<Identity, NodeError> {
+    fn of_peer(&self, config: &Config) -> Result<NodeIdentity, NodeError> {
         let (mut ca_pem, cert_pem, key_pem) = match self.given.clone() {
             Some(given) => (given.ca.into(), given.certificate.into(), given.key.into()),
             None => (read(&self.config.ca)?, read(&self.config.certificate)?, read(&self.config.key)?),
@@ -360,7 +360,7 @@ impl Certificates {
             ca_pem.extend(read(revoked)?);
         }
         let (cluster_name, node) = (config.cluster.name.clone(), config.node.id.into());
-        Ok(Identity { cluster_name, node, ca_pem, cert_pem, key_pem })
+        Ok(NodeIdentity { cluster_name, node, ca_pem, cert_pem, key_pem })
     }
 }
 
@@ -396,7 +396,7 @@ async fn open_listeners(
     config: &Config,
     certificates: &Certificates,
     gateway: &Gateway,
-    facts: &Arc<NodeHealth>,
+    health: &Arc<NodeHealth>,
     phases: &Phases,
     env: &Env,
 ) -> Result<Vec<SocketAddr>, NodeError> {
@@ -422,7 +422,7 @@ async fn open_listeners(
             ListenerKind::Http => {
                 let stopping = phases.clone();
                 let until = async move { stopping.reached(Phase::Closing).await };
-                Admin::listen(listener, facts.clone(), env, until).await.map_err(listen_failed)?.local_addr()
+                Admin::listen(listener, health.clone(), env, until).await.map_err(listen_failed)?.local_addr()
             }
             ListenerKind::Kafka => {
                 let opened = gateway.listen_kafka(listener, kafka.len(), &certificates).await;
@@ -433,7 +433,7 @@ async fn open_listeners(
         };
         opened.push(address);
     }
-    facts.controller.replica_health().note_kafka(config.node.id, kafka);
+    health.controller.replica_health().note_kafka(config.node.id, kafka);
     Ok(opened)
 }
 

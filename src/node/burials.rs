@@ -328,7 +328,7 @@ pub(crate) struct Appended {
 }
 
 /// Serves [`Service::Append`]: 16 bytes of the topic's id, the partition as u32, a batch.
-pub(super) fn serve(partitions: Partitions) -> crate::peer::Answer {
+pub(super) fn serve(partitions: Partitions) -> crate::peer::ServiceHandler {
     Arc::new(move |mut request: Bytes| -> BoxFuture<'static, Bytes> {
         let partitions = partitions.clone();
         async move {

@@ -19,7 +19,7 @@ pub enum NodeError {
     /// A replica does not open.
     #[error(transparent)]
     Replica(group::OpenError),
-    /// A write or sync failed: what is acknowledged could be lost, so nothing goes on.
+    /// A write or sync failed. The node stops, since it could lose records that it acknowledges.
     #[error("storage failed: {0}")]
     Storage(io::Error),
     /// Certificates or key do not make this node of this cluster.

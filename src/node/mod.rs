@@ -53,7 +53,7 @@ use crate::{
     types::NodeId,
     wire::MemoryConnection,
 };
-use highwater_raft::{group::Host, log::Directory, transport::quic::QuicNetwork};
+use highwater_raft::{group::RaftHost, log::Directory, transport::quic::QuicNetwork};
 use replicas::ReplicaManager;
 use status::NodeHealth;
 use std::{
@@ -75,7 +75,7 @@ struct Inner {
     arbiters: Arbiters,
     phases: Phases,
     directory: Directory,
-    host: Host,
+    host: RaftHost,
     quic: Option<Arc<QuicNetwork>>,
     controller: Controller,
     groups: Groups,
@@ -83,7 +83,7 @@ struct Inner {
     manager: ReplicaManager,
     peer_client: Arc<dyn PeerClient>,
     gateway: Gateway,
-    facts: Arc<NodeHealth>,
+    health: Arc<NodeHealth>,
     listeners: Vec<SocketAddr>,
     failure: Failure,
     /// Held while the node closes. If that future is dropped, the next holder finishes the remaining steps.
@@ -197,7 +197,7 @@ impl Node {
 
     /// Returns the node's metrics, as its page `/metrics` shows them.
     pub fn metrics(&self) -> String {
-        self.0.facts.metrics()
+        self.0.health.metrics()
     }
 
     /// Bytes in flight.
@@ -245,9 +245,9 @@ impl Node {
     #[cfg(feature = "testing")]
     pub fn fail_replica(&self, group: highwater_raft::GroupId) -> bool {
         let hosted = self.0.manager.all().remove(&group);
-        let fallen =
+        let failed_replica =
             hosted.map(|it| replicas::FailedReplica { group, replica: it.replica, why: "it is to fail".into() });
-        fallen.map(|fallen| self.0.manager.has_failed(fallen)).is_some()
+        failed_replica.map(|failed_replica| self.0.manager.has_failed(failed_replica)).is_some()
     }
 
     /// Closes the node; each step is idempotent. Only the first caller to see the end gets the failure.

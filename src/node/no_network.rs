@@ -6,9 +6,9 @@ use highwater_raft::{
 };
 use std::sync::Arc;
 
-pub(super) struct Solo;
+pub(super) struct NoNetwork;
 
-impl Network for Solo {
+impl Network for NoNetwork {
     fn send(&self, to: NodeId, _: Lane, _: u64, _: Payload) -> Result<(), SendError> {
         Err(SendError::UnknownPeer { node: to })
     }

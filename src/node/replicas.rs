@@ -15,7 +15,7 @@ use crate::{
         reconcile::{self, InitialMembership, Step},
     },
     partition::{Handle, PartitionContext, Partitions},
-    replica::{Identity, ReplicaHandle},
+    replica::{ReplicaHandle, ReplicaIdentity},
     runtime::{Arbiters, Env},
     sabotage::{self, Bug},
     types::NodeId,
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use highwater_raft::{
     GroupId, ReplicaId,
-    group::{Group, Host},
+    group::{Group, RaftHost},
     log::{self, Directory, Health},
     transport::detector::Life,
 };
@@ -41,7 +41,7 @@ const EXECUTE: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_millis(500);
 /// The interval at which replicas are compared with the metadata even without a known change.
 const LOOK_ANYWAY: Duration = Duration::from_secs(60);
-/// Replicas that are opened or made side by side: what each writes shares its flushes with the others.
+/// Number of replicas that are opened or created concurrently, so that their writes share flushes.
 const OPENED_AT_ONCE: usize = 32;
 /// Replicas that are removed side by side before the metadata is looked at again: new ones do not wait for old ones.
 const REMOVED_AT_ONCE: usize = 32;
@@ -70,12 +70,12 @@ pub(super) struct ReplicaManager(Arc<Shared>);
 struct Shared {
     env: Env,
     arbiters: Arbiters,
-    host: Host,
+    host: RaftHost,
     directory: Directory,
     controller: Controller,
     groups: Groups,
     partitions: Partitions,
-    around: PartitionContext,
+    context: PartitionContext,
     hosted: Mutex<BTreeMap<GroupId, Hosted>>,
     /// Replicas being opened, each with any failure reported meanwhile. Locked before `hosted`.
     opening: Mutex<BTreeMap<GroupId, Option<FailedReplica>>>,
@@ -97,10 +97,10 @@ impl ReplicaManager {
     /// Creates a manager without replicas. The receiver yields failures of single replicas, at most one per replica.
     pub(super) fn new(
         (env, arbiters): (Env, Arbiters),
-        (host, directory): (Host, Directory),
+        (host, directory): (RaftHost, Directory),
         controller: Controller,
         groups: Groups,
-        (partitions, around): (Partitions, PartitionContext),
+        (partitions, context): (Partitions, PartitionContext),
     ) -> (Self, mpsc::UnboundedReceiver<FailedReplica>) {
         let (failures, failed) = mpsc::unbounded_channel();
         let shared = Shared {
@@ -111,7 +111,7 @@ impl ReplicaManager {
             controller,
             groups,
             partitions,
-            around,
+            context,
             hosted: Mutex::default(),
             opening: Mutex::default(),
             failures,
@@ -189,8 +189,8 @@ impl ReplicaManager {
     }
 
     /// Says that a replica cannot go on; what follows is [`ReplicaManager::fail`].
-    pub(super) fn has_failed(&self, fallen: FailedReplica) {
-        let _ = self.0.failures.send(fallen);
+    pub(super) fn has_failed(&self, failed_replica: FailedReplica) {
+        let _ = self.0.failures.send(failed_replica);
     }
 
     /// Why the replica of a group that is or was open here cannot be trusted.
@@ -204,13 +204,13 @@ impl ReplicaManager {
         let open = move || async move {
             let failures = shared.failures.clone();
             let on_failed = Rc::new(move |why| drop(failures.send(FailedReplica { group, replica, why })));
-            let identity = Identity { group, replica, leaders: shared.controller.leaders().clone(), on_failed };
+            let identity = ReplicaIdentity { group, replica, leaders: shared.controller.leaders().clone(), on_failed };
             let (replica_handle, handle) = match purpose {
                 Purpose::Controller => (shared.controller.host(&shared.env, identity), None),
                 Purpose::Coordinator => (shared.groups.host(&shared.env, identity), None),
                 Purpose::Partition(partition) => {
                     let served = shared.restarts().served(group, replica);
-                    let (handle, replica_handle) = Handle::host(&shared.around, partition, replica, identity, served);
+                    let (handle, replica_handle) = Handle::host(&shared.context, partition, replica, identity, served);
                     (replica_handle, Some(handle))
                 }
             };
@@ -233,12 +233,12 @@ impl ReplicaManager {
         self.opening().insert(group, None);
         let opened = self.0.arbiters.run(&self.0.env, arbiter, open).await;
         let mut opening = self.opening();
-        let fallen = opening.remove(&group).flatten();
+        let failed_replica = opening.remove(&group).flatten();
         let opened = opened.map_err(|e| NodeError::Threads(e.to_string()))?;
         let hosted = opened.map_err(NodeError::Replica)?;
         let raft = hosted.raft.clone();
         self.0.hosted.lock().unwrap_or_else(PoisonError::into_inner).insert(group, hosted);
-        fallen.into_iter().for_each(|fallen| self.has_failed(fallen));
+        failed_replica.into_iter().for_each(|failed_replica| self.has_failed(failed_replica));
         Ok(raft)
     }
 
@@ -269,8 +269,8 @@ impl ReplicaManager {
     pub(super) async fn fail(&self, FailedReplica { group, replica, why }: FailedReplica) {
         let hosted = {
             let mut opening = self.opening();
-            if let Some(fallen) = opening.get_mut(&group) {
-                fallen.get_or_insert(FailedReplica { group, replica, why });
+            if let Some(failed_replica) = opening.get_mut(&group) {
+                failed_replica.get_or_insert(FailedReplica { group, replica, why });
                 return;
             }
             // A failure report for a replica that is gone does not apply to its successor.

@@ -61,7 +61,7 @@ impl Page {
     }
 }
 
-/// One applied entry.
+/// An applied entry.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Piece {
     #[serde(rename = "i")]
@@ -123,7 +123,7 @@ impl From<Piece> for Applied {
 }
 
 /// Serves [`Service::Entries`].
-pub(super) fn serve(manager: ReplicaManager) -> crate::peer::Answer {
+pub(super) fn serve(manager: ReplicaManager) -> crate::peer::ServiceHandler {
     Arc::new(move |request| -> BoxFuture<'static, Bytes> {
         let manager = manager.clone();
         async move {

@@ -19,7 +19,7 @@ use crate::{
 };
 use highwater_raft::{
     ReplicaId,
-    group::{Group, Host},
+    group::{Group, RaftHost},
     log::Directory,
     transport::{Peer, quic::QuicNetwork},
 };
@@ -39,7 +39,7 @@ pub(super) struct Startup {
     pub(super) config: Config,
     pub(super) env: Env,
     pub(super) directory: Directory,
-    pub(super) host: Host,
+    pub(super) host: RaftHost,
     pub(super) quic: Option<Arc<QuicNetwork>>,
     pub(super) controller: Controller,
     pub(super) manager: ReplicaManager,
@@ -69,29 +69,30 @@ impl Startup {
         self.until_closed("the watch over replication", async move {
             failure.set(NodeError::Threads(vital.failed().await));
         });
-        let life = self.clone();
+        let startup = self.clone();
         self.until_closed("the watch over replicas", async move {
             let mut replaced = BTreeSet::new();
-            while let Some(fallen) = failures.recv().await {
-                match life.manager.fault(fallen.group).filter(|_| fallen.group == controller::GROUP) {
+            while let Some(failed_replica) = failures.recv().await {
+                match startup.manager.fault(failed_replica.group).filter(|_| failed_replica.group == controller::GROUP)
+                {
                     // It may be said more than once.
-                    Some(_) if !replaced.insert(fallen.replica) => {}
+                    Some(_) if !replaced.insert(failed_replica.replica) => {}
                     // It takes a leader of the controller group: what else fails does not wait for that.
                     Some(why) => {
-                        let replacing = life.clone();
-                        life.until_closed("the controller's replacement", async move {
+                        let replacing = startup.clone();
+                        startup.until_closed("the controller's replacement", async move {
                             if let Err(error) = replacing.replace_controller(&why).await {
                                 replacing.failure.set(error);
                             }
                         });
                     }
-                    None => life.manager.fail(fallen).await,
+                    None => startup.manager.fail(failed_replica).await,
                 }
             }
         });
-        let (life, failure) = (self.clone(), self.failure.clone());
+        let (startup, failure) = (self.clone(), self.failure.clone());
         self.until_closed("the node's life", async move {
-            if let Err(error) = life.join().await {
+            if let Err(error) = startup.join().await {
                 failure.set(error);
             }
         });
@@ -186,27 +187,27 @@ impl Startup {
         let (manager, controller, peer_client) =
             (self.manager.clone(), self.controller.clone(), self.peer_client.clone());
         let parts = move || (manager.clone(), controller.clone(), peer_client.clone());
-        let (life, of) = (self.clone(), parts.clone());
-        self.keep("gossip", move || gossip::run(of().1, of().2, life.env.clone()));
+        let (startup, of) = (self.clone(), parts.clone());
+        self.keep("gossip", move || gossip::run(of().1, of().2, startup.env.clone()));
         let of = parts.clone();
         self.keep("the care for membership", move || membership::run(of().0, of().1, of().2));
         let of = parts.clone();
         self.keep("the repair of segments", move || segment_repair::run(of().0, of().1, of().2));
         let of = parts.clone();
         self.keep("the attachment of queues", move || queues::run(of().0, of().1));
-        let (life, of) = (self.clone(), parts.clone());
+        let (startup, of) = (self.clone(), parts.clone());
         self.keep("the copying of dead letters", move || {
             let (manager, controller, peer_client) = of();
-            burials::run(manager, controller, peer_client, life.partitions.clone(), life.env.clone())
+            burials::run(manager, controller, peer_client, startup.partitions.clone(), startup.env.clone())
         });
-        let life = self.clone();
+        let startup = self.clone();
         self.keep("retention", move || {
-            retention::run(parts().0, parts().1, parts().2, life.env.clone(), life.config.retention.clone())
+            retention::run(parts().0, parts().1, parts().2, startup.env.clone(), startup.config.retention.clone())
         });
-        let life = self.clone();
-        self.keep("the watch over free space", move || life.clone().watch_space());
-        let life = self.clone();
-        self.keep("the peers' addresses", move || life.clone().follow_peers());
+        let startup = self.clone();
+        self.keep("the watch over free space", move || startup.clone().watch_space());
+        let startup = self.clone();
+        self.keep("the peers' addresses", move || startup.clone().follow_peers());
         std::future::pending().await
     }
 

@@ -12,7 +12,7 @@ use crate::{
 };
 use futures_util::FutureExt as _;
 use highwater_raft::{
-    group::{self, Host},
+    group::{self, RaftHost},
     log::Directory,
     transport::{detector::State, quic::QuicNetwork},
 };
@@ -24,7 +24,7 @@ use std::{
 pub(super) struct NodeHealth {
     pub(super) controller: Controller,
     pub(super) directory: Directory,
-    pub(super) host: Host,
+    pub(super) host: RaftHost,
     pub(super) manager: ReplicaManager,
     pub(super) quic: Option<Arc<QuicNetwork>>,
     /// The time since each arbiter last ran; `arbiter_age_max` is the limit.
@@ -152,10 +152,10 @@ mod tests {
     async fn a_node_with_a_stuck_arbiter_is_neither_live_nor_ready() {
         let test = async {
             let (node, _disk) = one_node().await;
-            let of = &node.0.facts;
+            let of = &node.0.health;
             let turned = std::sync::Arc::new(std::sync::Mutex::new(Duration::ZERO));
             let age = turned.clone();
-            let facts = NodeHealth {
+            let health = NodeHealth {
                 controller: of.controller.clone(),
                 directory: of.directory.clone(),
                 host: of.host.clone(),
@@ -169,12 +169,12 @@ mod tests {
                 phases: of.phases.clone(),
                 metrics: of.metrics.clone(),
             };
-            *turned.lock().unwrap() = facts.arbiter_age_max;
-            assert_eq!((facts.live(), facts.ready()), (Ok(()), Ok(())));
-            *turned.lock().unwrap() = facts.arbiter_age_max + Duration::from_millis(1);
-            let why = facts.live().unwrap_err();
+            *turned.lock().unwrap() = health.arbiter_age_max;
+            assert_eq!((health.live(), health.ready()), (Ok(()), Ok(())));
+            *turned.lock().unwrap() = health.arbiter_age_max + Duration::from_millis(1);
+            let why = health.live().unwrap_err();
             assert!(why.starts_with("arbiter 1 has not turned for 2001 ms"), "{why}");
-            assert_eq!(facts.ready(), Err(why));
+            assert_eq!(health.ready(), Err(why));
             node.stop().await.unwrap();
         };
         LocalSet::new().run_until(test).await;
@@ -187,9 +187,9 @@ mod tests {
             let (node, disk) = one_node().await;
             disk.fill_up(true);
             tokio::time::sleep(Duration::from_secs(2)).await;
-            let facts = node.0.facts.clone();
-            assert!(facts.directory.is_low());
-            assert_eq!(facts.ready(), Ok(()));
+            let health = node.0.health.clone();
+            assert!(health.directory.is_low());
+            assert_eq!(health.ready(), Ok(()));
             node.stop().await.unwrap();
         };
         LocalSet::new().run_until(test).await;
@@ -199,18 +199,18 @@ mod tests {
     async fn a_node_whose_disk_failed_is_neither_live_nor_ready() {
         let test = async {
             let (node, disk) = one_node().await;
-            let facts = node.0.facts.clone();
-            assert_eq!(facts.live(), Ok(()));
+            let health = node.0.health.clone();
+            assert_eq!(health.live(), Ok(()));
             // Nobody waits for the node's end: what it says of itself must not depend on that.
             disk.fail_next_sync();
-            let _ = facts.directory.note("a-note", Bytes::from_static(b"x")).await;
-            timeout(SOON, facts.directory.failed()).await.unwrap();
-            let why = facts.live().unwrap_err();
+            let _ = health.directory.note("a-note", Bytes::from_static(b"x")).await;
+            timeout(SOON, health.directory.failed()).await.unwrap();
+            let why = health.live().unwrap_err();
             assert!(why.starts_with("storage failed: ") && why.contains("check the disk"), "{why}");
-            assert!(!why.contains(&facts.directory.failed().await.to_string()), "paths are in the log alone: {why}");
-            assert_eq!(facts.ready(), Err(why));
+            assert!(!why.contains(&health.directory.failed().await.to_string()), "paths are in the log alone: {why}");
+            assert_eq!(health.ready(), Err(why));
             node.stop().await.unwrap_err();
-            assert_eq!(facts.live(), Err("the node has stopped".into()));
+            assert_eq!(health.live(), Err("the node has stopped".into()));
         };
         LocalSet::new().run_until(test).await;
     }

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 /// A request waiting for a command or a barrier of this partition.
 pub(super) enum Slot {
-    /// One batch of a request.
+    /// A batch of a request.
     Batch(Rc<Waiting>),
     Barrier(ReplySlot<Result<(), Unavailable>>),
     /// A command about records of a work queue.
@@ -116,9 +116,9 @@ pub(super) struct PartitionLogic {
 }
 
 impl PartitionLogic {
-    pub(super) fn new(shared: Arc<Shared>, around: &PartitionContext, served: Option<Marks>) -> Self {
-        let (directory, metrics) = (around.directory.clone(), around.metrics.clone());
-        let (env, parked, undone) = (around.env.clone(), Waiters::default(), Vec::new());
+    pub(super) fn new(shared: Arc<Shared>, context: &PartitionContext, served: Option<Marks>) -> Self {
+        let (directory, metrics) = (context.directory.clone(), context.metrics.clone());
+        let (env, parked, undone) = (context.env.clone(), Waiters::default(), Vec::new());
         Self {
             shared,
             directory,

@@ -12,7 +12,7 @@ use crate::{
     batch::{Batch, Producer},
     metrics::Metrics,
     partition::{Waiter, WakeAt},
-    replica::{self, ActorAddress, Identity, ReplicaHandle},
+    replica::{self, ActorAddress, ReplicaHandle, ReplicaIdentity},
     runtime::{BytePermit, Env, ReplySlot},
     types::{AckLevel, Position, TopicPartition},
 };
@@ -32,7 +32,7 @@ use std::{
     },
 };
 
-/// One hosted replica of a partition. Clones share; may be used from any thread.
+/// A hosted replica of a partition. Clones share; may be used from any thread.
 #[derive(Clone)]
 pub struct Handle(Arc<Shared>);
 
@@ -271,8 +271,8 @@ impl Handle {
         }
     }
 
-    /// Waits until this replica has shown, after now, that it leads, and has applied all that was committed before.
-    /// One round of messages is shared by all that ask in a turn.
+    /// Waits until this replica has shown, after now, that it leads, and has applied all that was committed before. All
+    /// callers of a turn share one round of messages.
     pub async fn barrier(&self) -> Result<(), Unavailable> {
         self.ask(Request::Barrier).await
     }
@@ -362,10 +362,10 @@ impl Handle {
 
     /// Starts this node's replica on the current arbiter. `served` are its marks when it failed in this boot, if it did.
     pub(crate) fn host(
-        around: &PartitionContext,
+        context: &PartitionContext,
         partition: TopicPartition,
         replica: ReplicaId,
-        identity: Identity,
+        identity: ReplicaIdentity,
         served: Option<Marks>,
     ) -> (Self, ReplicaHandle) {
         let shared = Arc::new(Shared {
@@ -373,14 +373,14 @@ impl Handle {
             group: identity.group,
             replica,
             marks: MarkCells::default(),
-            tail: TailLog::new(around.tails.clone()),
+            tail: TailLog::new(context.tails.clone()),
             address: ActorAddress::default(),
             raft: OnceLock::new(),
             unsettled: AtomicU64::new(NO_QUEUE),
             dying: AtomicU64::new(0),
         });
-        let domain = PartitionLogic::new(shared.clone(), around, served);
-        let replica_handle = replica::start(&around.env, shared.address.clone(), domain, identity);
+        let logic = PartitionLogic::new(shared.clone(), context, served);
+        let replica_handle = replica::start(&context.env, shared.address.clone(), logic, identity);
         (Self(shared), replica_handle)
     }
 

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 /// A replica's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It leads the epoch of the marks.
+    /// The replica leads the epoch of the marks.
     Leader,
-    /// It follows, or nobody leads that it knows of.
+    /// The replica follows, or knows of no leader.
     Follower,
-    /// It has failed, was removed, or has not opened its log yet: nothing is served.
+    /// The replica has failed, was removed, or has not opened its log yet: nothing is served.
     Gone,
 }
 

@@ -19,7 +19,7 @@ pub use directory::Partitions;
 pub use error::{FetchError, ProduceError, Unavailable};
 pub use handle::{Found, Handle, Park, PartitionContext, Produce, Produced, Read, Served};
 pub use marks::{Marks, Role};
-pub use queue::{Burying, Grant, Ring};
+pub use queue::{Burying, Grant, Watch};
 pub(crate) use queue::{Packed, time_in};
 pub use tail::{TailBudget, TailLog};
 pub use waiters::{Waiter, Waiters, WakeAt, WakeTarget, Wakeup, Why};

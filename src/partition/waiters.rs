@@ -1,6 +1,6 @@
 //! The table of fetches waiting for a partition's watermark. **The wake-up rule:**
 //!
-//! 1. One actor is the only writer of a partition's marks *and* of this table; both change in the same turn.
+//! 1. The actor is the only writer of a partition's marks *and* of this table; both change in the same turn.
 //! 2. Advance: store the marks, answer acks, then take out every waiter whose mark is reached and fire it.
 //! 3. Park: **compare first, insert second.** A session that read an old mark is woken in the same turn.
 //! 4. A wake-up is one-shot, idempotent and carries the waiter's token; it is a hint: the session decides from the marks.

@@ -93,7 +93,7 @@ fn can_lead(node: NodeId, epoch: u64, placement: Option<&Placement>) -> bool {
     epoch <= limits::TERM_MAX && placement.is_none_or(|placement| placement.hosted_by(node).is_some())
 }
 
-/// Serves [`Service::Leaders`]: takes what `from` leads, gives what this node leads.
+/// Serves [`Service::Leaders`]: notes the groups that `from` leads, and returns those that this node leads.
 pub fn exchange(controller: &Controller, from: NodeId, told: &Bytes) -> Bytes {
     note(controller, from, told);
     led(controller)

@@ -20,18 +20,21 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use highwater_raft::{
     Payload,
-    group::{Host, RequestError, Server},
+    group::{RaftHost, RequestError, Server},
     transport::detector::State,
 };
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
+#[doc(hidden)]
+pub use crate::released::peer::*;
+
 /// The client side of broker-to-broker requests. Clones share.
 #[derive(Clone)]
-pub struct Peers(Host);
+pub struct Peers(RaftHost);
 
 impl Peers {
     /// Creates a client that sends through `host`.
-    pub fn new(host: Host) -> Self {
+    pub fn new(host: RaftHost) -> Self {
         Self(host)
     }
 }
@@ -65,15 +68,15 @@ impl PeerClient for Peers {
 }
 
 /// The handler of a service that is implemented in a higher layer.
-pub type Answer = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
+pub type ServiceHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// The server side of broker-to-broker requests.
 pub struct PeerServer {
     controller: Controller,
     partitions: Partitions,
     seed: Arc<dyn Fn(&Bytes) -> Bytes + Send + Sync>,
-    entries: Answer,
-    append: Answer,
+    entries: ServiceHandler,
+    append: ServiceHandler,
     env: Env,
 }
 
@@ -83,8 +86,8 @@ impl PeerServer {
         controller: Controller,
         partitions: Partitions,
         seed: Arc<dyn Fn(&Bytes) -> Bytes + Send + Sync>,
-        entries: Answer,
-        append: Answer,
+        entries: ServiceHandler,
+        append: ServiceHandler,
         env: Env,
     ) -> Self {
         Self { controller, partitions, seed, entries, append, env }

@@ -36,6 +36,9 @@ pub use leaders::{Leader, Leaders};
 pub use logic::{Entry, Noted, Outbox, Outcome, ReplicaLogic, Status};
 pub use sequence::ProposalSequence;
 
+#[doc(hidden)]
+pub use crate::released::replica::*;
+
 use crate::runtime::{Env, Wake};
 use follower::FollowerActor;
 use highwater_raft::{
@@ -90,12 +93,12 @@ pub struct Replica<D: ReplicaLogic> {
     address: ActorAddress<D::Request>,
     consensus: Arc<OnceLock<Arc<dyn Consensus>>>,
     env: Env,
-    identity: Identity,
+    identity: ReplicaIdentity,
 }
 
 /// The start-up parameters of a replica.
 #[derive(Clone)]
-pub struct Identity {
+pub struct ReplicaIdentity {
     /// Its Raft group.
     pub group: GroupId,
     /// Its replica id.
@@ -114,12 +117,12 @@ pub struct ReplicaHandle {
 }
 
 impl ReplicaHandle {
-    /// Returns the receiver of Raft's events, to pass to `Host::open`.
+    /// Returns the receiver of Raft's events, to pass to `RaftHost::open`.
     pub fn owner(&self) -> Arc<EventQueue> {
         self.events.clone()
     }
 
-    /// Gives the replica its Raft group, once `Host::open` has returned.
+    /// Gives the replica its Raft group, once `RaftHost::open` has returned.
     pub fn opened(&self, consensus: Arc<dyn Consensus>) {
         assert!(self.consensus.set(consensus).is_ok(), "a replica is opened once");
         self.events.push(events::Note::Opened);
@@ -141,7 +144,7 @@ pub fn start<D: ReplicaLogic>(
     env: &Env,
     address: ActorAddress<D::Request>,
     logic: D,
-    identity: Identity,
+    identity: ReplicaIdentity,
 ) -> ReplicaHandle {
     let wake = Wake::default();
     let events = Arc::new(EventQueue::new(wake.clone()));

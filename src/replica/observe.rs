@@ -1,13 +1,13 @@
 //! Trace events for replica activity that no client sees: applied entries, and states at segment boundaries.
 
-use super::Identity;
+use super::ReplicaIdentity;
 use highwater_raft::{group::Committed, observe::TARGET};
 
 pub(super) use highwater_raft::observe::reached;
 
 /// Traces an applied entry.
 #[inline]
-pub(super) fn applied(identity: &Identity, entry: &Committed) {
+pub(super) fn applied(identity: &ReplicaIdentity, entry: &Committed) {
     if highwater_raft::observe::is_on() {
         let (group, replica) = (identity.group.0, identity.replica.0);
         let digest = highwater_raft::observe::digest(entry.payload.parts().iter().map(|part| &part[..]));
@@ -17,7 +17,7 @@ pub(super) fn applied(identity: &Identity, entry: &Committed) {
 
 /// Traces the machine's state at a segment boundary, which has the same index on every replica.
 #[inline]
-pub(super) fn boundary(identity: &Identity, index: u64, state: &[u8]) {
+pub(super) fn boundary(identity: &ReplicaIdentity, index: u64, state: &[u8]) {
     if highwater_raft::observe::is_on() {
         let (group, replica) = (identity.group.0, identity.replica.0);
         let digest = highwater_raft::observe::digest([state]);

@@ -141,7 +141,8 @@ impl World {
         let address = ActorAddress::default();
         let failed = failures.clone();
         let on_failed: OnFailed = Rc::new(move |why| failed.borrow_mut().push(why));
-        let identity = Identity { group: GroupId(1), replica: ReplicaId(1), leaders: Leaders::default(), on_failed };
+        let identity =
+            ReplicaIdentity { group: GroupId(1), replica: ReplicaId(1), leaders: Leaders::default(), on_failed };
         let replica_handle = start(&Env::real(), address.clone(), Diary(log.clone(), turns.clone()), identity);
         let raft = Arc::new(Planted::default());
         replica_handle.opened(raft.clone());

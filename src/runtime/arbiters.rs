@@ -82,9 +82,7 @@ pub enum ArbitersError {
 
 impl Advice for ArbitersError {
     fn reaction(&self) -> Reaction {
-        match self {
-            Self::Stopped { .. } => Reaction::Stop,
-        }
+        Reaction::Stop
     }
 
     fn advice(&self) -> String {

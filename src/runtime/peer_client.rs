@@ -71,9 +71,7 @@ pub enum PeerClientError {
 
 impl Advice for PeerClientError {
     fn reaction(&self) -> Reaction {
-        match self {
-            Self::Unreachable { .. } | Self::NoAnswer { .. } => Reaction::Retry { after_ms: 200 },
-        }
+        Reaction::Retry { after_ms: 200 }
     }
 
     fn advice(&self) -> String {

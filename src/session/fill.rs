@@ -63,7 +63,7 @@ impl Room {
     }
 }
 
-/// One partition of a fetch while it is read.
+/// A partition of a fetch while it is read.
 struct Cursor {
     place: usize,
     seen: Seen,

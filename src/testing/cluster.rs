@@ -40,7 +40,7 @@ pub struct Builder {
     nodes: u16,
     seed: u64,
     log_file_bytes: Option<u64>,
-    home_groups: u64,
+    coordinators: u64,
 }
 
 impl Builder {
@@ -64,8 +64,8 @@ impl Builder {
 
     /// Sets the number of consumer group coordinators.
     #[cfg(test)]
-    pub(crate) fn home_groups(mut self, home_groups: u64) -> Self {
-        self.home_groups = home_groups;
+    pub(crate) fn coordinators(mut self, coordinators: u64) -> Self {
+        self.coordinators = coordinators;
         self
     }
 
@@ -148,7 +148,7 @@ struct Place {
 impl TestCluster {
     /// Returns a builder with three nodes and seed 1.
     pub fn builder() -> Builder {
-        Builder { nodes: 3, seed: 1, log_file_bytes: None, home_groups: 2 }
+        Builder { nodes: 3, seed: 1, log_file_bytes: None, coordinators: 2 }
     }
 
     /// All nodes, whether they live or not.
@@ -342,7 +342,7 @@ impl Builder {
     fn of(&self, id: NodeId) -> Config {
         let mut config = Config::local(u16::try_from(id.0).expect("few nodes"), self.nodes);
         config.cluster.name = "test".into();
-        config.cluster.home_groups = self.home_groups;
+        config.cluster.home_groups = self.coordinators;
         // Of a simulated disk, which is small.
         config.log.free_bytes_min = 1 << 20;
         config.listeners.0.clear();

@@ -1,4 +1,4 @@
-//! The kit itself: what its faults do, and that a seed is a run.
+//! Tests of the test kit: the effects of its faults, and that a seed determines a run.
 
 mod queues;
 

@@ -29,7 +29,7 @@ pub enum TlsError {
     /// A file does not hold what it should.
     #[error("{file} holds no usable {what}: {why}")]
     Pem {
-        /// Its path, or what it is.
+        /// Path of the file, or a description of it.
         file: String,
         /// The kind of content expected.
         what: &'static str,
@@ -82,8 +82,7 @@ impl Advice for TlsError {
     fn reaction(&self) -> Reaction {
         match self {
             Self::Read { .. } | Self::Write { .. } | Self::Pem { .. } | Self::Refused { .. } => Reaction::Stop,
-            Self::AuthorityExists { .. } | Self::OtherAuthority { .. } => Reaction::Reject,
-            Self::Name { .. } | Self::Host { .. } => Reaction::Reject,
+            _ => Reaction::Reject,
         }
     }
 

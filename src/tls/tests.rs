@@ -203,7 +203,7 @@ fn a_certificate_says_when_it_ends_and_whose_it_is() {
     assert_eq!(name_in(&identity.chain[0]).unwrap(), "orders/client/shop");
 }
 
-/// One CA for two clusters, as companies have them.
+/// A CA shared by two clusters, as is common in companies.
 #[test]
 fn a_listener_lets_in_the_clients_of_its_own_cluster() {
     let ca = authority("a");

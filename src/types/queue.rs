@@ -24,10 +24,10 @@ pub enum QueueMode {
     #[default]
     #[serde(rename = "a")]
     Any,
-    /// One record of each key, in the key's order, through retries and changes of leader.
+    /// At most one record of each key, in the key's order, through retries and changes of leader.
     #[serde(rename = "k")]
     Keyed,
-    /// One record of each partition, in the partition's order.
+    /// At most one record of each partition, in the partition's order.
     #[serde(rename = "e")]
     Exclusive,
     /// As [`Exclusive`](Self::Exclusive), and all records of a partition go to the same client. Others stand by until it disconnects, is

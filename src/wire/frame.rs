@@ -1,10 +1,7 @@
 //! A frame: fixed header, head, body.
 
 use super::{Kind, Message};
-use crate::{
-    advice::{Advice, Reaction},
-    limits,
-};
+use crate::{advice::Advice, limits};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Version of the frame header. Heads evolve by fields, so this changes only with the header itself.
@@ -84,13 +81,6 @@ pub enum FrameError {
 }
 
 impl Advice for FrameError {
-    fn reaction(&self) -> Reaction {
-        match self {
-            Self::Version { .. } | Self::UnknownKind { .. } | Self::TooLong { .. } => Reaction::Reject,
-            Self::CutOff { .. } | Self::Head { .. } => Reaction::Reject,
-        }
-    }
-
     fn advice(&self) -> String {
         match self {
             Self::Version { .. } | Self::UnknownKind { .. } => {

@@ -1,4 +1,4 @@
-//! A listener that lets in only who shows a certificate, and the command line in front of it.
+//! Tests of the command line against a listener that requires client certificates.
 
 use crate::support::{self, Cluster};
 use std::fs;

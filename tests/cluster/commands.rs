@@ -450,7 +450,7 @@ fn a_reader_that_is_stopped_says_that_it_did_not_end() {
     }
 }
 
-/// As `| less` does it.
+/// The output blocks, as it does behind `| less`.
 #[test]
 fn a_member_whose_output_stands_still_for_a_while_stays_one() {
     let _turn = support::turn();

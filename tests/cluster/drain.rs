@@ -57,7 +57,7 @@ async fn follow(client: Client, name: TopicName, partitions: u32, seen: Seen, ov
     }
 }
 
-/// Ends never go back, whoever answers.
+/// Checks that end offsets never go back, whichever node answers.
 async fn watch(client: Client, name: TopicName, over: Arc<AtomicBool>) -> u64 {
     let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
     let mut answers = 0;

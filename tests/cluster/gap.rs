@@ -58,7 +58,7 @@ fn gap_ends(acks: &Mutex<Vec<Instant>>, (from, to): (Instant, Instant)) -> Insta
     pairs.max_by_key(|pair| pair[1] - pair[0]).map_or(to, |pair| pair[1])
 }
 
-/// As the nodes' logs say it.
+/// Formats a time of day as the nodes' logs do.
 fn of_day(time: SystemTime) -> String {
     let ms = time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() % 86_400_000;
     format!("{:02}:{:02}:{:02}.{:03}", ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60, ms % 1_000)

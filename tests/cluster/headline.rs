@@ -31,7 +31,7 @@ const STRIDE: u64 = 7_919;
 /// How long a node stands still before it is killed: what is sent to it meanwhile is in flight for certain. Shorter than
 /// the silence after which another leads.
 const STILL: Duration = Duration::from_millis(300);
-/// Between two looks at who is in the groups.
+/// Interval between checks of the groups' members.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// Between the acknowledgement of a probe's record and its next one.
 const PACE: Duration = Duration::from_millis(20);
@@ -55,7 +55,7 @@ fn value(line: u64) -> String {
     )
 }
 
-/// One record as a member of a group was given it.
+/// A record as a member of a group was given it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Given {
     member: u32,
@@ -290,8 +290,8 @@ fn given(member: u32, record: &Delivery) -> Given {
     }
 }
 
-/// A member of a group. What it is given is written down before it asks for more, and only then may the partition go to another
-/// member: so the list of all members has the order in which records were given.
+/// Runs a member of a group. It notes its records before it asks for more, and only then may the partition go to
+/// another member, so the list of all members has the order of delivery.
 async fn read(mut consumer: Consumer, member: u32, into: Arc<Mutex<Vec<Given>>>, over: Arc<AtomicBool>) {
     while !over.load(Relaxed) {
         let records = consumer.poll(Duration::from_millis(200)).await.unwrap();

@@ -5,7 +5,7 @@ use highwater::client::Record;
 use highwater_raft::{
     NodeId,
     env::Env,
-    transport::tls::{Identity, dns_name},
+    transport::tls::{NodeIdentity, dns_name},
 };
 use quinn::crypto::rustls::QuicClientConfig;
 use std::{
@@ -109,7 +109,7 @@ async fn hello(cluster: &Cluster, (port, lane): (u16, u8), node: u32) -> Result<
     let read = |name: &str| fs::read(cluster.dir.path().join("highwater-certs").join(name)).unwrap();
     let (ca_pem, cert_pem, key_pem) = (read("ca.pem"), read("node-2.pem"), read("node-2.key"));
     let cluster_name = "highwater";
-    let identity = Identity { cluster_name: cluster_name.into(), node: NodeId(2), ca_pem, cert_pem, key_pem };
+    let identity = NodeIdentity { cluster_name: cluster_name.into(), node: NodeId(2), ca_pem, cert_pem, key_pem };
     let tls = identity.credentials(&Env::real()).unwrap().client;
     let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
     let mut address = cluster.node(1).native;

@@ -15,7 +15,7 @@ use std::{
 
 const CONNECTIONS: u64 = 100;
 const PARTITIONS: u32 = 12;
-/// Longer than anything here is waited for: what is answered was woken, and did not end by its time.
+/// Wait of the fetches, longer than any wait of the test: an answered fetch was woken and did not time out.
 const WAIT_MS: u32 = limits::FETCH_WAIT_MS_MAX;
 const _: () = assert!(WAIT_MS as u128 > support::SOON.as_millis());
 /// Seconds of it that are left for waking when the watch is over.

@@ -21,7 +21,7 @@ use std::{
 
 /// The binary under test.
 pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_highwater");
-/// For whatever must happen some time.
+/// Time-out for events that must happen eventually.
 pub(crate) const SOON: Duration = Duration::from_secs(90);
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -112,7 +112,7 @@ pub(crate) fn kill(pid: i32) {
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 }
 
-/// One node.
+/// A node.
 pub(crate) struct Node {
     pub(crate) id: u32,
     pub(crate) native: SocketAddr,
@@ -156,7 +156,7 @@ impl Cluster {
         Self::new(3, more)
     }
 
-    /// One node, from `config/node-1.toml`.
+    /// A node, from `config/node-1.toml`.
     pub(crate) fn one(more: &str) -> Self {
         Self::new(1, more)
     }

@@ -14,7 +14,7 @@ const READ_US: u64 = 5_000_000;
 const GROUP_US: u64 = 30_000_000;
 /// Longest time without an acknowledgement while a producer's records wait for one.
 const WRITE_US: u64 = 10_000_000;
-/// The same while nothing is wrong and the partition acknowledges the records of others.
+/// Bound on a record's wait while nothing is wrong and the partition acknowledges the records of others.
 const BEHIND_US: u64 = 2_000_000;
 /// Slack for a record's outcome beyond its producer's delivery timeout.
 const OUTCOME_US: u64 = 1_000_000;

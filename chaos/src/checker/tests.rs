@@ -7,7 +7,7 @@ mod scale;
 use super::*;
 use crate::history::{Because, Fact, GARBAGE, Operation, Value, What};
 
-/// Two producers, one assigned reader, one group of one member; all is well. One event per microsecond.
+/// Builds a history without anomalies, an event per microsecond: two producers, an assigned reader, a group of one member.
 fn clean() -> Vec<What> {
     use What::*;
     vec![
@@ -406,7 +406,7 @@ fn no_partition_has_two_owners() {
     assert_eq!(
         then(vec![gone("a", 2, 9), told("b", 3, "t/0 t/1"), told("a", 2, "t/0")]),
         NONE,
-        "an old home speaks to one who is no member"
+        "an old coordinator speaks to one who is no member"
     );
 }
 
@@ -570,7 +570,7 @@ fn resets_are_asked_for_and_seen() {
 
     assert_eq!(check([good(), vec![ok(), told(10)]].concat()), ["reset lost"]);
     let unlogged = vec![logged(5, 10, false), told(10), done(reset(3)), told(10)];
-    assert_eq!(check(unlogged), ["reset lost"], "the home's log does not have it");
+    assert_eq!(check(unlogged), ["reset lost"], "the coordinator's log does not have it");
     assert_eq!(check([good(), vec![ok(), told(2)]].concat()), ["reset lost"]);
     assert_eq!(check([good(), vec![ok(), logged(7, 8, false), told(8), told(2)]].concat()), ["commit regressed"]);
     assert_eq!(check(vec![told(10), unknown(reset(3)), told(10), told(3), told(4)]), NONE, "it may come at any time");

@@ -25,7 +25,7 @@ struct Waiter {
     partition: Partition,
     unit: usize,
     at: u64,
-    /// Since when its mark is reached.
+    /// Moment at which the waiter's mark was reached.
     due: Option<Due>,
 }
 

@@ -31,7 +31,7 @@ pub enum Fact {
         partition: u32,
         /// The waiter's token, unique on the node.
         token: u64,
-        /// It waits for bytes; else for an offset.
+        /// Whether the waiter waits for bytes rather than for an offset.
         by_bytes: bool,
         /// The mark at which it wants to be woken.
         mark: u64,
@@ -175,7 +175,7 @@ pub enum Fact {
         place: String,
         /// The offset.
         offset: u64,
-        /// Somebody reset the group: it may go back.
+        /// Whether this is a reset of the group, which may move offsets back.
         reset: bool,
     },
     /// Credit came for a push subscription.

@@ -20,7 +20,7 @@ pub type Value = u64;
 /// The value of a record that no producer could have made. No producer sends it.
 pub const GARBAGE: Value = 0;
 
-/// One event.
+/// An event of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// When it was written down, microseconds.
@@ -36,7 +36,7 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "e", rename_all = "snake_case")]
 pub enum What {
-    /// A producer hands a value to its client. One producer's values of one partition are sent in the order of these events.
+    /// A producer hands a value to its client. A producer's values for one partition are sent in the order of these events.
     Send {
         /// The partition.
         partition: Partition,
@@ -215,7 +215,7 @@ pub enum What {
     Final {
         /// The partition.
         partition: Partition,
-        /// The log start: what lies below is gone for good reasons.
+        /// The log start: records below it were removed on purpose.
         start: u64,
         /// `(offset, value)`.
         records: Vec<(u64, Value)>,
@@ -231,7 +231,7 @@ pub enum What {
     },
     /// The retention time of the run's topic.
     Keeps {
-        /// Milliseconds.
+        /// Duration in milliseconds.
         ms: u64,
     },
     /// Raft groups of the run's partitions, in their order.
@@ -253,7 +253,7 @@ pub enum What {
     },
     /// A producer's delivery timeout, counted from when its client took a record; or a reader's allowed extra delay.
     Patience {
-        /// Milliseconds.
+        /// Duration in milliseconds.
         ms: u64,
     },
     /// Somebody asked a partition's leader to hand over.
@@ -272,7 +272,7 @@ pub enum What {
     },
     /// A worker began a job.
     JobBegun {
-        /// Of which partition of the queue's topic.
+        /// Partition of the queue's topic.
         partition: Partition,
         /// The record's offset.
         offset: u64,
@@ -288,14 +288,14 @@ pub enum What {
         /// The record's offset.
         offset: u64,
     },
-    /// It was acknowledged that a job is done.
+    /// A job's completion was acknowledged.
     JobDone {
         /// The partition.
         partition: Partition,
         /// The record's offset.
         offset: u64,
     },
-    /// It was acknowledged that an attempt failed.
+    /// The failure of a job's attempt was acknowledged.
     JobFailed {
         /// The partition.
         partition: Partition,
@@ -304,7 +304,7 @@ pub enum What {
     },
     /// At the end: a job that was scheduled is in the queue's topic.
     JobReleased {
-        /// In which partition.
+        /// Partition that holds the job.
         partition: Partition,
         /// Number of the job.
         job: u64,

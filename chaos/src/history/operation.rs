@@ -47,6 +47,6 @@ pub enum Because {
     Exists,
     /// There is no such topic.
     Unknown,
-    /// It was not even sent.
+    /// The request was never sent.
     NotSent,
 }

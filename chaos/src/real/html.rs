@@ -1,4 +1,4 @@
-//! One HTML file, complete in itself: the verdict, and throughput and latency over time with the faults in them.
+//! A self-contained HTML report: the verdict, and throughput and latency over time with the faults marked.
 
 use super::Report;
 use crate::history::{History, What};

@@ -21,7 +21,7 @@ pub(super) type Rules = BTreeMap<(u32, u32), Rule>;
 /// The id that stands for every sender that is not a node, in proxy rules.
 pub(super) const CLIENTS: u32 = 0;
 
-/// One cluster's network.
+/// A cluster's network.
 pub(super) enum Net {
     Proxies(Proxies),
     Spaces(Spaces),

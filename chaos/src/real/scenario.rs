@@ -23,7 +23,7 @@ pub struct Scenario {
     pub nodes: u16,
     /// Partitions of the load's topic.
     pub partitions: u32,
-    /// Producers.
+    /// Number of producers.
     pub producers: u32,
     /// Records per second and producer at most.
     pub rate: u32,
@@ -80,7 +80,7 @@ pub enum Who {
     All,
 }
 
-/// One fault on real nodes.
+/// A fault on real nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Fault {
@@ -176,7 +176,7 @@ pub enum Fault {
     Clock {
         /// The target of the fault.
         who: Who,
-        /// By how many seconds.
+        /// Size of the shift, in seconds.
         by_s: i64,
     },
 }

@@ -30,15 +30,15 @@ pub enum Role {
 pub enum Loss {
     /// Its process dies: nothing that it wrote is lost.
     Process,
-    /// Power: what it had not synced is lost.
+    /// A power loss: unsynced writes are lost.
     Power,
-    /// The disk with all that is on it.
+    /// The whole disk is lost.
     Disk,
-    /// All that it wrote since its [backup](Fault::BackUp), which takes the place of its disk.
+    /// Writes since the node's [backup](Fault::BackUp) are lost: the backup replaces its disk.
     SinceBackup,
 }
 
-/// One fault. Times are virtual milliseconds; nodes count from 1.
+/// A fault. Times are virtual milliseconds; nodes count from 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Fault {
@@ -104,7 +104,7 @@ pub enum Fault {
     Slow {
         /// Milliseconds on top of each message, at random from 0.
         jitter_ms: u64,
-        /// One message in so many breaks its connection; 0: none.
+        /// A message breaks its connection with a chance of 1 in this number; 0: never.
         break_one_in: u64,
         /// Duration of the fault.
         ms: u64,
@@ -135,7 +135,7 @@ pub enum Fault {
     },
     /// Some faults at once.
     Together {
-        /// They begin together; it is over when the last of them is.
+        /// Faults that begin together; the group ends with the last of them.
         faults: Vec<Fault>,
     },
     /// A disk does nothing for a while.
@@ -149,7 +149,7 @@ pub enum Fault {
     Full {
         /// The target node.
         node: u32,
-        /// For how long.
+        /// Duration in milliseconds.
         ms: u64,
     },
     /// A node has no file descriptor left for a while (`EMFILE`).
@@ -210,7 +210,7 @@ pub enum Fault {
     },
     /// A client is cut off from all nodes for a while.
     Deaf {
-        /// Which process of the workload.
+        /// Number of the workload's process.
         process: u32,
         /// Duration of the fault.
         ms: u64,
@@ -228,7 +228,7 @@ pub enum Fault {
         node: u32,
         /// Length of each pause.
         stand_ms: u64,
-        /// For how long in all.
+        /// Total duration in milliseconds.
         ms: u64,
     },
     /// All replicas of a node fail in quick succession, and once more when they are back.

@@ -55,7 +55,7 @@ use std::{
 pub struct Options {
     /// The seed of all randomness.
     pub seed: u64,
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: u32,
     /// Partitions of the one topic, replicated on three nodes (or all, if there are fewer).
     pub partitions: u32,
@@ -71,7 +71,7 @@ pub struct Options {
     pub full: bool,
     /// The pattern in which faults are drawn.
     pub course: Course,
-    /// With a work queue of this mode.
+    /// Mode of the run's work queue, if it has one.
     pub queue: Option<highwater::types::QueueMode>,
 }
 

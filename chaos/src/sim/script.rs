@@ -15,7 +15,7 @@ pub struct Script {
     /// First seed of everything but the faults; 0 if absent.
     #[serde(default)]
     pub seed: u64,
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: u32,
     /// Partitions of the topic; two, if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]

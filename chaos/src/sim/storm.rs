@@ -59,7 +59,7 @@ pub struct Storm {
     /// Faults that belong together and are drawn as one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<Vec<Step>>,
-    /// By how many per cent the pauses within a group may be shorter or longer than it says.
+    /// Random variation of the pauses within a group of faults, in per cent.
     pub wobble: u64,
     /// Virtual milliseconds between two draws: from, to.
     pub pause_ms: (u64, u64),

@@ -110,7 +110,7 @@ impl World {
         line + if busy { TURNS * POLLS * self.uneven().busy_ms / 2 } else { 0 }
     }
 
-    /// By how much the wall clock of a node or a client's process is wrong, milliseconds.
+    /// Returns the error of a node's or client's wall clock, in milliseconds.
     pub(super) fn wrong_by(&self, whose: u32) -> i64 {
         let most = self.uneven().clocks_s * 1_000;
         i64::try_from(self.fixed("clock", whose.into(), 2 * most + 1)).unwrap_or(0) - i64::try_from(most).unwrap_or(0)

@@ -20,7 +20,7 @@ pub(crate) fn free_ports() -> u16 {
     runs.find(|port| (0..30).all(|offset| is_free(port + offset))).unwrap()
 }
 
-/// Until something is there.
+/// Polls `done` until it returns a value.
 pub(crate) fn wait<T>(what: &str, mut done: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();
     loop {

@@ -207,7 +207,7 @@ mod tests {
     use super::*;
     use std::{future::poll_fn, net::UdpSocket};
 
-    /// Far above what it takes.
+    /// Time-out that is far above the expected wait.
     const SOON: Duration = Duration::from_secs(60);
 
     fn socket() -> Arc<Socket> {

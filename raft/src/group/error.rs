@@ -73,7 +73,7 @@ pub enum ChangeError {
         /// Description of the problem.
         why: String,
     },
-    /// It was proposed, but not seen applied in time: it may or may not happen.
+    /// The change was proposed, but not seen applied in time: it may or may not happen.
     #[error("not applied after {after:?}")]
     TimedOut {
         /// The time waited.
@@ -129,13 +129,13 @@ pub enum TransferError {
 /// Why a request to another node has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// It was not sent.
+    /// The request was not sent.
     #[error("node {node} is unreachable")]
     Unreachable {
         /// The node.
         node: NodeId,
     },
-    /// It may have been served.
+    /// The request timed out, and may have been served.
     #[error("node {node} did not answer within {after:?}")]
     TimedOut {
         /// The node.

@@ -111,7 +111,7 @@ pub enum Refusal {
     /// Surely not in any log: this replica leads but cannot show that it still does (its lease ran out), or is handing
     /// over leadership. Propose again after [`super::Group::barrier`].
     NotNow,
-    /// It was in the log of a leader that lost its role: it may or may not be applied later.
+    /// The proposal was in the log of a leader that lost its role: it may or may not be applied later.
     Unknown,
     /// This replica has failed.
     Fatal,

@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// One replica of a group, hosted here. Clones share; may be used from any thread.
+/// A replica of a group, hosted here. Clones share; may be used from any thread.
 #[derive(Clone)]
 pub struct Group {
     pub(super) replica: Arc<Replica>,
@@ -47,7 +47,7 @@ impl Group {
         self.replica.barrier().await
     }
 
-    /// Makes this replica campaign first, while the others wait out a lease. For a group that was just [founded](super::Host::found), where
+    /// Makes this replica campaign first, while the others wait out a lease. For a group that was just [founded](super::RaftHost::found), where
     /// no lease can exist.
     pub fn stand_first(&self) {
         self.replica.stand_first();

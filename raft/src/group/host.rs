@@ -9,7 +9,7 @@ use crate::{
     transport::{
         Lane, Network, Peer,
         detector::Life,
-        rpc::{Answer, BROKER, CallError, Service},
+        rpc::{BROKER, CallError, ReplySender, Service},
     },
 };
 use std::{
@@ -127,20 +127,20 @@ pub trait Server: Send + Sync + 'static {
 
 /// The groups of one node: registry, demux, failure detector, election driver. Clones share.
 #[derive(Clone)]
-pub struct Host {
+pub struct RaftHost {
     node: Arc<Node>,
     server: Arc<Mutex<Option<Arc<dyn Server>>>>,
 }
 
-impl Host {
+impl RaftHost {
     /// Starts serving the network. Call it on the runtime on which the network is to run; the detector gets a thread.
     pub fn start(
         options: HostOptions,
         directory: log::Directory,
         network: Arc<dyn Network>,
         env: Env,
-    ) -> io::Result<Host> {
-        Ok(Host { node: Node::start(options, directory, network, env)?, server: Arc::default() })
+    ) -> io::Result<RaftHost> {
+        Ok(RaftHost { node: Node::start(options, directory, network, env)?, server: Arc::default() })
     }
 
     /// Durably writes a group's initial membership into the empty log of a replica that is not open; returns whether it was written. Each
@@ -193,7 +193,7 @@ impl Host {
         self.node.liveness()
     }
 
-    /// Registers the handler of [`Host::request`]s from other nodes and from this one; called once.
+    /// Registers the handler of [`RaftHost::request`]s from other nodes and from this one; called once.
     pub fn serve(&self, server: Arc<dyn Server>) {
         self.server.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| server.clone());
         self.node.net.rpc.serve(BROKER, Arc::new(Requests { server, env: self.node.env.clone() }));
@@ -238,7 +238,7 @@ struct Requests {
 }
 
 impl Service for Requests {
-    fn call(&self, from: NodeId, body: Payload, answer: Answer) {
+    fn call(&self, from: NodeId, body: Payload, answer: ReplySender) {
         let response = self.server.request(from, body);
         self.env.spawn(async move { answer.send(response.await) });
     }

@@ -294,7 +294,7 @@ impl Group {
                 // The file may be gone with its segment: look up again which segment is first. A second miss means that there is
                 // no checkpoint.
                 Ok(None) => missing = Some(path),
-                other => return other.inspect_err(|error| self.condemn_if_damaged(error)),
+                other => return other.inspect_err(|error| self.mark_faulty_if_damaged(error)),
             }
         }
     }

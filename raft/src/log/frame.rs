@@ -160,7 +160,7 @@ pub(super) fn looks_like_one(mut bytes: &[u8]) -> bool {
 pub(super) enum Front {
     /// A frame's header and directory, verified.
     Good(Header),
-    /// Nothing that verifies.
+    /// Bytes that do not verify as a frame.
     Bad,
     /// A frame of a later release, with this format version. It is recognised as long as the CRC of its directory stays in place.
     Version(u16),

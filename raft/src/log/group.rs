@@ -223,7 +223,7 @@ impl Group {
         let (shared, common) = (self.shared.clone(), self.core.common.clone());
         let work = move || async move { reader::read_wal(&common, &shared, &colds).await };
         let read = self.core.readers.run(who, work).await?;
-        read.inspect_err(|error| self.condemn_if_damaged(error))
+        read.inspect_err(|error| self.mark_faulty_if_damaged(error))
     }
 
     /// Reason why this replica is faulty, if that was found since the start. No peer can repair it: its id is dead,
@@ -237,7 +237,7 @@ impl Group {
         self.shared.mark_faulty(why.into());
     }
 
-    pub(super) fn condemn_if_damaged(&self, error: &io::Error) {
+    pub(super) fn mark_faulty_if_damaged(&self, error: &io::Error) {
         if error.kind() == io::ErrorKind::InvalidData {
             self.mark_faulty(error.to_string());
         }

@@ -18,7 +18,7 @@ const VERSION: u16 = 1;
 const HEAD: usize = 32;
 const LINE: usize = 32;
 
-/// One line: the first entry of a block, and the highest timestamp in the block.
+/// A line of the index: the first entry of a block, and the highest timestamp in the block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) index: u64,

@@ -225,6 +225,6 @@ fn start(common: &Arc<Common>, wal: Wal, jobs: mpsc::UnboundedSender<Job>, jobs_
     let core = Arc::new(Core { common: common.clone(), ops, readers, jobs });
     common.env.spawn_thread("log-wal", move || -> LocalFuture { Box::pin(wal.run(ops_rx)) })?;
     let recycler = WalRecycler::new(common.clone(), Arc::downgrade(&core));
-    common.env.spawn_thread("log-retire", move || -> LocalFuture { Box::pin(recycler.run(jobs_rx)) })?;
+    common.env.spawn_thread("log-recycler", move || -> LocalFuture { Box::pin(recycler.run(jobs_rx)) })?;
     Ok(core)
 }

@@ -55,7 +55,7 @@ const ROUTE_BYTES: usize = 26;
 /// A request between replicas.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// One append of the stream with this number; later streams of a sender have higher numbers.
+    /// An append of the stream with this number; later streams of a sender have higher numbers.
     Append {
         stream: u64,
         append: AppendEntriesRequest<Types>,

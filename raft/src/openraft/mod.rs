@@ -2,7 +2,7 @@
 //! and what is on disk is decided here.
 //!
 //! ```text
-//!  group::Host ─▶ Node ─┬─ Replica ─ proposer ─▶ ╔══════════╗ ─▶ Store   ─▶ log::Group
+//!     RaftHost ─▶ Node ─┬─ Replica ─ proposer ─▶ ╔══════════╗ ─▶ Store   ─▶ log::Group
 //!                       │   │        driver   ─▶ ║ openraft ║ ─▶ Applier ─▶ Owner
 //!  transport::Rpc ─▶ Demux ─┴─ inbound ────────▶ ╚══════════╝ ─▶ Client  ─▶ transport::Rpc
 //! ```

@@ -245,7 +245,7 @@ impl Node {
         }
     }
 
-    /// Waits for an opening that is under way: what it starts would outlive the close.
+    /// Waits for a group that is being opened, whose tasks would otherwise outlive the close.
     async fn opened(&self, group: GroupId) {
         loop {
             let settled = self.settled.notified();

@@ -1,4 +1,4 @@
-//! One replica: Raft over its log, and the tasks beside it. All of them end with [`Replica::stop`] or with Raft.
+//! A replica: Raft over its log, and the tasks beside it. All of them end with [`Replica::stop`] or with Raft.
 
 use super::{
     apply::Applier,
@@ -99,7 +99,7 @@ impl Shared {
     }
 }
 
-/// One replica of a group.
+/// A replica of a group.
 pub(crate) struct Replica {
     pub(crate) shared: Arc<Shared>,
     pub(super) raft: Raft,
@@ -149,8 +149,8 @@ impl Replica {
         shared.tail.load(&shared.log, applier.applied()).await?;
         let config = config(&shared.options).validate().map_err(io::Error::other)?;
         let raft = Raft::new(replica, Arc::new(config), Factory(shared.clone()), Store(shared.clone()), applier);
-        let fallen = runtime::Fallen::default();
-        let raft = runtime::watched(fallen.clone(), raft).await.map_err(io::Error::other)?;
+        let panic_report = runtime::PanicReport::default();
+        let raft = runtime::watched(panic_report.clone(), raft).await.map_err(io::Error::other)?;
 
         let (commands, orders) = mpsc::unbounded_channel();
         let (proposals, proposed) = mpsc::unbounded_channel();
@@ -167,7 +167,7 @@ impl Replica {
             env,
         });
         this.publish();
-        this.spawn_vital("watch over Raft", watch_raft(this.clone(), fallen.subscribe()));
+        this.spawn_vital("watch over Raft", watch_raft(this.clone(), panic_report.subscribe()));
         this.spawn_vital("maker of checkpoints", checkpoints(this.clone()));
         this.spawn_vital("proposer", proposer::propose(this.clone(), proposed));
         this.spawn_vital("server of other replicas", serve::serve(this.clone(), messages));
@@ -341,7 +341,7 @@ fn config(options: &HostOptions) -> Config {
 }
 
 /// Reports role changes, and the end of Raft, to the owner.
-async fn watch_raft(replica: Arc<Replica>, mut fallen: watch::Receiver<Option<String>>) {
+async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Option<String>>) {
     let mut metrics: alias::WatchReceiverOf<Types, RaftServerMetrics<Types>> = replica.raft.server_metrics();
     let mut applied = replica.shared.applied.subscribe();
     let mut term = None;
@@ -349,7 +349,7 @@ async fn watch_raft(replica: Arc<Replica>, mut fallen: watch::Receiver<Option<St
         let changed = tokio::select! {
             biased;
             // The core may go on without the task that fell, and whoever waits for that waits for ever.
-            Ok(_) = fallen.wait_for(Option::is_some) => false,
+            Ok(_) = panic_report.wait_for(Option::is_some) => false,
             changed = metrics.changed() => changed.is_ok(),
             // The first entry of a term makes its leader ready.
             _ = applied.wait_for(|last| last.map(|last| last.term) != term) => true,
@@ -365,8 +365,8 @@ async fn watch_raft(replica: Arc<Replica>, mut fallen: watch::Receiver<Option<St
         }
         replica.publish();
     }
-    let fallen = fallen.borrow().clone();
-    let why = fallen.unwrap_or_else(|| match &replica.raft.metrics().borrow_watched().running_state {
+    let panic_report = panic_report.borrow().clone();
+    let why = panic_report.unwrap_or_else(|| match &replica.raft.metrics().borrow_watched().running_state {
         Ok(()) | Err(Fatal::Stopped) => "Raft has stopped".to_owned(),
         Err(fatal) => fatal.to_string(),
     });

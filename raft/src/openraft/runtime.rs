@@ -16,18 +16,18 @@ thread_local! {
 }
 
 /// The first panic in a task of one replica's Raft.
-pub(super) type Fallen = watch::Sender<Option<String>>;
+pub(super) type PanicReport = watch::Sender<Option<String>>;
 
 tokio::task_local! {
-    static FALLEN: Fallen;
+    static PANIC_REPORT: PanicReport;
 }
 
-/// Runs `start` so that all tasks that openraft spawns from it, directly or not, report a panic to `fallen`.
-pub(super) async fn watched<T>(fallen: Fallen, start: impl Future<Output = T>) -> T {
-    FALLEN.scope(fallen, start).await
+/// Runs `start` so that all tasks that openraft spawns from it, directly or not, report a panic to `panic_report`.
+pub(super) async fn watched<T>(panic_report: PanicReport, start: impl Future<Output = T>) -> T {
+    PANIC_REPORT.scope(panic_report, start).await
 }
 
-/// Seeds what openraft draws on this thread (election time-outs).
+/// Seeds openraft's random numbers (election time-outs) on this thread.
 pub(super) fn seed(env: &Env) {
     SEED.set(env.random_u64());
 }
@@ -74,13 +74,13 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        match FALLEN.try_with(Clone::clone) {
-            Ok(fallen) => {
-                let tell = fallen.clone();
+        match PANIC_REPORT.try_with(Clone::clone) {
+            Ok(panic_report) => {
+                let tell = panic_report.clone();
                 let tell = move |why| {
                     tell.send_if_modified(|first| first.is_none() && first.replace(why).is_none());
                 };
-                spawn(FALLEN.scope(fallen, vital::told("task of Raft", future, tell)))
+                spawn(PANIC_REPORT.scope(panic_report, vital::told("task of Raft", future, tell)))
             }
             Err(_) => spawn(future),
         }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     GroupId, NodeId, Payload, ReplicaId, clock, log,
-    transport::rpc::{Answer, Service},
+    transport::rpc::{ReplySender, Service},
 };
 use ::openraft::{
     errors::Fatal,
@@ -43,7 +43,7 @@ struct Hosted {
 pub(super) struct Inbound {
     from: NodeId,
     message: Payload,
-    answer: Answer,
+    answer: ReplySender,
 }
 
 impl Demux {
@@ -63,7 +63,7 @@ impl Demux {
 }
 
 impl Service for Demux {
-    fn call(&self, from: NodeId, message: Payload, answer: Answer) {
+    fn call(&self, from: NodeId, message: Payload, answer: ReplySender) {
         let route = match Request::route(&message) {
             Ok(route) => route,
             Err(error) => {
@@ -86,7 +86,7 @@ struct Incoming {
     from: ReplicaId,
     number: u64,
     requests: mpsc::UnboundedSender<AppendEntriesRequest<Types>>,
-    answers: mpsc::UnboundedSender<Answer>,
+    answers: mpsc::UnboundedSender<ReplySender>,
 }
 
 /// Serves one replica until its messages end.
@@ -155,7 +155,7 @@ fn accept(replica: &Arc<Replica>, from: ReplicaId, number: u64) -> Incoming {
 
 async fn acknowledge(
     acks: impl Stream<Item = Result<StreamAppendResult<Types>, Fatal<Types>>>,
-    mut unanswered: mpsc::UnboundedReceiver<Answer>,
+    mut unanswered: mpsc::UnboundedReceiver<ReplySender>,
 ) {
     let mut acks = pin!(acks.fuse());
     while let Some(answer) = unanswered.recv().await {
@@ -168,7 +168,7 @@ async fn acknowledge(
     }
 }
 
-async fn unary(replica: Arc<Replica>, request: Request, answer: Answer) {
+async fn unary(replica: Arc<Replica>, request: Request, answer: ReplySender) {
     let raft = &replica.raft;
     let reply = match request {
         Request::Heartbeat(append) => {

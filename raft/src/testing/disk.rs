@@ -336,7 +336,7 @@ impl SimDisk {
         self.world().no_files_until = Some(tokio::time::Instant::now() + time);
     }
 
-    /// From now on no file grows (`true`), or may again (`false`).
+    /// Makes the disk full, so that no file grows (`true`), or frees it again (`false`).
     pub fn fill_up(&self, full: bool) {
         self.world().full = full;
     }

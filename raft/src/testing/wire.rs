@@ -1,4 +1,4 @@
-//! UDP in virtual time: one [`Wire`] per world, one [`Host`] per boot of a node or client, sockets for quinn.
+//! UDP in virtual time: one [`Wire`] per world, one [`SimHost`] per boot of a node or client, sockets for quinn.
 //!
 //! As on a real network, datagrams are delayed unevenly and so reordered, lost, duplicated, or blocked in one direction. Each directed link
 //! can have its own [`LinkQuality`].
@@ -21,6 +21,9 @@ use std::{
     time::Duration,
 };
 use tokio::time::Instant;
+
+#[doc(hidden)]
+pub use crate::released::wire::*;
 
 /// Datagrams that may queue at an address; more are dropped, as by a full socket buffer.
 const WAITING_MAX: usize = 16 << 10;
@@ -128,12 +131,12 @@ impl Wire {
     }
 
     /// Attaches a new boot of a host and cuts the previous one. Its sockets work until it is cut or the last of them is dropped.
-    pub fn join(&self, host: IpAddr) -> Arc<Host> {
+    pub fn join(&self, host: IpAddr) -> Arc<SimHost> {
         let mut state = self.state();
         state.cut(host);
         let life = state.number();
         state.hosts.insert(host, life);
-        Arc::new(Host { wire: self.clone(), address: host, life })
+        Arc::new(SimHost { wire: self.clone(), address: host, life })
     }
 
     /// Ends a host's life: nothing that it sends from now on is delivered, and its sockets are gone.
@@ -294,13 +297,13 @@ impl State {
 }
 
 /// A simulated host during one boot.
-pub struct Host {
+pub struct SimHost {
     wire: Wire,
     address: IpAddr,
     life: LifeNumber,
 }
 
-impl Datagrams for Host {
+impl Datagrams for SimHost {
     fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>> {
         let mut state = self.wire.state();
         if address.ip() != self.address || !state.lives(self.address, self.life) {

@@ -10,7 +10,7 @@
 
 use super::{
     Lane,
-    rpc::{Answer, HEARTBEAT, Rpc, Service},
+    rpc::{HEARTBEAT, ReplySender, Rpc, Service},
 };
 use crate::{
     BootId, NodeId, Payload, clock,
@@ -104,7 +104,7 @@ pub struct Vouched {
 /// Source of the health report. Called before each heartbeat, on the detector's thread; must not block.
 pub type Vouch = Arc<dyn Fn() -> Vouched + Send + Sync>;
 
-/// One heartbeat.
+/// A heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Beat {
     /// The sender's boot id.
@@ -176,7 +176,7 @@ pub enum Output {
 /// The reason for giving up on a peer's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It is suspected and may come back.
+    /// The peer is suspected and may come back.
     Suspected(Suspicion),
     /// Another boot of the node was heard.
     Replaced(BootId),
@@ -368,7 +368,7 @@ struct Ear {
 }
 
 impl Service for Ear {
-    fn call(&self, from: NodeId, body: Payload, _answer: Answer) {
+    fn call(&self, from: NodeId, body: Payload, _answer: ReplySender) {
         if let Some(beat) = Beat::decode(&body) {
             let _ = self.heard.try_send((from, beat));
         }

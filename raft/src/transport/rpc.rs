@@ -30,6 +30,9 @@ use std::{
 };
 use tokio::sync::oneshot;
 
+#[doc(hidden)]
+pub use crate::released::rpc::*;
+
 /// Appends of Raft entries.
 pub const APPEND: u8 = 1;
 /// Votes and pre-votes.
@@ -51,7 +54,7 @@ const OWED_MAX: usize = 4096;
 /// The handler of one service's calls. Called on the network's thread: hands over at once and never waits.
 pub trait Service: Send + Sync + 'static {
     /// Handles a message from an identified node. For a one-way message `answer` is discarded.
-    fn call(&self, from: NodeId, body: Payload, answer: Answer);
+    fn call(&self, from: NodeId, body: Payload, answer: ReplySender);
 }
 
 /// A listener for lanes going up and down. Called on the network's thread.
@@ -337,7 +340,7 @@ impl Shared {
                 let route = expected.then(|| Route { shared: Arc::downgrade(self), to: from, lane, header });
                 let service = self.services.load().get(&header.service).cloned();
                 match service {
-                    Some(service) => service.call(from, body, Answer { route, boot: Some(boot) }),
+                    Some(service) => service.call(from, body, ReplySender { route, boot: Some(boot) }),
                     None => {
                         self.unserved.fetch_add(1, Relaxed);
                         if let Some(route) = route {
@@ -392,15 +395,15 @@ impl Inbox for Receiver {
 
 /// The reply slot of one request. Dropped unused, it tells the caller that no answer will come.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ReplySender {
     route: Option<Route>,
     boot: Option<BootId>,
 }
 
-impl Answer {
+impl ReplySender {
     /// An answer that nobody waits for.
     pub fn nowhere() -> Self {
-        Answer { route: None, boot: None }
+        ReplySender { route: None, boot: None }
     }
 
     /// Returns the boot id that the caller gave when it connected.
@@ -421,7 +424,7 @@ impl Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for ReplySender {
     fn drop(&mut self) {
         if let Some(route) = self.route.take() {
             route.send(Kind::Dropped, &Payload::default());

@@ -1,4 +1,4 @@
-//! Reading: megabytes per second (of what is in memory still, or of what is on disk), and the time from a send to the consumer's hand.
+//! Benchmarks of reading: megabytes per second from memory or from disk, and the time from a send to the consumer's hand.
 
 use super::{Bed, cold, on_bed, probe::Probe};
 use crate::{

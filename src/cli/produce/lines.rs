@@ -37,7 +37,7 @@ enum Ends {
 pub(super) struct Lines<R> {
     input: BufReader<R>,
     ends: Ends,
-    /// In the middle of a line that is too long.
+    /// Whether the rest of an overlong line is being skipped.
     skipping: bool,
     note: Option<&'static str>,
 }
@@ -192,7 +192,7 @@ fn is_text(bytes: &[u8], little: bool) -> bool {
 struct Utf16<R> {
     input: R,
     little: bool,
-    /// Not decoded yet: half a character, at most.
+    /// Undecoded bytes: part of one character at most.
     bytes: Vec<u8>,
     text: Cursor<Vec<u8>>,
 }

@@ -59,7 +59,7 @@ impl Builder {
         }
     }
 
-    /// Limits the bytes that are fetched ahead, from 64 KiB on. Default: 16 MiB. One more batch of each leader may come.
+    /// Limits the bytes that are fetched ahead, from 64 KiB on. Default: 16 MiB. Each leader may exceed it by one batch.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(ROOM_MIN);
         self

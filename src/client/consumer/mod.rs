@@ -191,7 +191,7 @@ impl Shared {
         }
     }
 
-    /// Commits what stands now, whatever is given before it is through.
+    /// Commits the current positions, leaving out records that are delivered while the commit is under way.
     fn commit_upto(self: &Arc<Self>, upto: Upto) -> impl Future<Output = Result<(), ConsumeError>> + Send + use<> {
         let commit = self.membership.as_ref().map(|membership| membership.commit(self, upto, None));
         async move { commit.ok_or(ConsumeError::NoGroup)?.await }

@@ -1,7 +1,7 @@
 //! A cluster in memory for the client's tests: it does what a broker is to do, and what a test scripts it to do wrong.
 //!
-//! It asserts what no client may do: more than five batches of a partition in flight, fetches from who does not lead after a
-//! refusal, deliveries beyond the credit.
+//! The cluster asserts that no client has more than five batches of a partition in flight, fetches from a former leader
+//! after its refusal, or gets deliveries beyond its credit.
 
 mod groups;
 mod line;
@@ -33,7 +33,7 @@ use tokio::{sync::watch, time::Instant};
 #[derive(Clone)]
 pub(super) struct World {
     pub(super) state: Arc<Mutex<State>>,
-    /// Rises with whatever a parked request may wait for.
+    /// Counter that rises with each change that a parked request may wait for.
     pub(super) moved: Arc<watch::Sender<u64>>,
     connections: Arc<Mutex<BTreeMap<NodeId, Vec<Arc<MemoryConnection>>>>>,
 }

@@ -88,7 +88,7 @@ fn answer(world: &World, node: NodeId, message: Message) -> Message {
             };
             ListedOffsets { partitions: list.partitions.iter().map(one).collect() }.into()
         }
-        Message::FindGroup(_) if state.homeless.contains(&node) => GroupFound::default().into(),
+        Message::FindGroup(_) if state.without_coordinator.contains(&node) => GroupFound::default().into(),
         Message::FindGroup(_) => {
             let coordinator = state.coordinator;
             GroupFound { node: Some(coordinator), address: format!("node-{coordinator}") }.into()

@@ -43,7 +43,7 @@ pub(in crate::client) struct State {
     /// Nodes that have just started, and refuse all requests but `Hello`.
     pub(in crate::client) unready: BTreeSet<NodeId>,
     /// Nodes that know of no coordinator.
-    pub(in crate::client) homeless: BTreeSet<NodeId>,
+    pub(in crate::client) without_coordinator: BTreeSet<NodeId>,
     /// Nodes of another cluster.
     pub(in crate::client) foreign: BTreeSet<NodeId>,
     /// How long it takes to dial a node.

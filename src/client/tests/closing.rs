@@ -87,15 +87,15 @@ async fn whoever_waits_is_told_when_the_clients_tasks_are_gone() {
 /// A consumer that stood still, or committed nothing any more, would be worse than one that has ended.
 #[tokio::test(start_paused = true)]
 async fn a_member_ends_with_any_of_its_tasks() {
-    for fallen in 0..4 {
+    for nth in 0..4 {
         let world = World::new(1);
         let topic = world.topic("t", 1);
         let (client, host) = frail(&world).await;
         let mut member = client.consumer().subscribe("g".parse().unwrap(), [topic]).await.unwrap();
         assert_eq!(member.poll(SOON).await, Ok(Vec::new()));
         assert_eq!(lock(&host.tasks).len(), 4);
-        lock(&host.tasks)[fallen].abort();
-        assert!(timeout(SOON, member.next()).await.expect("it ends").is_none(), "{fallen}");
+        lock(&host.tasks)[nth].abort();
+        assert!(timeout(SOON, member.next()).await.expect("it ends").is_none(), "{nth}");
     }
 }
 
@@ -111,10 +111,10 @@ async fn a_listener_goes_on_when_a_task_that_takes_its_records_falls() {
         lock(&into).push(delivery.offset);
         std::future::ready(())
     });
-    for fallen in 0..2 {
+    for nth in 0..2 {
         world.with(|state| state.append(&topic, 0, &["x"]));
         tokio::time::sleep(SOON).await;
-        assert_eq!(*lock(&given), (0..=fallen).collect::<Vec<_>>());
+        assert_eq!(*lock(&given), (0..=nth).collect::<Vec<_>>());
         lock(&host.tasks).last().unwrap().abort();
     }
     listening.stop().await.unwrap();

@@ -42,7 +42,7 @@ fn a_list_of_groups_says_which_nodes_gave_none() {
 
 #[test]
 fn a_list_of_groups_says_which_coordinators_are_lost_while_their_nodes_list_others() {
-    TestCluster::builder().nodes(5).home_groups(COORDINATORS).seed(37).run(|cluster| async move {
+    TestCluster::builder().nodes(5).coordinators(COORDINATORS).seed(37).run(|cluster| async move {
         let client = cluster.client().await;
         let names: Vec<GroupName> = (0..24).map(|n| format!("readers-{n}").parse().unwrap()).collect();
         let mut consumers = Vec::new();

@@ -74,7 +74,7 @@ async fn each_question_begins_with_another_node() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_knows_no_coordinator_does_not_answer_for_the_others() {
     let world = World::new(3);
-    world.with(|state| state.homeless.extend([NodeId(1), NodeId(2)]));
+    world.with(|state| state.without_coordinator.extend([NodeId(1), NodeId(2)]));
     let client = world.client().await;
     client.nodes().await.unwrap();
     for _ in 0..6 {

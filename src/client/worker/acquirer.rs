@@ -1,4 +1,4 @@
-//! Takes records for which there is room, from one partition after the other. A leader without any is asked to ring.
+//! Acquires records within the worker's credit, partition by partition. A leader without records is watched by a long poll.
 
 use super::{Hold, Job, Shared, WorkError, credit::Room, is_queue_of, settler::Settling};
 use crate::{
@@ -24,10 +24,10 @@ use tokio::{sync::mpsc, time::Instant};
 /// Records that one request takes.
 const RECORDS_MAX: usize = 1_000;
 /// How long a leader may wait before it says that there is nothing.
-const RING_WAIT: Duration = Duration::from_secs(30);
+const WATCH_WAIT: Duration = Duration::from_secs(30);
 /// The time that an answer may take beyond the requested wait.
 const ANSWER_SLACK: Duration = Duration::from_secs(5);
-/// How long a node is left alone that does not answer, or refuses.
+/// Pause before a node that refused or did not answer is asked again.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How often it is asked whether a topic has more partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
@@ -35,16 +35,16 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 const PATIENCE_MIN: Duration = Duration::from_secs(30);
 
 type Routes = BTreeMap<NodeId, BTreeMap<TopicPartition, Route>>;
-type Rung = (NodeId, Result<Frame, RequestError>);
+type Notified = (NodeId, Result<Frame, RequestError>);
 
 pub(super) struct Acquirer {
     shared: Arc<Shared>,
     jobs: mpsc::UnboundedSender<Result<Job, WorkError>>,
     settles: mpsc::UnboundedSender<Settling>,
     routes: Routes,
-    /// Requests that are answered when there are records, and whom they went to.
-    rings: FuturesUnordered<BoxFuture<'static, Rung>>,
-    ringing: BTreeSet<NodeId>,
+    /// Long polls that resolve when records are available, each with its node.
+    watches: FuturesUnordered<BoxFuture<'static, Notified>>,
+    watched: BTreeSet<NodeId>,
     pauses: BTreeMap<NodeId, Instant>,
     /// Partition that is asked first, until it has filled the worker's credit once or has no more.
     turn: Option<TopicPartition>,
@@ -63,15 +63,15 @@ impl Acquirer {
             jobs,
             settles,
             routes: Routes::new(),
-            rings: FuturesUnordered::new(),
-            ringing: BTreeSet::new(),
+            watches: FuturesUnordered::new(),
+            watched: BTreeSet::new(),
             pauses: BTreeMap::new(),
             turn: None,
             turn_left: 0,
         }
     }
 
-    /// Until nobody takes jobs any more, or there can be none.
+    /// Acquires records until the receiver of jobs is gone or an error ends the worker.
     pub(super) async fn run(mut self) {
         let jobs = self.jobs.clone();
         let ended = tokio::select! {
@@ -93,9 +93,9 @@ impl Acquirer {
                 return Err(WorkError::Closed);
             }
             let is_whole = self.follow()?;
-            // Rings are heard also while other nodes have records.
-            while let Some(Some(rung)) = self.rings.next().now_or_never() {
-                self.heard(rung)?;
+            // Watches are polled also while other nodes have records.
+            while let Some(Some(notified)) = self.watches.next().now_or_never() {
+                self.heard(notified)?;
             }
             let now = clock::now();
             if let Some(node) = self.next_turn(now) {
@@ -111,16 +111,16 @@ impl Acquirer {
             let again_at = pauses.unwrap_or(now + if is_whole { FOLLOW_EVERY } else { PAUSE });
             tokio::select! {
                 biased;
-                Some(rung) = self.rings.next() => self.heard(rung)?,
+                Some(notified) = self.watches.next() => self.heard(notified)?,
                 _ = changes.changed() => {}
                 () = tokio::time::sleep_until(again_at) => if is_whole { self.shared.inner.cluster.ask() },
             }
         }
     }
 
-    fn heard(&mut self, (node, rung): Rung) -> Result<(), WorkError> {
-        self.ringing.remove(&node);
-        match rung {
+    fn heard(&mut self, (node, notified): Notified) -> Result<(), WorkError> {
+        self.watched.remove(&node);
+        match notified {
             Ok(frame) => self.said(node, &frame).map(drop),
             Err(error) => self.failed(node, &error),
         }
@@ -129,7 +129,7 @@ impl Acquirer {
     /// Chooses the partition whose turn it is among those that may have records, and returns its leader.
     fn next_turn(&mut self, now: Instant) -> Option<NodeId> {
         let is_free =
-            |node: &NodeId| !self.ringing.contains(node) && self.pauses.get(node).is_none_or(|until| *until <= now);
+            |node: &NodeId| !self.watched.contains(node) && self.pauses.get(node).is_none_or(|until| *until <= now);
         let free = self.routes.iter().filter(|(node, _)| is_free(node)).flat_map(|(_, routes)| routes);
         let had_turn =
             |partition| if self.turn_left > 0 { Some(partition) < self.turn } else { Some(partition) <= self.turn };
@@ -140,7 +140,7 @@ impl Acquirer {
         Some(route.node)
     }
 
-    /// Takes in who leads what now; gives whether somebody leads each partition.
+    /// Updates the partitions' leaders; returns whether each partition has one.
     fn follow(&mut self) -> Result<bool, WorkError> {
         let cluster = &self.shared.inner.cluster;
         let (mut routes, mut is_whole) = (Routes::new(), true);
@@ -156,9 +156,9 @@ impl Acquirer {
             }
         }
         if routes != self.routes {
-            // Nodes that were asked to ring may lead other partitions by now.
-            self.rings.clear();
-            self.ringing.clear();
+            // Nodes that are watched may lead other partitions by now.
+            self.watches.clear();
+            self.watched.clear();
             self.routes = routes;
         }
         Ok(is_whole)
@@ -181,7 +181,7 @@ impl Acquirer {
         })
     }
 
-    /// Takes what a node has; without any it is asked to ring.
+    /// Acquires records from a node, and watches it if it has none.
     async fn take(&mut self, node: NodeId, room: Room) -> Result<(), WorkError> {
         // In a task of its own: what was given must be heard of, also when nobody takes jobs any more.
         let (given, hears) = tokio::sync::oneshot::channel();
@@ -213,24 +213,24 @@ impl Acquirer {
             self.give(said, part, sent);
         }
         if !is_some && !self.pauses.contains_key(&node) {
-            self.ring(node);
+            self.watch(node);
         }
         Ok(())
     }
 
-    /// Asks a node to ring. The request has a task of its own, so that it goes on while the acquirer waits for credit.
-    fn ring(&mut self, node: NodeId) {
-        let asked = self.ask(node, Room::default(), RING_WAIT);
-        let (mut rung, hears) = tokio::sync::oneshot::channel();
+    /// Starts a long poll at a node. The request has a task of its own, so that it goes on while the acquirer waits for credit.
+    fn watch(&mut self, node: NodeId) {
+        let asked = self.ask(node, Room::default(), WATCH_WAIT);
+        let (mut notified, hears) = tokio::sync::oneshot::channel();
         self.shared.inner.host.spawn(Box::pin(async move {
             tokio::select! {
                 biased;
-                () = rung.closed() => {}
-                answer = asked => drop(rung.send(answer)),
+                () = notified.closed() => {}
+                answer = asked => drop(notified.send(answer)),
             }
         }));
-        self.ringing.insert(node);
-        self.rings.push(Box::pin(async move { (node, hears.await.unwrap_or(Err(RequestError::Closed))) }));
+        self.watched.insert(node);
+        self.watches.push(Box::pin(async move { (node, hears.await.unwrap_or(Err(RequestError::Closed))) }));
     }
 
     /// Extracts a node's answer about its partitions, and handles refusals.
@@ -326,7 +326,7 @@ impl Acquirer {
     }
 }
 
-/// Nobody wants these any more.
+/// Returns the records of an answer to their queue, unprocessed.
 fn give_back(frame: &Frame, settles: &mpsc::UnboundedSender<Settling>) {
     let Message::Acquired(acquired) = &frame.message else { return };
     acquired.partitions.iter().for_each(|said| give_back_partition(said, settles));

@@ -1,4 +1,4 @@
-//! Why a worker gets no records, and why a record was not done.
+//! Errors of workers, and failures of jobs.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -18,7 +18,7 @@ pub enum WorkError {
     /// A topic could not be looked up, or is gone.
     #[error(transparent)]
     Lookup(#[from] LookupError),
-    /// No answer that helps.
+    /// A request got no usable answer.
     #[error(transparent)]
     Request(#[from] RequestError),
     /// Records could not be read.
@@ -49,7 +49,7 @@ pub enum WorkError {
         topic: TopicName,
         /// The partition.
         partition: u32,
-        /// The record.
+        /// The record's offset.
         offset: u64,
     },
     /// The client or the worker is closed.

@@ -1,4 +1,4 @@
-//! A record with whoever works on it.
+//! Jobs: leased records in the hands of the program.
 
 use super::{Failure, WorkError, credit::Share, settler::Settling};
 use crate::{
@@ -49,7 +49,7 @@ impl Job {
         self.hold.fail(failure.into()).await
     }
 
-    /// Nobody has worked on it: it goes to another worker, and the attempt does not count.
+    /// Returns the record unprocessed: it goes to another worker, and the attempt does not count.
     pub async fn give_back(self) -> Result<(), WorkError> {
         self.hold.say(Verdict::Return).await
     }
@@ -70,10 +70,10 @@ pub(super) struct Hold {
     pub(super) lease: Lease,
     pub(super) patience: Duration,
     pub(super) settles: mpsc::UnboundedSender<Settling>,
-    /// Taken when it was said what became of the record.
+    /// The job's share of the credit; taken out when its verdict is given.
     pub(super) credit: Option<Share>,
     pub(super) lost: oneshot::Receiver<()>,
-    /// Somebody has it.
+    /// Whether the job was handed to the program.
     pub(super) is_begun: bool,
 }
 
@@ -95,7 +95,7 @@ impl Hold {
         }
     }
 
-    /// Nobody can work on it.
+    /// Rejects a record that no worker can process.
     pub(super) fn refuse(mut self, why: &str) {
         self.settle(Verdict::Reject { reason: why.into() }, None);
     }
@@ -141,7 +141,8 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// The next one; waits while as many are out as the worker may have. Nothing behind an error. May be dropped while it waits.
+    /// Returns the next job, waiting while the worker's credit is used up; `None` after an error. The future may be
+    /// dropped while it waits.
     pub async fn next(&mut self) -> Option<Result<Job, WorkError>> {
         futures_util::StreamExt::next(self).await
     }
@@ -163,7 +164,7 @@ impl Jobs {
         }))
     }
 
-    /// Takes no more from now on. The future waits until all that is known of jobs has been told; jobs that are out are waited for.
+    /// Stops taking records. The future waits for outstanding jobs, and until all verdicts have been sent.
     pub fn close(self) -> impl Future<Output = ()> + Send + use<> {
         let Self { taken, mut end, .. } = self;
         drop(taken);

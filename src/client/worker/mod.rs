@@ -38,7 +38,7 @@ use tokio::{
     time::Instant,
 };
 
-/// A lease lasts so long while no answer has told it, milliseconds.
+/// Length of a lease that is assumed until an answer gives it, in milliseconds.
 const LEASE_MS_DEFAULT: u64 = 30_000;
 /// Bytes of records that a worker holds unless it says otherwise.
 const BYTES_DEFAULT: usize = 64 << 20;
@@ -98,14 +98,14 @@ impl Worker {
         self
     }
 
-    /// So many records at a time. Default: 1.
+    /// Sets how many records the worker holds at a time. Default: 1.
     pub fn concurrency(mut self, records: usize) -> Self {
         self.concurrency = records.clamp(1, crate::limits::QUEUE_SETTLED_MAX);
         self
     }
 
-    /// Limits the bytes of keys, values and headers that the worker has at a time. One record may go beyond it, so that none is too
-    /// large to be worked on. Default: 64 MiB.
+    /// Limits the bytes of keys, values and headers that the worker has at a time. A single record may exceed it, so
+    /// that none is too large to be worked on. Default: 64 MiB.
     pub fn bytes_max(mut self, bytes: usize) -> Self {
         self.bytes_max = bytes.max(1);
         self
@@ -148,7 +148,7 @@ impl Worker {
         Ok(())
     }
 
-    /// The records as they come, each to be settled by whoever has it.
+    /// Starts the worker and returns its jobs, which the caller settles.
     pub async fn jobs(self) -> Result<Jobs, WorkError> {
         let Self { inner, group, topics, concurrency, bytes_max } = self;
         let topics = find(&inner, &group, topics).await?;

@@ -1,4 +1,4 @@
-//! Tells leaders what became of records, together what is there, and renews the leases of all others.
+//! Sends verdicts to leaders in batches, and renews the leases of unsettled records.
 
 use super::{Shared, WorkError, credit::Share};
 use crate::{
@@ -30,11 +30,11 @@ use tokio::{
 
 /// Records of one request: with the longest reasons they fit into the head of a frame.
 const RECORDS_MAX: usize = 1_000;
-/// Before something is said again.
+/// Pause before a verdict is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Pause before a renewal that failed is repeated.
 const RENEW_AGAIN: Duration = Duration::from_millis(200);
-/// A lease is renewed so often before it ends.
+/// Number of renewals within the length of a lease.
 const RENEWALS: u32 = 3;
 
 /// A verdict on a record, to be sent to its partition.
@@ -42,12 +42,12 @@ pub(super) struct Settling {
     pub(super) partition: TopicPartition,
     pub(super) lease: Lease,
     pub(super) verdict: Verdict,
-    /// Then the lease is over anyway.
+    /// Deadline for retries, by which the lease has ended anyway.
     pub(super) until: Instant,
     pub(super) answer: Option<oneshot::Sender<Result<(), WorkError>>>,
     /// Whether it was sent before, and may have been applied then.
     pub(super) is_repeated: bool,
-    /// Free again once the broker knows.
+    /// The job's credit, freed once the broker has the verdict.
     pub(super) _credit: Option<Share>,
 }
 
@@ -60,7 +60,7 @@ enum Landed {
     Renewed(Instant, Vec<(TopicPartition, Vec<Lease>)>, Result<Settled, RequestError>),
 }
 
-/// Until nobody has a record of this worker, and all is told.
+/// Runs until the worker has no jobs left and all verdicts are sent.
 pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceiver<Settling>) {
     let (mut open, mut is_open) = (Open::new(), true);
     let mut flights: FuturesUnordered<BoxFuture<'static, Landed>> = FuturesUnordered::new();
@@ -123,7 +123,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
     }
 }
 
-/// Sends what can be sent, one request to a node at a time. Gives whether something has nobody to go to.
+/// Sends waiting verdicts, one request to a node at a time. Returns whether some have no known leader.
 fn tell(
     shared: &Arc<Shared>,
     open: &mut Open,
@@ -216,7 +216,7 @@ fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Lan
     is_led
 }
 
-/// Takes an answer. Gives whether something has to be said again.
+/// Handles an answer. Returns whether a retry is needed.
 fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<NodeId>) -> bool {
     let mut is_again = false;
     match landed {
@@ -264,13 +264,13 @@ fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<No
     is_again
 }
 
-/// Whether the same may be taken later, or elsewhere.
+/// Whether a refused request may succeed later, or at another node.
 fn passes(refused: &Refused) -> bool {
     use crate::api::Code;
     refused.code.is_retriable() || matches!(refused.code, Code::UnknownGroup | Code::Offline)
 }
 
-/// Tells whoever waits. Without a refusal or a standing its time has run out.
+/// Reports a verdict's result to its job. With neither refusal nor standing, the verdict timed out.
 fn answer(shared: &Shared, settling: Settling, standing: Result<Standing, Option<Refused>>) {
     let Some(answer) = settling.answer else { return };
     let topic = shared.topics.iter().find(|topic| topic.id == settling.partition.topic);

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 /// A cluster that does not change.
 #[derive(Default)]
-struct PartitionContext {
+struct FixedCluster {
     leaders: Leaders,
     version: u64,
     topics: BTreeMap<TopicId, TopicFacts>,
@@ -22,7 +22,7 @@ struct PartitionContext {
     asked: AtomicUsize,
 }
 
-impl ClusterView for PartitionContext {
+impl ClusterView for FixedCluster {
     fn node(&self) -> NodeId {
         NodeId(1)
     }
@@ -55,7 +55,7 @@ impl ClusterView for PartitionContext {
 
 /// A coordinator that has applied nothing, and leads.
 struct World {
-    around: Arc<PartitionContext>,
+    view: Arc<FixedCluster>,
     coordinator: CoordinatorLogic,
     machine: CoordinatorMachine,
     status: Status,
@@ -63,13 +63,13 @@ struct World {
 }
 
 impl World {
-    fn new(around: PartitionContext) -> Self {
-        let around = Arc::new(around);
-        let mut coordinator = CoordinatorLogic::new(around.clone(), Metrics::new(NodeId(1)));
+    fn new(view: FixedCluster) -> Self {
+        let view = Arc::new(view);
+        let mut coordinator = CoordinatorLogic::new(view.clone(), Metrics::new(NodeId(1)));
         let machine = CoordinatorMachine::default();
         let status = Status { leading: true, ready: true, ..Status::default() };
         let term = coordinator.promoted(&machine, &status, &mut Outbox::default());
-        Self { around, coordinator, machine, status, term }
+        Self { view, coordinator, machine, status, term }
     }
 
     fn settle(&mut self, after: Duration) {
@@ -78,7 +78,7 @@ impl World {
     }
 
     fn proposals(&self) -> usize {
-        self.around.asked.load(Relaxed)
+        self.view.asked.load(Relaxed)
     }
 }
 
@@ -89,7 +89,7 @@ fn orders() -> BTreeMap<TopicId, TopicFacts> {
 #[test]
 fn topics_are_proposed_again_when_a_proposal_came_to_nothing() {
     for outcome in [Outcome::NoQuorum, Outcome::Unknown] {
-        let mut world = World::new(PartitionContext { version: 3, topics: orders(), ..PartitionContext::default() });
+        let mut world = World::new(FixedCluster { version: 3, topics: orders(), ..FixedCluster::default() });
         assert_eq!(world.proposals(), 1);
         world.settle(PROPOSE_AGAIN);
         assert_eq!(world.proposals(), 1, "it is under way");
@@ -105,8 +105,7 @@ fn topics_are_proposed_again_when_a_proposal_came_to_nothing() {
 
 #[test]
 fn a_coordinator_is_told_of_a_cluster_without_topics_and_not_before_there_is_a_cluster() {
-    let proposed =
-        |version| World::new(PartitionContext { version, ..PartitionContext::default() }).term.topics_proposed;
+    let proposed = |version| World::new(FixedCluster { version, ..FixedCluster::default() }).term.topics_proposed;
     assert_eq!((proposed(0), proposed(5)), (0, 5));
 }
 
@@ -150,7 +149,7 @@ fn a_group_that_was_there_before_the_first_topic_starts_at_its_beginning() {
 
 #[tokio::test(start_paused = true)]
 async fn clients_make_no_groups_with_names_of_the_brokers_own() {
-    let mut world = World::new(PartitionContext::default());
+    let mut world = World::new(FixedCluster::default());
     let join = api::Join {
         group: "__audit".parse().unwrap(),
         member: None,
@@ -221,7 +220,7 @@ fn commits_above_what_a_coordinator_keeps_of_clients_words_are_taken_without() {
 
 #[tokio::test(start_paused = true)]
 async fn a_group_that_members_of_kafkas_protocol_use_is_not_forgotten_though_nobody_commits() {
-    let mut world = World::new(PartitionContext::default());
+    let mut world = World::new(FixedCluster::default());
     let group: GroupName = "readers".parse().unwrap();
     let commit =
         machine::Commit { group: group.clone(), member: None, generation: Generation(0), n: 0, offsets: Vec::new() };
@@ -258,7 +257,7 @@ async fn a_group_that_members_of_kafkas_protocol_use_is_not_forgotten_though_nob
 
 #[tokio::test(start_paused = true)]
 async fn a_group_has_native_members_or_those_of_kafkas_protocol() {
-    let mut world = World::new(PartitionContext::default());
+    let mut world = World::new(FixedCluster::default());
     let native = api::Join {
         group: "billing".parse().unwrap(),
         member: None,

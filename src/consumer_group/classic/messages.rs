@@ -186,7 +186,7 @@ pub struct Member {
     pub assignment: Bytes,
 }
 
-/// One line of a list of groups.
+/// A line of a list of groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overview {
     /// The consumer group.

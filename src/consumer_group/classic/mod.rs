@@ -87,7 +87,9 @@ impl Classic {
         let name = join.group.clone();
         let bytes = join.bytes();
         let is_new = !self.groups.contains_key(&name);
-        if bytes + self.bytes > BYTES_MAX || (is_new && self.groups.len() >= limits::GROUPS_PER_HOME_MAX as usize) {
+        if bytes + self.bytes > BYTES_MAX
+            || (is_new && self.groups.len() >= limits::GROUPS_PER_COORDINATOR_MAX as usize)
+        {
             return reply.answer(Ok(Err(Wrong::Full)));
         }
         if is_new {

@@ -235,7 +235,7 @@ fn who_asks_for_ids_and_never_comes_takes_no_memory_without_bound() {
 #[test]
 fn members_of_the_last_group_that_fits_in_join_again() {
     let mut world = World::pair();
-    for n in 1..limits::GROUPS_PER_HOME_MAX {
+    for n in 1..limits::GROUPS_PER_COORDINATOR_MAX {
         drop(world.join("a", |join| join.group = format!("g{n}").parse().unwrap()));
     }
     assert_eq!(told(world.join("c", |join| join.group = "more".parse().unwrap())), Err(Wrong::Full));

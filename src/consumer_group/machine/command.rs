@@ -96,7 +96,7 @@ pub struct Reconciled {
     pub owned: Vec<(TopicPartition, u64)>,
 }
 
-/// One offset of a [`Commit`], [`Start`] or [`Reset`].
+/// An offset of a [`Commit`], [`Start`] or [`Reset`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitOffset {
     /// The topic and partition.

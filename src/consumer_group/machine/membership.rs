@@ -89,7 +89,7 @@ impl CoordinatorMachine {
         if self.groups.contains_key(name) {
             return Ok(false);
         }
-        if self.groups.len() >= limits::GROUPS_PER_HOME_MAX as usize {
+        if self.groups.len() >= limits::GROUPS_PER_COORDINATOR_MAX as usize {
             return Err(Refusal::TooManyGroups { groups: u32::try_from(self.groups.len()).unwrap_or(u32::MAX) });
         }
         self.next_group += 1;
@@ -137,9 +137,9 @@ impl CoordinatorMachine {
 /// The way a member left its group.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Farewell {
-    /// It left explicitly, after reporting how far records were delivered to it.
+    /// The member left explicitly, after reporting how far records were delivered to it.
     Said,
-    /// It expired without a report.
+    /// The member expired without a report.
     None,
 }
 

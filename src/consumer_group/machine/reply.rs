@@ -174,15 +174,7 @@ impl Advice for Refusal {
     fn reaction(&self) -> Reaction {
         match self {
             Self::UnknownPartition { .. } => Reaction::Refresh,
-            Self::UnknownGroup { .. }
-            | Self::UnknownMember { .. }
-            | Self::StaleGeneration { .. }
-            | Self::NotOwner { .. }
-            | Self::OldCommit { .. } => Reaction::Reject,
-            Self::NotEmpty { .. } | Self::LeasesUnsupported { .. } => Reaction::Reject,
-            Self::TooManyMembers { .. } | Self::TooManyGroups { .. } | Self::TooManyTopics { .. } => Reaction::Reject,
-            Self::MetadataTooLong { .. } | Self::BadOffset { .. } => Reaction::Reject,
-            Self::Malformed { .. } | Self::UnknownCommand { .. } => Reaction::Reject,
+            _ => Reaction::Reject,
         }
     }
 

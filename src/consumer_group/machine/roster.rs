@@ -86,7 +86,7 @@ impl CoordinatorMachine {
 
     pub(super) fn store_roster(&mut self, StoreRoster { group, roster }: StoreRoster) -> Result<Reply, Refusal> {
         // The group outlives its members, as in Kafka. Half of the places are kept for groups that commit.
-        if roster.is_some() && self.groups.len() < limits::GROUPS_PER_HOME_MAX as usize / 2 {
+        if roster.is_some() && self.groups.len() < limits::GROUPS_PER_COORDINATOR_MAX as usize / 2 {
             self.make_group(&group, None)?;
         }
         self.roster_bytes -= self.rosters.remove(&group).map_or(0, |old| old.bytes());

@@ -42,7 +42,7 @@ pub struct Seed {
     pub addresses: Addresses,
 }
 
-/// All nodes know a feature level: what needs it may be used from here on.
+/// Raises the feature level to one that all nodes know, which enables its commands and settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaiseLevel {
     /// The level; see [`FEATURE_LEVEL`](crate::limits::FEATURE_LEVEL).
@@ -59,7 +59,7 @@ pub struct Bootstrap {
     /// The voters of the controller group.
     #[serde(rename = "s", default)]
     pub seeds: Vec<Seed>,
-    /// How many coordinators consumer groups have, at most [`HOME_GROUPS`](crate::limits::HOME_GROUPS).
+    /// How many coordinators consumer groups have, at most [`COORDINATORS_MAX`](crate::limits::COORDINATORS_MAX).
     #[serde(rename = "h", default)]
     pub coordinators: u64,
 }

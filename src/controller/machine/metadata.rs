@@ -45,13 +45,13 @@ pub struct Node {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ReplicaState {
-    /// Votes.
+    /// The replica votes.
     #[serde(rename = "v")]
     Voter,
     /// Copies the log in order to replace a dying replica.
     #[serde(rename = "l")]
     Learner,
-    /// Has the log: may be swapped in.
+    /// The replica has the log, and may be made a voter.
     #[serde(rename = "r")]
     Ready,
     /// Its data is gone or damaged: to be taken out of the voters.
@@ -62,7 +62,7 @@ pub enum ReplicaState {
     Observer,
 }
 
-/// One replica of a group.
+/// A replica of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
     /// Its id.
@@ -162,8 +162,8 @@ impl Placement {
         here.clone().find(|r| r.state != ReplicaState::Dying).or_else(|| here.next())
     }
 
-    /// The voters that the group's leader is to set, given those that Raft has. One change leads from any state to the
-    /// next: a dead voter keeps its seat until a successor is ready, so that a quorum never needs fewer replicas.
+    /// The voters that the group's leader is to set, given those that Raft has. A single change leads from any state to
+    /// the next: a dead voter keeps its seat until a successor is ready, so that a quorum never needs fewer replicas.
     pub fn voters_wanted(&self, actual: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
         let in_state = |state| self.replicas.iter().filter(move |r| r.state == state).map(|r| r.id);
         let mut wanted: BTreeSet<_> = in_state(ReplicaState::Voter).chain(in_state(ReplicaState::Ready)).collect();
@@ -208,10 +208,10 @@ pub struct Metadata {
     /// The number of consumer group coordinators, which are Raft groups 1 to this number.
     #[serde(rename = "h", default)]
     pub coordinators: u64,
-    /// Nodes.
+    /// Nodes by id.
     #[serde(rename = "n", default)]
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Topics.
+    /// Topics by name.
     #[serde(rename = "t", default)]
     pub topics: BTreeMap<TopicName, Topic>,
     /// All Raft groups: controller, coordinators, partitions.

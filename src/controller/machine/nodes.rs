@@ -30,7 +30,7 @@ impl ControllerMachine {
         if seeds.is_empty() || seeds.len() > limits::SEEDS_MAX {
             return bad("there are 1 to 7 seeds");
         }
-        if coordinators == 0 || coordinators > limits::HOME_GROUPS {
+        if coordinators == 0 || coordinators > limits::COORDINATORS_MAX {
             return bad("there are 1 to 16 coordinators of consumer groups");
         }
         seeds.keys().try_for_each(|node| check_node(*node))?;
@@ -40,7 +40,7 @@ impl ControllerMachine {
         let copies = u32::try_from(seeds.len()).map_or(1, |seeds| seeds.min(limits::REPLICATION_FACTOR_DEFAULT));
         let count = u32::try_from(coordinators).map_or(0, |coordinators| coordinators);
         let placed = place(&nodes, count, copies).expect("as many copies as seeds at most");
-        let homes_placed: Vec<_> = placed.iter().map(|nodes| self.found(Purpose::Coordinator, nodes)).collect();
+        let coordinators_placed: Vec<_> = placed.iter().map(|nodes| self.found(Purpose::Coordinator, nodes)).collect();
 
         let metadata = self.change();
         metadata.cluster_id = Some(cluster_id);
@@ -48,7 +48,7 @@ impl ControllerMachine {
         let node = |(id, seed): (NodeId, Seed)| (id, Node { directory: seed.directory, addresses: seed.addresses });
         metadata.nodes = seeds.into_iter().map(node).collect();
         metadata.groups.insert(CONTROLLER, founded(Purpose::Controller, controller));
-        metadata.groups.extend((1..).map(GroupId).zip(homes_placed));
+        metadata.groups.extend((1..).map(GroupId).zip(coordinators_placed));
         Ok(Reply::Bootstrapped { cluster_id })
     }
 

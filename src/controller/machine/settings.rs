@@ -1,7 +1,7 @@
 //! Topic settings: names, values and defaults, all derived from one table.
 
 use crate::{
-    advice::{Advice, Reaction},
+    advice::Advice,
     batch::Compression,
     limits,
     types::{GroupName, QUEUE_SETTING, QueueSpec},
@@ -34,7 +34,7 @@ const KAFKA_SETTING_BYTES_MAX: usize = 256;
 const RETENTION_HOLD: &str = "retention.hold";
 /// The partition size in bytes up to which queues hold records back, or `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
-/// All of them, but for `queue.GROUP` and `kafka.NAME`.
+/// Names of all settings except `queue.GROUP` and `kafka.NAME`.
 pub const NAMES: &[&str] = &[
     COMPRESSION,
     MAX_BATCH_BYTES,
@@ -89,12 +89,6 @@ pub enum SettingError {
 }
 
 impl Advice for SettingError {
-    fn reaction(&self) -> Reaction {
-        match self {
-            Self::Unknown { .. } | Self::Value { .. } => Reaction::Reject,
-        }
-    }
-
     fn advice(&self) -> String {
         match self {
             Self::Unknown { .. } => format!("use one of {}", NAMES.join(", ")),
@@ -228,7 +222,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Sets one in a cluster of a feature level. Settings above it are unknown, as they are to replicas of that release.
+    /// Applies a setting at a feature level. Settings above it are unknown, as they are to replicas of that release.
     pub(super) fn apply(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
         match later(name) {
             Some((_, since)) if since > level => Err(unknown(name)),

@@ -9,7 +9,8 @@ pub(super) enum Effect {
     Ours(&'static str),
     /// Only the default is supported; other values are refused.
     Only,
-    /// It tunes what is not here. The topic keeps the value as `kafka.NAME`, since tools compare it with what they set.
+    /// The setting tunes a feature that Highwater lacks. The topic keeps the value as `kafka.NAME`, since tools compare
+    /// it with what they set.
     Kept,
 }
 

@@ -1,4 +1,4 @@
-//! One connection from its first frame to its end.
+//! A connection from its first frame to its end.
 
 use super::{
     answer::{Ended, PendingReply, Reply},

@@ -1,4 +1,4 @@
-//! Fetch: a long poll over all partitions. Records leave as slices of the log: what is around them is written by hand.
+//! Fetch: a long poll over all partitions. Records leave as slices of the log, so their framing is encoded by hand.
 
 mod encode;
 

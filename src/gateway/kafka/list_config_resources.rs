@@ -1,4 +1,4 @@
-//! ListConfigResources: what has settings.
+//! ListConfigResources: the resources that have settings.
 
 use super::{
     answer::Serve,

@@ -148,7 +148,7 @@ fn endpoint_config(identity: &Identity, env: &Env) -> EndpointConfig {
 
 /// Why a connection was not made.
 enum NoHandshake {
-    /// One side did not accept the other.
+    /// The handshake was refused by either side.
     Refused(String),
     /// The client went away, or took too long.
     GivenUp(String),

@@ -45,7 +45,7 @@ impl Requests {
         Reply::from(refused).into()
     }
 
-    /// Starts what a frame asks for; `None` for what is not answered.
+    /// Starts the request in a frame; returns `None` for kinds that have no answer.
     pub(super) fn take(&mut self, frame: Frame, permit: BytePermit) -> Option<PendingAnswer> {
         let correlation = frame.correlation;
         let body = frame.body();

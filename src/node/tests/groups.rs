@@ -52,9 +52,9 @@ impl client::Dialer for Dialer {
     }
 }
 
-struct Host(Mutex<u64>);
+struct SeededHost(Mutex<u64>);
 
-impl client::Host for Host {
+impl client::Host for SeededHost {
     fn now_ms(&self) -> i64 {
         i64::try_from(EPOCH_MS).unwrap()
     }
@@ -71,7 +71,7 @@ impl client::Host for Host {
 }
 
 pub(super) async fn connect(dialer: &Dialer, seed: u64) -> Client {
-    let mut builder = Client::builder().dialer(Arc::new(dialer.clone())).host(Arc::new(Host(Mutex::new(seed))));
+    let mut builder = Client::builder().dialer(Arc::new(dialer.clone())).host(Arc::new(SeededHost(Mutex::new(seed))));
     for node in 1..=3 {
         builder = builder.bootstrap(node.to_string());
     }

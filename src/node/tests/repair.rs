@@ -537,9 +537,9 @@ async fn the_controllers_replica_comes_back_though_the_metadata_are_older_than_w
         };
         let replica = within(10, open).await;
         assert!(world.node(2).controller().metadata().topic(topic).is_none(), "it knows of nothing yet");
-        let fallen =
+        let failed_replica =
             || crate::node::replicas::FailedReplica { group: crate::controller::GROUP, replica, why: "a test".into() };
-        world.node(2).0.manager.fail(fallen()).await;
+        world.node(2).0.manager.fail(failed_replica()).await;
         within(30, world.node(2).serving()).await;
         serves(&world, 2, partition(0), &expected).await;
         let later = world.topic("beta", 1, 3).await;

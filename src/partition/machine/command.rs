@@ -169,7 +169,7 @@ pub enum Change {
         #[serde(rename = "r", default)]
         reason: Box<str>,
     },
-    /// They are given up.
+    /// The records are given up.
     #[serde(rename = "x")]
     Reject {
         /// The reason for the rejection.
@@ -186,10 +186,10 @@ pub enum Change {
         #[serde(rename = "u", default)]
         until_ms: u64,
     },
-    /// They were returned unprocessed, as if never delivered.
+    /// The records were returned unprocessed, as if never delivered.
     #[serde(rename = "b")]
     Return,
-    /// They are in the dead-letter topic.
+    /// The records are in the dead-letter topic.
     #[serde(rename = "d")]
     Buried,
     /// An operator removes them from the queue.
@@ -198,7 +198,7 @@ pub enum Change {
     /// Like `Purge`, but only for records that are not given up yet.
     #[serde(rename = "c")]
     Cancel,
-    /// They were in the queue for too long.
+    /// The records were in the queue for too long.
     #[serde(rename = "t")]
     Expire,
 }

@@ -22,7 +22,7 @@ impl Epochs {
         }
     }
 
-    /// Drops what ended at or before `log_start`.
+    /// Drops epochs that ended at or before `log_start`.
     pub(super) fn trim(&mut self, log_start: u64, next_offset: u64) {
         let ended = self.0.windows(2).take_while(|pair| pair[1].1 <= log_start).count();
         self.0.drain(..ended);

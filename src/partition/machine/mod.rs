@@ -97,7 +97,7 @@ impl PartitionMachine {
         self.log_start
     }
 
-    /// Epochs that wrote what is still there, each with its first offset; ascending.
+    /// Epochs that still have records in the log, each with its first offset; ascending.
     pub fn epochs(&self) -> &[(u64, u64)] {
         self.epochs.list()
     }

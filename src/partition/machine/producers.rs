@@ -35,7 +35,7 @@ pub fn resume(batch: Bytes) -> Command {
     Command { kind: RESUME, body: batch }
 }
 
-/// One batch of a producer.
+/// A batch of a producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Appended {
     pub(super) sequence: u32,

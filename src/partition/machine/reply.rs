@@ -18,7 +18,7 @@ pub enum Reply {
         records: u32,
         /// Highest timestamp of its records, milliseconds since 1970.
         max_timestamp: i64,
-        /// It was there already: these bytes are not served.
+        /// Whether the batch was in the log already; this copy is then not served.
         duplicate: bool,
     },
     /// The log start, moved or not.
@@ -125,11 +125,9 @@ pub enum Refusal {
 impl Advice for Refusal {
     fn reaction(&self) -> Reaction {
         match self {
-            Self::OutOfOrder { .. } | Self::Fenced { .. } | Self::UnknownProducer { .. } => Reaction::Reject,
             Self::BadBatch(error) => error.reaction(),
-            Self::NoOffsets { .. } | Self::TrimBeyondEnd { .. } | Self::TooManyQueues { .. } => Reaction::Reject,
             Self::UnknownQueue { .. } => Reaction::Refresh,
-            Self::Malformed { .. } | Self::UnknownCommand { .. } => Reaction::Reject,
+            _ => Reaction::Reject,
         }
     }
 

@@ -1,7 +1,7 @@
 //! The queues of a partition while its replica leads, for one term.
 
 use super::{
-    Burying, Grant, Request, RingRequest, Slot,
+    Burying, Grant, Request, Slot, WatchRequest,
     describe::describe,
     leases::{Asked, Leases, are_logged},
 };
@@ -33,7 +33,7 @@ pub(in crate::partition) struct Pending {
 /// Limit on steps per command; many leases that expire together take several commands.
 const STEPS_MAX: usize = 4_096;
 /// Delay before the remaining waiters are notified too, if records are still available.
-const RING_AGAIN: Duration = Duration::from_millis(20);
+const NOTIFY_AGAIN: Duration = Duration::from_millis(20);
 
 enum Then {
     Nothing,
@@ -99,7 +99,7 @@ pub(in crate::partition) struct Queues {
     term: u64,
     leases: u32,
     known: BTreeMap<u64, Leases>,
-    rings: BTreeMap<u64, Vec<RingRequest>>,
+    watches: BTreeMap<u64, Vec<WatchRequest>>,
     /// Workers' requests deferred because an entry about the same records is in flight.
     early: Vec<Request>,
     /// The reason why each queue's dead records are not copied yet, with the report's number: the latest reported is retried last.
@@ -152,7 +152,7 @@ impl Queues {
             term,
             leases: 0,
             known: BTreeMap::new(),
-            rings: BTreeMap::new(),
+            watches: BTreeMap::new(),
             early: Vec::new(),
             stuck: BTreeMap::new(),
             stuck_said: 0,
@@ -209,10 +209,10 @@ impl Queues {
                     leases.learn(cursor, first, &keys);
                 }
             }
-            Request::Ring(ring) => self.rings.entry(ring.queue).or_default().push(ring),
-            Request::Unring { queue, token } => {
-                if let Some(rings) = self.rings.get_mut(&queue) {
-                    rings.retain(|ring| ring.token != token);
+            Request::Watch(watch) => self.watches.entry(watch.queue).or_default().push(watch),
+            Request::Unwatch { queue, token } => {
+                if let Some(watches) = self.watches.get_mut(&queue) {
+                    watches.retain(|watch| watch.token != token);
                 }
             }
             Request::Settle { queue, owner, settled, slot } => {
@@ -311,7 +311,7 @@ impl Queues {
         undone: Vec<Undone>,
         out: &mut Out,
     ) -> Option<Instant> {
-        if self.known.is_empty() && self.rings.is_empty() && machine.queues().is_empty() {
+        if self.known.is_empty() && self.watches.is_empty() && machine.queues().is_empty() {
             return None;
         }
         let at = self.moment(machine, env);
@@ -340,34 +340,34 @@ impl Queues {
                 look_at(leases.next_deadline());
             }
         }
-        for (queue, rings) in std::mem::take(&mut self.rings) {
+        for (queue, watches) in std::mem::take(&mut self.watches) {
             let end = machine.next_offset();
             let of = self.of(at, status, queue);
             let (there, later, reserved) = of.map_or((0, None, None), |(leases, cursor)| {
-                let count = leases.count(cursor, end, at.now_ms, rings.len());
+                let count = leases.count(cursor, end, at.now_ms, watches.len());
                 // Waking one worker is enough to have the keys read.
                 let there = count.max(usize::from(leases.wants_keys(cursor, end).is_some()));
                 let reserved = if count > 0 { leases.offer(cursor, at.now) } else { None };
                 (there, leases.next_ready_ms(at.now_ms), reserved)
             });
             // The oldest first, and not all for one record: a thousand idle workers would ask for it.
-            let (mut waiting, mut rung) = (Vec::new(), 0);
-            for ring in rings {
-                let is_rung = rung < there && reserved.is_none_or(|(owner, _)| owner == ring.owner);
-                rung += usize::from(is_rung);
-                match is_rung || ring.until <= at.now {
-                    true => ring.slot.answer(Ok(is_rung)),
-                    false => waiting.push(ring),
+            let (mut waiting, mut notified) = (Vec::new(), 0);
+            for watch in watches {
+                let is_notified = notified < there && reserved.is_none_or(|(owner, _)| owner == watch.owner);
+                notified += usize::from(is_notified);
+                match is_notified || watch.until <= at.now {
+                    true => watch.slot.answer(Ok(is_notified)),
+                    false => waiting.push(watch),
                 }
             }
             if waiting.is_empty() {
                 continue;
             }
-            look_at((rung > 0).then(|| at.now + RING_AGAIN));
+            look_at((notified > 0).then(|| at.now + NOTIFY_AGAIN));
             look_at(reserved.map(|(_, until)| until));
-            look_at(waiting.iter().map(|ring| ring.until).min());
+            look_at(waiting.iter().map(|watch| watch.until).min());
             look_at(later.and_then(|later| at.now.checked_add(Duration::from_millis(later.saturating_sub(at.now_ms)))));
-            self.rings.insert(queue, waiting);
+            self.watches.insert(queue, waiting);
         }
         next
     }

@@ -3,9 +3,9 @@
 //! ```text
 //!  Acquire ─▶ leases (who has what, for one term) ─▶ records                    mode any: no entry
 //!                    │ other modes: an entry first, so that the next leader knows it too
-//!  Settle, expiry ───┴─▶ one entry with all else of the turn ─▶ cursor (what became of records) ─▶ answers, rings
+//!  Settle, expiry ───┴─▶ one entry with all else of the turn ─▶ cursor (what became of records) ─▶ answers, watches
 //! ```
-//! The only way to wait for records is a [`Ring`]: a notification that some are available, after which its owner asks again.
+//! The only way to wait for records is a [`Watch`]: a notification that some are available, after which its owner asks again.
 //! An unanswered notification ends at its deadline, with the term, or when its owner drops it.
 
 mod describe;
@@ -54,8 +54,8 @@ pub(super) enum Request {
         first: u64,
         keys: Vec<Option<u64>>,
     },
-    Ring(RingRequest),
-    Unring {
+    Watch(WatchRequest),
+    Unwatch {
         queue: u64,
         token: u64,
     },
@@ -108,7 +108,7 @@ pub struct Burying {
 
 /// A request to be notified when records are available.
 #[derive(Debug)]
-pub(super) struct RingRequest {
+pub(super) struct WatchRequest {
     pub(super) queue: u64,
     pub(super) owner: u64,
     pub(super) token: u64,
@@ -128,24 +128,24 @@ pub struct Grant {
 }
 
 /// A pending notification that records are available; cancelled on drop.
-#[must_use = "nobody hears a ring that is dropped"]
-pub struct Ring {
+#[must_use = "a dropped watch is cancelled"]
+pub struct Watch {
     handle: Handle,
     queue: u64,
     token: u64,
     answer: futures_util::future::BoxFuture<'static, Result<bool, Unavailable>>,
 }
 
-impl Ring {
+impl Watch {
     /// Resolves when there are records, which others may take first (`true`), or when its time is over.
-    pub async fn heard(&mut self) -> Result<bool, Unavailable> {
+    pub async fn notified(&mut self) -> Result<bool, Unavailable> {
         (&mut self.answer).await
     }
 }
 
-impl Drop for Ring {
+impl Drop for Watch {
     fn drop(&mut self) {
-        self.handle.ask_queue(Request::Unring { queue: self.queue, token: self.token });
+        self.handle.ask_queue(Request::Unwatch { queue: self.queue, token: self.token });
     }
 }
 
@@ -181,10 +181,10 @@ impl Handle {
     }
 
     /// Registers for a notification when records are available. `token` must be unique on the node.
-    pub fn ring(&self, queue: u64, owner: u64, token: u64, until: Instant) -> Ring {
+    pub fn watch(&self, queue: u64, owner: u64, token: u64, until: Instant) -> Watch {
         let (slot, answer) = ReplySlot::channel();
-        self.ask_queue(Request::Ring(RingRequest { queue, owner, token, until, slot }));
-        Ring { handle: self.clone(), queue, token, answer: Box::pin(answer) }
+        self.ask_queue(Request::Watch(WatchRequest { queue, owner, token, until, slot }));
+        Watch { handle: self.clone(), queue, token, answer: Box::pin(answer) }
     }
 
     /// Submits a worker's verdicts and resolves to the result for each lease. The request is sent before this returns.

@@ -211,7 +211,7 @@ impl Table {
         usize::try_from(offset - self.first).unwrap_or(usize::MAX)
     }
 
-    /// Returns a record's row. One that cannot be read has no key: it is given, and its worker rejects it.
+    /// Returns a record's row. An unreadable record has no key: it is delivered, and its worker rejects it.
     fn row(&self, offset: u64) -> Row {
         self.rows.get(self.index(offset)).copied().unwrap_or(Row { key: None, expires_ms: u64::MAX, bytes: 0 })
     }

@@ -22,7 +22,7 @@ const LEASE: Duration = Duration::from_secs(10);
 /// A leader with its log, and what workers hold.
 struct World {
     mode: QueueMode,
-    /// By whose rules it is judged.
+    /// Mode whose rules the test checks.
     judge: QueueMode,
     machine: PartitionMachine,
     leases: Leases,
@@ -75,7 +75,7 @@ impl World {
     }
 
     /// Returns a number shared by records that must not be leased at the same time.
-    fn lane(&self, offset: u64) -> Option<u64> {
+    fn chain(&self, offset: u64) -> Option<u64> {
         match self.judge {
             QueueMode::Any | QueueMode::Schedule => None,
             QueueMode::Keyed => Self::key(offset),
@@ -113,11 +113,11 @@ impl World {
         }
     }
 
-    /// Nobody has a record of its lane, and none before it in the lane is left.
+    /// Nobody has a record of its chain, and none before it in the chain is left.
     fn begins(&self, offset: u64) {
         assert!(!self.held.iter().any(|held| held.first == offset), "{offset} is given to two");
-        let Some(lane) = self.lane(offset) else { return };
-        let same = |other: u64| self.lane(other) == Some(lane);
+        let Some(chain) = self.chain(offset) else { return };
+        let same = |other: u64| self.chain(other) == Some(chain);
         assert!(!self.held.iter().any(|held| same(held.first)), "{offset} is given beside another one of its key");
         let cursor = &self.machine.queues()[&QUEUE];
         let is_left = |other: u64| !matches!(cursor.state(other), Some(State::Settled | State::Dying { .. }));

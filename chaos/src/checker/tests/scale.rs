@@ -1,4 +1,5 @@
-//! Work grows as the history does. What can be counted is asserted; how long each family takes is printed (`--nocapture`).
+//! The checker's work grows in step with the history. Counts are asserted; the time of each family of checks is printed
+//! (`--nocapture`).
 
 use super::*;
 use crate::history::Event;

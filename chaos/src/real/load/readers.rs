@@ -1,6 +1,7 @@
 //! Observers beside the group: a standalone reader of one partition, and a watcher that queries watermarks and committed offsets.
 //!
-//! One partition shows a skip as well as all of them do, for little history: 16 bytes a record, and an event a poll.
+//! A single partition shows skipped records as well as all do, and keeps the history small: 16 bytes a record, and an
+//! event a poll.
 
 use super::{AGAIN, GROUP, Load};
 use crate::{history::What, workload::decode};

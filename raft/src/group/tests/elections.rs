@@ -1,9 +1,9 @@
-//! How elections go: who stands when, and who does not.
+//! Tests of elections: which replicas campaign, and when.
 
 use super::world::{GROUP, TestOwner, World, sim};
 use crate::{
     GroupId, NodeId, ReplicaId,
-    group::{BarrierError, Group, Host, Role},
+    group::{BarrierError, Group, RaftHost, Role},
     log,
     testing::network::Timing,
     transport::Lane,
@@ -84,12 +84,12 @@ fn a_leader_that_gave_up_for_want_of_a_quorum_is_not_silent_in_a_later_term() {
 
 const GROUPS: u64 = 50;
 
-/// As many groups more on each of three nodes, all led by the first.
+/// Adds `GROUPS` groups on three nodes, all led by the first node.
 async fn many_groups(world: &World) -> BTreeMap<(u32, GroupId), (Group, Arc<TestOwner>)> {
     let founders: BTreeMap<_, _> = (1..=3).map(|id| (ReplicaId(id.into()), NodeId(id))).collect();
     let mut opened = BTreeMap::new();
     for id in 1..=3 {
-        let host: Host = world.node(id).host.clone().unwrap();
+        let host: RaftHost = world.node(id).host.clone().unwrap();
         for group in (1..=GROUPS).map(|number| GroupId(GROUP.0 + number)) {
             let (host, founders, owner) = (host.clone(), founders.clone(), Arc::new(TestOwner::default()));
             let told = owner.clone();
@@ -104,7 +104,7 @@ async fn many_groups(world: &World) -> BTreeMap<(u32, GroupId), (Group, Arc<Test
     opened
 }
 
-/// Those who could stand do so one after the other, and who is first is another one in each group.
+/// Candidates campaign one after the other, in an order that differs from group to group.
 #[test]
 fn when_a_node_dies_that_led_many_groups_few_need_a_second_election() {
     sim(55, async {
@@ -173,7 +173,7 @@ fn a_group_whose_turns_lead_nowhere_elects_by_the_back_stop() {
     });
 }
 
-/// As a container's is that has used up its share of CPU: it stands still at the end of each period, and beats fall into that.
+/// The leader is like a container that has used up its CPU quota: it stalls at the end of each period, when heartbeats are due.
 #[test]
 fn a_leader_that_is_late_at_each_beat_goes_on_leading() {
     sim(63, async {
@@ -202,7 +202,7 @@ fn a_leader_that_is_late_at_each_beat_goes_on_leading() {
     });
 }
 
-/// As between nodes that get little of their CPUs. Their heartbeats come late too, but they come.
+/// The nodes are short of CPU: their heartbeats come late too, but they come.
 #[test]
 fn a_leader_whose_followers_answer_late_goes_on_leading() {
     sim(64, async {

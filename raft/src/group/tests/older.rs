@@ -1,4 +1,4 @@
-//! A disk that went back to an older copy: what others acknowledged with it is not thrown away without a word.
+//! Tests of a disk that went back to an older copy: entries acknowledged with its vote are never dropped silently.
 
 use super::world::{GROUP, World, sim};
 

@@ -25,7 +25,7 @@ pub(super) struct Count {
     pub(super) messages: u64,
     pub(super) bytes: usize,
     pub(super) largest: usize,
-    /// Of appends: the numbers of their streams in the order in which they went, each run once.
+    /// Stream numbers of the appends in the order of sending, without consecutive repeats.
     pub(super) streams: Vec<u64>,
     /// How many were appends of a stream.
     pub(super) streamed: u64,

@@ -140,7 +140,7 @@ fn who_is_asked_whether_it_would_vote_says_so_and_keeps_its_term() {
     });
 }
 
-/// A follower cannot know all members: who was added, and leads, may be in entries that it lacks.
+/// A follower cannot know all members: the leader may have been added by entries that the follower lacks.
 #[test]
 fn who_is_behind_hears_a_leader_that_it_does_not_know() {
     sim(52, async {

@@ -5,7 +5,7 @@ use crate::{
     BootId, GroupId, NodeId, Payload, ReplicaId,
     disk::Disk,
     env::{Env, TaskSet},
-    group::{AppliedAnswer, Event, Group, Host, HostOptions, MachineState, Owner, Refusal, Role},
+    group::{AppliedAnswer, Event, Group, HostOptions, MachineState, Owner, RaftHost, Refusal, Role},
     log::{self, LogId, Stamp},
     testing::{
         disk::{OldCopy, SimDisk, SimLimits},
@@ -47,7 +47,7 @@ pub(super) struct World {
     pub(super) began: Instant,
     boots: u64,
     peers: Vec<u32>,
-    /// Of hosts that start from now on; who they are is theirs.
+    /// Options for hosts that start from now on; each keeps its own identity.
     pub(super) host_options: HostOptions,
     /// Counts of the requests between nodes.
     pub(super) sent: Sent,
@@ -57,7 +57,7 @@ pub(super) struct SimNode {
     pub(super) env: Env,
     pub(super) disk: Arc<SimDisk>,
     pub(super) tasks: TaskSet,
-    pub(super) host: Option<Host>,
+    pub(super) host: Option<RaftHost>,
     pub(super) group: Option<Group>,
     pub(super) directory: Option<log::Directory>,
     pub(super) replica: ReplicaId,
@@ -149,7 +149,7 @@ impl World {
             for (_, _, health) in directory.groups() {
                 assert_eq!(health, log::Health::Good, "node {id}");
             }
-            let host = Host::start(host_options, directory.clone(), network, env).unwrap();
+            let host = RaftHost::start(host_options, directory.clone(), network, env).unwrap();
             host.set_peers(peers);
             if !founders.is_empty() {
                 assert!(host.found(GROUP, replica, &founders).await.unwrap());
@@ -341,7 +341,7 @@ impl TestOwner {
         self.state().outcomes.clone()
     }
 
-    /// From now on nothing is applied.
+    /// Stops applying entries.
     pub(super) fn hold(&self) {
         self.state().held = Some(Vec::new());
     }

@@ -1,4 +1,4 @@
-//! One conformance suite for simulated and real disk, and what only a simulated disk can show.
+//! A conformance suite for the simulated and the real disk, and tests of faults that need a simulated one.
 
 mod beside;
 mod bounds;

@@ -5,8 +5,8 @@ use crate::{
     transport::{
         Inbox, Lane, Network, Peer,
         quic::{Options, QuicNetwork},
-        rpc::{Answer, CallError, Rpc, Service},
-        tls::{Identity, tests::Ca},
+        rpc::{CallError, ReplySender, Rpc, Service},
+        tls::{NodeIdentity, tests::Ca},
     },
 };
 use bytes::Bytes;
@@ -45,14 +45,14 @@ struct Node {
 }
 
 /// A network of this node at an address, which has neither inbox nor peers yet.
-async fn bind(wire: &Wire, identity: &Identity, boot: u64, at: IpAddr) -> (TaskSet, Arc<QuicNetwork>, Env) {
+async fn bind(wire: &Wire, identity: &NodeIdentity, boot: u64, at: IpAddr) -> (TaskSet, Arc<QuicNetwork>, Env) {
     bind_with(wire, identity, boot, at, None).await
 }
 
 /// The same with a data directory, which was opened so often.
 async fn bind_with(
     wire: &Wire,
-    identity: &Identity,
+    identity: &NodeIdentity,
     boot: u64,
     at: IpAddr,
     directory: Option<(DirectoryId, u64)>,
@@ -70,11 +70,11 @@ fn peer(node: u32, at: IpAddr) -> Peer {
     Peer { node: NodeId(node), address: format!("{at}:7421"), control_address: format!("{at}:7422") }
 }
 
-async fn start(wire: &Wire, identity: &Identity, boot: u64) -> Node {
+async fn start(wire: &Wire, identity: &NodeIdentity, boot: u64) -> Node {
     start_at(wire, identity, boot, host(identity.node.0)).await
 }
 
-async fn start_at(wire: &Wire, identity: &Identity, boot: u64, at: IpAddr) -> Node {
+async fn start_at(wire: &Wire, identity: &NodeIdentity, boot: u64, at: IpAddr) -> Node {
     let (tasks, network, _) = bind(wire, identity, boot, at).await;
     let ear = Arc::new(Ear::default());
     network.set_inbox(ear.clone());
@@ -114,12 +114,12 @@ fn simulate<F: Future>(test: F) -> F::Output {
     tokio::task::LocalSet::new().block_on(&runtime, test)
 }
 
-fn identities() -> [Identity; 2] {
+fn identities() -> [NodeIdentity; 2] {
     let ca = Ca::new();
     [1, 2].map(|node| ca.identity("wire", node))
 }
 
-async fn rainy_day(identities: &[Identity; 2]) -> (u64, Counts, Instant) {
+async fn rainy_day(identities: &[NodeIdentity; 2]) -> (u64, Counts, Instant) {
     let wire = Wire::new(7, BAD);
     let nodes = [start(&wire, &identities[0], 1).await, start(&wire, &identities[1], 2).await];
     for number in 0..200 {
@@ -188,13 +188,12 @@ const ECHO: u8 = 100;
 
 struct Echo;
 impl Service for Echo {
-    fn call(&self, _: NodeId, body: Payload, answer: Answer) {
+    fn call(&self, _: NodeId, body: Payload, answer: ReplySender) {
         answer.send(body);
     }
 }
 
-/// One side took a short outage for the other's end, and what told the other so was lost: that one still answers over the
-/// connection that the first has given up.
+/// A node closed a connection during a short outage and the close was lost, so its peer still answers over that connection.
 #[test]
 fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_another() {
     let identities = identities();

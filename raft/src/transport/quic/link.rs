@@ -32,7 +32,7 @@ const GONE: Duration = Duration::from_millis(500);
 
 pub(super) struct Link {
     pub(super) node: NodeId,
-    /// Not in the list of peers: it dialled us, and is dialled so that it can be answered.
+    /// Whether the node is missing from the list of peers: it dialled us, and is dialled so that it can be answered.
     pub(super) guest: AtomicBool,
     peer: Mutex<Peer>,
     lanes: [LaneLink; 3],

@@ -30,7 +30,7 @@ pub use starts::{BOOTS_MAX, Boots};
 
 use super::{
     Inbox, Lane, Network, Peer, SendError,
-    tls::{Credentials, Identity, IdentityError},
+    tls::{Credentials, IdentityError, NodeIdentity},
 };
 use crate::{
     BootId, DirectoryId, NodeId, Payload,
@@ -63,7 +63,7 @@ pub type PeerStarts = BTreeMap<NodeId, (BootId, DirectoryId, u64)>;
 #[derive(Clone, Debug)]
 pub struct Options {
     /// This node's id and certificates.
-    pub identity: Identity,
+    pub identity: NodeIdentity,
     /// This node's boot id.
     pub boot: BootId,
     /// The cluster's id where it is known already.
@@ -98,7 +98,7 @@ pub struct Options {
 
 impl Options {
     /// Returns options with the default limits.
-    pub fn new(identity: Identity, boot: BootId, address: SocketAddr, control_address: SocketAddr) -> Self {
+    pub fn new(identity: NodeIdentity, boot: BootId, address: SocketAddr, control_address: SocketAddr) -> Self {
         Options {
             identity,
             boot,
@@ -141,7 +141,7 @@ pub enum StartError {
     /// Packets of this size would be lost silently.
     #[error("MTU {mtu}: {why}")]
     Mtu {
-        /// As configured.
+        /// The configured MTU.
         mtu: u16,
         /// The reason.
         why: &'static str,
@@ -285,9 +285,9 @@ impl QuicNetwork {
     ///
     /// # Errors
     /// When the peers would refuse the new certificate, or it cannot be used at all. Then the one before stays in use.
-    pub fn replace_identity(&self, identity: &Identity) -> Result<(), IdentityError> {
-        let Identity { cluster_name, node, .. } = self.shared.options.identity.clone();
-        let identity = Identity { cluster_name, node, ..identity.clone() };
+    pub fn replace_identity(&self, identity: &NodeIdentity) -> Result<(), IdentityError> {
+        let NodeIdentity { cluster_name, node, .. } = self.shared.options.identity.clone();
+        let identity = NodeIdentity { cluster_name, node, ..identity.clone() };
         self.shared.credentials.send_replace(identity.credentials(&self.shared.env)?);
         Ok(())
     }
@@ -298,7 +298,7 @@ impl QuicNetwork {
         self.shared.refusals.count()
     }
 
-    /// Resolves when a peer has refused this node because its data directory is an older copy. One task may wait for it.
+    /// Resolves when a peer has refused this node because its data directory is an older copy. At most one task may wait for it.
     pub async fn refused_as_older_copy(&self) {
         self.shared.older_copy.notified().await;
     }
@@ -484,7 +484,7 @@ fn begin(endpoints: &[mpsc::UnboundedSender<Arc<Link>>], links: Vec<Arc<Link>>) 
     }
 }
 
-/// One endpoint on its thread.
+/// An endpoint on its thread.
 struct Running {
     shared: Arc<Shared>,
     profile: Arc<Profile>,

@@ -182,7 +182,7 @@ impl Framer {
         Framer { message_max, head: Vec::with_capacity(FRAME_HEADER), body: None, left: 0 }
     }
 
-    /// Copies what came into messages, each in a buffer of its own size, and hands out those that are whole.
+    /// Copies received bytes into messages, each in a buffer of its own size, and hands out the complete ones.
     pub(super) fn feed(&mut self, mut came: &[u8], mut whole: impl FnMut(Bytes)) -> Result<(), TooLong> {
         loop {
             if self.body.is_none() {

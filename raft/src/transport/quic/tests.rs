@@ -2,7 +2,7 @@ use super::*;
 use crate::{
     env::TaskSet,
     transport::{
-        rpc::{Answer, CallError, Rpc, Service},
+        rpc::{CallError, ReplySender, Rpc, Service},
         tls::tests::Ca,
     },
 };
@@ -36,7 +36,7 @@ struct Node {
     heard: UnboundedReceiver<Heard>,
 }
 
-fn options(identity: Identity, boot: u64) -> Options {
+fn options(identity: NodeIdentity, boot: u64) -> Options {
     let any = "127.0.0.1:0".parse().unwrap();
     Options::new(identity, BootId(boot), any, any)
 }
@@ -48,7 +48,7 @@ async fn node_with(options: Options, env: Env) -> Node {
     Node { network, heard }
 }
 
-async fn node(identity: Identity, boot: u64) -> Node {
+async fn node(identity: NodeIdentity, boot: u64) -> Node {
     node_with(options(identity, boot), Env::real()).await
 }
 
@@ -132,7 +132,7 @@ async fn all_lanes_carry_messages_in_order_and_whole() {
 
 struct Echo;
 impl Service for Echo {
-    fn call(&self, from: NodeId, body: Payload, answer: Answer) {
+    fn call(&self, from: NodeId, body: Payload, answer: ReplySender) {
         assert_eq!(from, NodeId(1));
         answer.send(body);
     }
@@ -322,7 +322,7 @@ async fn what_waits_is_bounded_and_a_disconnect_drops_it() {
 }
 
 /// Returns the code and reason given to a node that violates the protocol.
-async fn told(node: &Node, liar: &Identity, lie: impl FnOnce(&mut hello::Hello), frame: &[u8]) -> (u64, String) {
+async fn told(node: &Node, liar: &NodeIdentity, lie: impl FnOnce(&mut hello::Hello), frame: &[u8]) -> (u64, String) {
     let (env, remote) = (Env::real(), node.network.local_addresses().0);
     let profile = Profile::new(&options(liar.clone(), 1), config::SOCKET_BYTES).unwrap();
     let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();

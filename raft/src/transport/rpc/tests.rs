@@ -13,23 +13,23 @@ const SECOND: Duration = Duration::from_secs(1);
 
 struct Echo;
 impl Service for Echo {
-    fn call(&self, _from: NodeId, body: Payload, answer: Answer) {
+    fn call(&self, _from: NodeId, body: Payload, answer: ReplySender) {
         answer.send(body);
     }
 }
 
 /// Keeps requests and their slots.
 #[derive(Default)]
-struct Hold(Mutex<Vec<(Payload, Answer)>>);
+struct Hold(Mutex<Vec<(Payload, ReplySender)>>);
 impl Service for Hold {
-    fn call(&self, _from: NodeId, body: Payload, answer: Answer) {
+    fn call(&self, _from: NodeId, body: Payload, answer: ReplySender) {
         self.0.lock().unwrap().push((body, answer));
     }
 }
 
 struct Drops;
 impl Service for Drops {
-    fn call(&self, _from: NodeId, _body: Payload, _answer: Answer) {}
+    fn call(&self, _from: NodeId, _body: Payload, _answer: ReplySender) {}
 }
 
 struct Node {
@@ -210,7 +210,7 @@ async fn over_breaking_connections_order_holds_and_every_call_ends() {
         tokio::time::sleep(Duration::from_millis(1)).await;
         if n % 2 == 0 {
             b.held.0.lock().unwrap().iter_mut().for_each(|(body, answer)| {
-                std::mem::replace(answer, Answer::nowhere()).send(body.clone());
+                std::mem::replace(answer, ReplySender::nowhere()).send(body.clone());
             });
         }
     }

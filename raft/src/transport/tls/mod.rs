@@ -12,6 +12,9 @@ mod verify;
 
 pub use verify::{NotTrusted, told};
 
+#[doc(hidden)]
+pub use crate::released::tls::*;
+
 use crate::{NodeId, env::Env};
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -31,7 +34,7 @@ pub const CLUSTER_NAME_BYTES_MAX: usize = 40;
 
 /// A node's certificate, key and trusted CAs, as PEM.
 #[derive(Clone)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// The cluster's name: lower-case letters, digits and inner hyphens, at most [`CLUSTER_NAME_BYTES_MAX`].
     pub cluster_name: String,
     /// The node that the certificate is for.
@@ -44,7 +47,7 @@ pub struct Identity {
     pub key_pem: Vec<u8>,
 }
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Identity({})", uri_name(&self.cluster_name, self.node))
     }
@@ -56,7 +59,7 @@ pub enum IdentityError {
     /// The name does not fit into a certificate's DNS name.
     #[error("cluster name {name:?} must be 1 to {CLUSTER_NAME_BYTES_MAX} lower-case letters, digits or inner hyphens")]
     ClusterName {
-        /// As configured.
+        /// The configured name.
         name: String,
     },
     /// A file does not hold what it should.
@@ -81,13 +84,13 @@ pub enum IdentityError {
 /// The client and server TLS configs of a node.
 #[derive(Clone)]
 pub struct Credentials {
-    /// For dialling; the name to dial is [`dns_name`].
+    /// TLS config for dialling; the name to dial is [`dns_name`].
     pub client: Arc<ClientConfig>,
-    /// For accepting.
+    /// TLS config for accepting.
     pub server: Arc<ServerConfig>,
 }
 
-impl Identity {
+impl NodeIdentity {
     /// Checks everything, the own certificate too, and builds the configs. The clock is `env`'s.
     pub fn credentials(&self, env: &Env) -> Result<Credentials, IdentityError> {
         if !is_cluster_name(&self.cluster_name) {

@@ -23,7 +23,7 @@ impl Ca {
     }
 
     /// The identity of a node; valid until the end of `until_year`.
-    pub(crate) fn identity_until(&self, cluster: &str, node: u32, until_year: i32) -> Identity {
+    pub(crate) fn identity_until(&self, cluster: &str, node: u32, until_year: i32) -> NodeIdentity {
         let node = NodeId(node);
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let mut params = CertificateParams::new(vec![dns_name(cluster, node)]).unwrap();
@@ -32,7 +32,7 @@ impl Ca {
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after = date_time_ymd(until_year, 12, 31);
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        Identity {
+        NodeIdentity {
             cluster_name: cluster.into(),
             node,
             ca_pem: self.pem.clone().into(),
@@ -41,12 +41,12 @@ impl Ca {
         }
     }
 
-    pub(crate) fn identity(&self, cluster: &str, node: u32) -> Identity {
+    pub(crate) fn identity(&self, cluster: &str, node: u32) -> NodeIdentity {
         self.identity_until(cluster, node, 2999)
     }
 
     /// Returns the new trust bundle: the CA, and a revocation list with the certificate of `gone`.
-    fn without(&self, gone: &Identity) -> Vec<u8> {
+    fn without(&self, gone: &NodeIdentity) -> Vec<u8> {
         let certificate = CertificateDer::from_pem_slice(&gone.cert_pem).unwrap();
         let certificate = webpki::EndEntityCert::try_from(&certificate).unwrap();
         let revoked = RevokedCertParams {
@@ -67,7 +67,7 @@ impl Ca {
     }
 }
 
-fn refused(identity: &Identity) -> String {
+fn refused(identity: &NodeIdentity) -> String {
     match identity.credentials(&Env::real()) {
         Ok(_) => "accepted".into(),
         Err(error) => error.to_string(),
@@ -82,23 +82,23 @@ fn an_identity_is_checked_as_a_peer_would() {
     let own = "peers will refuse this node's own certificate: ";
     let cases = [
         (
-            Identity { ca_pem: other.pem.clone().into(), ..good.clone() },
+            NodeIdentity { ca_pem: other.pem.clone().into(), ..good.clone() },
             format!(
                 "{own}the certificate of node 1 is signed by another CA: all nodes need the same ca.pem and certificates made with it"
             ),
         ),
         (
-            Identity { node: NodeId(2), ..good.clone() },
+            NodeIdentity { node: NodeId(2), ..good.clone() },
             format!("{own}the certificate is for node 1, not for node 2: compare node ids, addresses and certificates"),
         ),
         (
-            Identity { cluster_name: "test".into(), ..good.clone() },
+            NodeIdentity { cluster_name: "test".into(), ..good.clone() },
             format!(
                 "{own}the certificate is for cluster \"prod\", this is cluster \"test\": compare cluster.name and certificates"
             ),
         ),
         (
-            Identity { cluster_name: "Prod".into(), ..good.clone() },
+            NodeIdentity { cluster_name: "Prod".into(), ..good.clone() },
             "cluster name \"Prod\" must be 1 to 40 lower-case letters, digits or inner hyphens".into(),
         ),
     ];
@@ -107,9 +107,9 @@ fn an_identity_is_checked_as_a_peer_would() {
     }
     let expired = refused(&ca.identity_until("prod", 1, 2019));
     assert!(expired.starts_with(&format!("{own}the certificate of node 1 expired ")), "{expired}");
-    let key = refused(&Identity { key_pem: ca.identity("prod", 1).key_pem, ..good.clone() });
+    let key = refused(&NodeIdentity { key_pem: ca.identity("prod", 1).key_pem, ..good.clone() });
     assert!(key.starts_with("certificate and private key do not fit"), "{key}");
-    let none = refused(&Identity { cert_pem: b"nothing".to_vec(), ..good });
+    let none = refused(&NodeIdentity { cert_pem: b"nothing".to_vec(), ..good });
     assert!(none.contains("node's certificate is not usable PEM"), "{none}");
 }
 
@@ -127,7 +127,7 @@ fn names_are_read_from_certificates_and_reasons_from_wrapped_text() {
 fn a_revoked_node_is_refused_in_both_roles() {
     let ca = Ca::new();
     let (gone, stays) = (ca.identity("prod", 2), ca.identity("prod", 1));
-    let trusting = Identity { ca_pem: ca.without(&gone), ..stays };
+    let trusting = NodeIdentity { ca_pem: ca.without(&gone), ..stays };
     let [old, new] = [&gone, &trusting].map(|identity| identity.credentials(&Env::real()).unwrap());
     let dials = |client: &ClientConfig, server: &ServerConfig, node| {
         let name = ServerName::try_from(dns_name("prod", NodeId(node))).unwrap();
@@ -154,7 +154,7 @@ fn a_revoked_node_is_refused_in_both_roles() {
         assert!(refused.as_ref().is_err_and(|why| why.to_lowercase().contains("revoked")), "{refused:?}");
     }
     assert_eq!(dials(&new.client, &new.server, 1), Ok(()));
-    let own = refused(&Identity { ca_pem: ca.without(&gone), ..gone });
+    let own = refused(&NodeIdentity { ca_pem: ca.without(&gone), ..gone });
     assert!(own.contains("peers will refuse this node's own certificate"), "{own}");
 }
 

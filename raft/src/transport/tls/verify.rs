@@ -40,7 +40,7 @@ pub enum NotTrusted {
         /// Seconds until it is valid.
         seconds_ahead: u64,
     },
-    /// It is for another cluster.
+    /// The certificate is for another cluster.
     #[error(
         "the certificate is for cluster \"{actual}\", this is cluster \"{expected}\": compare cluster.name and certificates"
     )]
@@ -50,7 +50,7 @@ pub enum NotTrusted {
         /// The cluster that the certificate names.
         actual: String,
     },
-    /// It is for another node.
+    /// The certificate is for another node.
     #[error(
         "the certificate is for node {actual}, not for node {expected}: compare node ids, addresses and certificates"
     )]
@@ -60,7 +60,7 @@ pub enum NotTrusted {
         /// The node that the certificate names.
         actual: NodeId,
     },
-    /// It names no node.
+    /// The certificate names no node.
     #[error("the certificate names no node of a cluster: make one with `highwater cert`")]
     NoNode,
     /// Anything else.

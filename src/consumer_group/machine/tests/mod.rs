@@ -171,7 +171,7 @@ pub(super) fn restored(machine: &CoordinatorMachine) -> CoordinatorMachine {
     other
 }
 
-/// Behind a checksum that is right, too: nobody who adds to what was read may overflow, or makes a list of what is in it.
+/// A valid checksum is not enough: numbers that would overflow later, or make huge lists, are refused.
 #[test]
 fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
     let counters: [fn(&mut CoordinatorMachine); 4] = [

@@ -216,7 +216,7 @@ impl World {
         }
     }
 
-    /// Leaders do all that is to be done: what has a quorum is whole again.
+    /// Runs all pending steps of leaders, which restores every group that has a quorum.
     fn heal(&mut self) {
         let groups: Vec<_> = self.machine.metadata().groups.keys().copied().collect();
         for group in groups {

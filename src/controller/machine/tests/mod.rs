@@ -162,7 +162,7 @@ pub(super) fn restored(machine: &ControllerMachine) -> ControllerMachine {
     other
 }
 
-/// Behind a checksum that is right, too: nobody who adds to what was read may overflow.
+/// A valid checksum is not enough: counters that would overflow later are refused.
 #[test]
 fn a_checkpoint_with_counters_that_cannot_be_is_refused() {
     let counters: [fn(&mut ControllerMachine); 4] = [

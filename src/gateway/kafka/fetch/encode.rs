@@ -1,4 +1,4 @@
-//! The answer to Fetch in pieces: what is around the records, and the records as they lie in memory.
+//! Encoding of the answer to Fetch in pieces: framing, and records that are shared rather than copied.
 
 use crate::{
     api::FetchPartition,

@@ -16,7 +16,7 @@ use crate::{
         tests::{host, set_role},
     },
     limits,
-    replica::{Identity, Leaders},
+    replica::{Leaders, ReplicaIdentity},
     types::GroupName,
 };
 use bytes::Bytes;
@@ -31,7 +31,7 @@ const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x02\0\x05other\0\x06orders\xff\xff\xff\
 async fn with_coordinator() -> World {
     let mut world = world().await;
     let on_failed = Rc::new(|why: String| assert!(std::thread::panicking(), "the coordinator failed: {why}"));
-    let identity = Identity { group: GroupId(1), replica: ReplicaId(1), leaders: Leaders::default(), on_failed };
+    let identity = ReplicaIdentity { group: GroupId(1), replica: ReplicaId(1), leaders: Leaders::default(), on_failed };
     let coordinator = world.gateway.0.broker.groups().host(&world.gateway.0.env, identity);
     host(&coordinator).await;
     world.replica_handles.push(coordinator);

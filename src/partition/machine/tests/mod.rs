@@ -349,7 +349,7 @@ fn the_least_recent_producer_makes_room() {
     restored(&machine);
 }
 
-/// Behind a checksum that is right, too: nobody who adds to what was read may overflow.
+/// A valid checksum is not enough: numbers that would overflow later are refused.
 #[test]
 fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
     let refused = |change: fn(&mut PartitionMachine)| {

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug)]
 enum Sequence {
     Next,
-    /// So many batches ago, as it was.
+    /// A repeat of the batch sent this many batches ago.
     Again(usize),
-    /// As the one so many batches ago, with another number of records.
+    /// The sequence of the batch sent this many batches ago, with another number of records.
     Other(usize),
     Ahead(u32),
     Zero,
@@ -28,7 +28,7 @@ enum Step {
         records: i32,
     },
     Anonymous,
-    /// Expires who was silent for longer.
+    /// Expires producers that were idle for longer than the given time.
     Expire {
         silent_ms: u64,
     },

@@ -117,18 +117,18 @@ async fn what_an_entry_gave_an_entry_takes_back_also_in_another_mode() {
 #[tokio::test]
 async fn one_record_wakes_one_worker_and_the_next_one_soon() {
     let mut leader = Leader::new(1, 1);
-    let mut rings: Vec<_> = (0..3)
+    let mut watches: Vec<_> = (0..3)
         .map(|token| {
             let (slot, heard) = ReplySlot::channel();
             let until = clock::now() + Duration::from_secs(30);
-            leader.serve(Request::Ring(RingRequest { queue: QUEUE, owner: 5, token, until, slot }));
+            leader.serve(Request::Watch(WatchRequest { queue: QUEUE, owner: 5, token, until, slot }));
             Box::pin(heard)
         })
         .collect();
     let next = leader.turn(Vec::new()).unwrap();
-    let mut heard = || rings.iter_mut().filter_map(|ring| ring.now_or_never()).count();
+    let mut heard = || watches.iter_mut().filter_map(|watch| watch.now_or_never()).count();
     assert_eq!(heard(), 1);
-    assert!(next <= clock::now() + RING_AGAIN, "who heard it may not come");
+    assert!(next <= clock::now() + NOTIFY_AGAIN, "who heard it may not come");
     // Nothing is there for the others: no turn is for them but at their own time.
     leader.acquire();
     let next = leader.turn(Vec::new()).unwrap();

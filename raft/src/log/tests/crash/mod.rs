@@ -1,9 +1,9 @@
 //! Recovery from every state that a loss of power can leave: behind each step of a short life, each subset of what was
 //! not synced, writes torn between sectors; and again in the middle of recovery itself.
 //!
-//! What is asserted of each: the directory opens and no group is faulty (torn is not damaged); it holds exactly what it
-//! held after some operation of the life, of all groups the same one, none that was acknowledged is missing, none that
-//! was not asked for is there; recovered once more, it holds the same.
+//! Assertions after each crash: the directory opens and no group is faulty (torn is not damaged); all groups hold
+//! exactly the state after one and the same operation, with no acknowledged operation missing and no unrequested one
+//! present; a second recovery gives the same state.
 //!
 //! The reverse is tested, too: synced data that are missing are reported, by each start until that is written down.
 //!

@@ -105,6 +105,8 @@ pub(in crate::partition) struct Queues {
     /// The reason why each queue's dead records are not copied yet, with the report's number: the latest reported is retried last.
     stuck: BTreeMap<u64, (u64, String)>,
     stuck_said: u64,
+    /// Metadata version of the newest attachment that was proposed.
+    attached: u64,
     time: Time,
 }
 
@@ -156,6 +158,7 @@ impl Queues {
             early: Vec::new(),
             stuck: BTreeMap::new(),
             stuck_said: 0,
+            attached: 0,
             time: Time { at: clock::now(), ms: 0 },
         }
     }
@@ -188,7 +191,7 @@ impl Queues {
     ) {
         let at = self.moment(machine, env);
         match request {
-            Request::Wanted { queues, version } => want(machine, &queues, version, out),
+            Request::Wanted { queues, version } => want(machine, &queues, version, &mut self.attached, out),
             Request::Acquire { queue, owner, records_max, has_learnt, slot } => {
                 let asked = Asked { owner, records_max, lease: self.lease() };
                 match self.of(at, status, queue) {
@@ -374,13 +377,16 @@ impl Queues {
 }
 
 /// Attaches and detaches queues to match the topic's. Queues newer than metadata `version` stay.
-fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, out: &mut Out) {
+fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, attached: &mut u64, out: &mut Out) {
     // An earlier leader had newer metadata than this node.
     if version < machine.queues_version() {
         return;
     }
+    // An attachment in flight may undo settings that match now.
+    let is_changing = (machine.queues_version() + 1..version).contains(attached);
     for attach in queues {
-        if !machine.queues().get(&attach.queue).is_some_and(|cursor| cursor.is_as(attach)) {
+        if is_changing || !machine.queues().get(&attach.queue).is_some_and(|cursor| cursor.is_as(attach)) {
+            *attached = version;
             out.propose(Attach { version, ..*attach }.command(), actor::Slot::Own);
         }
     }
@@ -460,7 +466,7 @@ fn settle(
         let (mut offsets, unknown): (Vec<_>, Vec<_>) =
             offsets.into_iter().partition(|offset| verdict != Verdict::Return || is_known(offset));
         steps.extend(leases.steps(&offsets, change));
-        if are_logged(cursor) {
+        if are_logged(cursor) || leases.has_changed_mode {
             // Leases from mode `any` enter the log by a renewal, which may be in flight. The pair of steps ends them either way.
             steps.extend(leases.steps(&unknown, |_| Change::Lease { lease: said.lease, until_ms: 0 }));
             steps.extend(leases.steps(&unknown, change));

@@ -68,6 +68,8 @@ pub(super) fn are_logged(cursor: &Cursor) -> bool {
 pub(super) struct Leases {
     /// The queue mode that this table was built for.
     mode: QueueMode,
+    /// Whether the mode has changed in this term, so that entries of another mode may be in flight.
+    pub(super) has_changed_mode: bool,
     /// Records from here on were not looked at in this term.
     seen: u64,
     /// Records awaiting delivery, as (earliest time in milliseconds since 1970, offset).
@@ -87,6 +89,7 @@ impl Leases {
     pub(super) fn new(cursor: &Cursor, now: Instant) -> Self {
         let mut leases = Self {
             mode: cursor.mode(),
+            has_changed_mode: false,
             seen: cursor.start(),
             ready: BTreeSet::new(),
             leased: BTreeMap::new(),
@@ -121,6 +124,7 @@ impl Leases {
         if self.mode != cursor.mode() {
             let before = std::mem::replace(self, Self::new(cursor, now));
             (self.leased, self.deadlines, self.pauses) = (before.leased, before.deadlines, before.pauses);
+            self.has_changed_mode = true;
         }
     }
 

@@ -219,3 +219,27 @@ async fn a_record_is_given_back_also_while_its_first_logged_renewal_is_in_flight
     assert_eq!(leader.machine.queues()[&QUEUE].next_attempt(0), Some((1, 0)));
     assert!(!leader.queues.known[&QUEUE].has(0));
 }
+
+#[tokio::test]
+async fn a_change_that_is_undone_while_it_is_in_flight_does_not_stay() {
+    let mut leader = Leader::new(1, 1);
+    let mut log = leader.proposals(wanted(Some(QueueMode::Keyed), 2));
+    log.extend(leader.proposals(wanted(Some(QueueMode::Any), 3)));
+    log.iter().for_each(|command| leader.apply(command));
+    assert_eq!(leader.machine.queues()[&QUEUE].mode(), QueueMode::Any);
+}
+
+#[tokio::test]
+async fn a_record_is_given_back_also_behind_a_renewal_of_the_former_mode() {
+    let mut leader = Leader::new(1, 1);
+    let said = leader.acquire();
+    leader.commit(wanted(Some(QueueMode::Exclusive), 2));
+    let (queue, owner, slot) = (QUEUE, 5, || ReplySlot::channel().0);
+    let attach = leader.proposals(wanted(Some(QueueMode::Any), 3));
+    let mut log = leader.proposals(Request::Renew { queue, owner, leases: vec![said], slot: slot() });
+    leader.apply(&attach[0]);
+    let settled = vec![(said, Verdict::Return)];
+    log.extend(leader.proposals(Request::Settle { queue, owner, settled, slot: slot() }));
+    log.iter().for_each(|command| leader.apply(command));
+    assert_eq!(leader.machine.queues()[&QUEUE].next_attempt(0), Some((1, 0)));
+}

@@ -110,7 +110,8 @@ impl Controller {
         if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
             let said =
                 format!("node {node} is of an earlier release, or has not been heard yet: bring all nodes to this one");
-            return Err(Refused::new(Code::Unsupported, said));
+            let code = self.0.replica_health.level_of(node).map_or(Code::NotReady, |_| Code::Unsupported);
+            return Err(Refused::new(code, said));
         }
         if self.metadata().nodes.is_empty() {
             return Err(Refused::new(Code::NotReady, "this node does not know its cluster yet; try again"));

@@ -237,6 +237,9 @@ impl ReplicaLogic for PartitionLogic {
             Request::Queue(request) => queues.serve(machine, status, &self.env, request, out),
             Request::EndOfEpoch(epoch, slot) => slot.answer(Ok(machine.end_of_epoch(epoch))),
             Request::Producers(slot) => slot.answer(Ok(machine.producers())),
+            // It carries a batch, and the produce request behind it is refused.
+            Request::Propose(command)
+                if command.kind == machine::RESUME && (self.stranded || self.directory.is_low()) => {}
             Request::Propose(command) => out.propose(command, Slot::Own),
             Request::Tidy(expire) => {
                 if machine.producers_len() > limits::PRODUCERS_KEPT as usize

@@ -17,6 +17,8 @@ const ROSTER_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
 #[derive(Default)]
 pub(super) struct Store {
     is_restored: bool,
+    /// The feature level at the last look.
+    level: u32,
     /// Groups that may differ from their rosters.
     pub(super) changed: BTreeSet<GroupName>,
     /// Groups with a proposal in flight; each has one at most.
@@ -47,6 +49,9 @@ impl Classic {
         level: u32,
         now: Instant,
     ) -> Vec<StoreRoster> {
+        if std::mem::replace(&mut self.store.level, level) < level {
+            self.store.changed.extend(self.groups.keys().cloned());
+        }
         let mut commands = Vec::new();
         self.store.paused_until.take_if(|until| *until <= now);
         if self.store.paused_until.is_some() {

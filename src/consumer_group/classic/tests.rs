@@ -297,6 +297,19 @@ fn a_new_leader_continues_the_last_stable_generation() {
 }
 
 #[test]
+fn a_group_from_before_the_feature_level_is_stored_when_it_rises() {
+    let mut world = World::new();
+    let _joined = world.join("a", |_| ());
+    world.pass(500);
+    let synced = world.begin_sync(who("a", 1), &[("a", "one")]);
+    for _ in 0..2 {
+        assert!(world.classic.rosters_to_store(&world.machine, 0, world.now).is_empty());
+    }
+    assert!(told(synced).is_ok());
+    assert_eq!(world.proposals().len(), 1);
+}
+
+#[test]
 fn assignments_wait_for_the_log_and_a_failed_proposal_is_repeated() {
     let mut world = World::new();
     let _joined = world.join("a", |_| ());

@@ -23,17 +23,24 @@ struct Lowest {
     sequence: u32,
     /// Whether its batch was refused because the producer is unknown.
     was_unknown: bool,
+    /// The epoch in which this node led then. Another leader may have acknowledged the batch since.
+    led: Option<u64>,
 }
 
 impl Sequences {
     /// Notes a batch, and returns whether its producer resumes with it.
-    pub(super) fn arrived(&mut self, at: TopicPartition, Producer { id, epoch, sequence }: Producer) -> bool {
+    pub(super) fn arrived(
+        &mut self,
+        at: TopicPartition,
+        Producer { id, epoch, sequence }: Producer,
+        led: Option<u64>,
+    ) -> bool {
         if self.0.len() > ENTRIES_MAX {
             self.0.clear();
         }
-        let new = Lowest { sequence, was_unknown: false };
+        let new = Lowest { sequence, was_unknown: false, led };
         let lowest = self.0.entry((at, id, epoch)).or_insert(new);
-        if sequence < lowest.sequence {
+        if sequence < lowest.sequence || lowest.led != led {
             *lowest = new;
         }
         lowest.sequence == sequence && lowest.was_unknown
@@ -48,5 +55,24 @@ impl Sequences {
 
     pub(super) fn acknowledged(&mut self, at: TopicPartition, producer: Producer) {
         self.0.remove(&(at, producer.id, producer.epoch));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::TopicId;
+
+    #[test]
+    fn a_batch_of_an_earlier_leader_epoch_holds_up_no_later_one() {
+        let at = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+        let batch = |sequence| Producer { id: ProducerId(7), epoch: 0, sequence };
+        for (epoch, resumes) in [(1, false), (3, true)] {
+            let mut sequences = Sequences::default();
+            sequences.arrived(at, batch(5), Some(1));
+            assert!(!sequences.arrived(at, batch(100), Some(epoch)));
+            sequences.unknown(at, batch(100));
+            assert_eq!(sequences.arrived(at, batch(100), Some(epoch)), resumes);
+        }
     }
 }

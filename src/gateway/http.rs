@@ -214,6 +214,8 @@ mod tests {
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         for oldest in &mut idle[..10] {
+            // An open connection would answer; silence alone would end it too, later.
+            let _ = oldest.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n").await;
             assert!(matches!(oldest.read(&mut [0; 1]).await, Ok(0) | Err(_)), "it made room");
         }
     }

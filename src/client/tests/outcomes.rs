@@ -113,7 +113,7 @@ async fn headers_count_for_the_size_of_a_batch() {
     let (world, topic, client) = one_node(&[("max.batch.bytes", "1024")]).await;
     let producer = client.producer().linger(Duration::from_millis(100)).build();
     for _ in 0..30 {
-        drop(producer.send(Record::new(topic.clone(), vec![b'x'; 60]).header("source", vec![b'y'; 60])).await.unwrap());
+        drop(producer.send(Record::new(topic.clone(), "x").header("source", vec![b'y'; 400])).await.unwrap());
     }
     producer.flush().await.unwrap();
     assert_eq!(world.with(|state| state.values(&topic, 0)).len(), 30);

@@ -1,13 +1,13 @@
 //! Tests of a client's choice of nodes, its time-outs, and the answers it accepts.
 
 use crate::{
-    api::{Code, FindGroup, InitProducer, Message},
+    api::{Code, FindGroup, InitProducer, Message, Refused},
     client::{
         Client, LookupError, Record, RequestError,
-        cluster::Target,
+        cluster::{Route, Target},
         testing::{Fault, TestHost, World},
     },
-    types::{NodeId, Position, TopicName},
+    types::{NodeId, Position, TopicName, TopicPartition},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
@@ -148,18 +148,24 @@ async fn news_of_others_do_not_end_a_dial() {
     let client = world.client().await;
     world.with(|state| state.dial = Duration::from_millis(100));
     let producer = client.producer().build();
-    client.topic(&topic).await.unwrap();
+    // Look-ups dial too, so they have to be over.
+    producer.send(Record::new(topic.clone(), "first").partition(1)).await.unwrap().await.unwrap();
+    tokio::time::sleep(3 * SOON).await;
+    let other = TopicPartition { topic: client.topic(&topic).await.unwrap().id, partition: 0 };
     let moving = {
-        let (world, topic) = (world.clone(), topic.clone());
+        let cluster = client.inner.cluster.clone();
+        cluster.connection(NodeId(2)).await.unwrap().break_off("it is dialled again");
         tokio::spawn(async move {
-            for turn in 0.. {
-                world.with(|state| state.lead(&topic, 0, turn % 2 * 2 + 1));
+            for epoch in 100.. {
+                let hint =
+                    Refused { leader: Some(NodeId(1)), leader_epoch: epoch + 1, ..Refused::new(Code::NotLeader, "") };
+                cluster.refused(other, Route { node: NodeId(1), epoch }, &hint);
                 tokio::time::sleep(Duration::from_millis(25)).await;
             }
         })
     };
     let receipt = producer.send(Record::new(topic, "x").partition(1)).await.unwrap();
-    timeout(Duration::from_secs(2), receipt).await.expect("the node is dialled").unwrap();
+    timeout(SOON / 2, receipt).await.expect("the node is dialled").unwrap();
     moving.abort();
 }
 

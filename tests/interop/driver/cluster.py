@@ -51,6 +51,7 @@ class Cluster:
         self.dev = subprocess.Popen(command, stdout=log.open("w"), stderr=subprocess.STDOUT)
         until("the cluster", lambda: f"kafka {self.servers}" in log.read_text() or self.dev.poll() is not None)
         assert self.dev.poll() is None, log.read_text()
+        assert re.findall(r'^kafka = "(.*)"', (self.folder / "dev.toml").read_text(), re.M) == self.servers.split(",")
         self.admin = AdminClient(self.config)
         self.wait_whole()
 

@@ -88,6 +88,14 @@ def inspection_and_deletion(cluster):
     assert len(cluster.read(topic)) == 2
 
 
+def auto_creation(cluster):
+    # Metadata of version 4 ends with whether the client allows it.
+    ask = lambda name, allows: cluster.ask(1, 3, 4, struct.pack(">ih6s?", 1, 6, name, allows))
+    listed = lambda: cluster.admin.list_topics(timeout=5).topics
+    ask(b"unmade", False)
+    assert "unmade" not in until("the topic", lambda: ask(b"wanted", True) and "wanted" in (found := listed()) and found)
+
+
 def tls(cluster):
     config = {"security.protocol": "SSL", "ssl.ca.location": str(cluster.folder / "certs/ca.pem")}
     cluster.produce(cluster.create("tls", 1), [dict(value="v")], config)
@@ -152,5 +160,5 @@ def client_certificates(cluster):
 WITH_RESTARTS = [member_survives_its_coordinator, fetch_from_rack, client_certificates]
 WITHOUT_FAULTS = [
     log_append_time, offsets_by_time, cooperative_rebalance, static_member, offsets_shared_with_native,
-    inspection_and_deletion, tls, transactions_are_refused,
+    inspection_and_deletion, auto_creation, tls, transactions_are_refused,
 ]

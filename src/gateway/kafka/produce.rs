@@ -15,6 +15,7 @@ use super::{
 use crate::{
     api::{self, Code, Refused},
     batch::{Batch, Producer},
+    clock,
     runtime::BytePermit,
     types::{AckLevel, TopicId, TopicPartition},
 };
@@ -131,8 +132,7 @@ fn produce(
     let produce = api::Produce { topic, partition, ack, timeout_ms: u32::try_from(request.timeout_ms).unwrap_or(0) };
     let permit = permit.split(batch.bytes_len().into());
     let (partition, producer) = (TopicPartition { topic, partition }, batch.producer());
-    let led = || client.broker.led(partition).ok().map(|marks| marks.epoch);
-    let resumes = |producer| client.sequences.borrow_mut().arrived(partition, producer, led());
+    let resumes = |producer| client.sequences.borrow_mut().arrived(partition, producer, clock::now());
     let produced = match producer.is_some_and(resumes) {
         true => client.broker.resume(&produce, batch, permit, log_append_time),
         false => client.broker.produce_at(&produce, vec![batch], permit, log_append_time),

@@ -9,10 +9,13 @@ use crate::{
     limits,
     types::{ProducerId, TopicPartition},
 };
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
 
 /// Entries of a connection. Dropping them costs their producers one more retry.
 const ENTRIES_MAX: usize = limits::PARTITIONS_PER_SESSION_MAX as usize;
+/// Time after which a batch that was not sent again holds up no later one: another leader has taken it, or its client gave up.
+const RETRIED_WITHIN: Duration = Duration::from_secs(300);
 
 /// The lowest sequence that each producer has sent on a connection since its last acknowledgement.
 #[derive(Default)]
@@ -23,8 +26,8 @@ struct Lowest {
     sequence: u32,
     /// Whether its batch was refused because the producer is unknown.
     was_unknown: bool,
-    /// The epoch in which this node led then. Another leader may have acknowledged the batch since.
-    led: Option<u64>,
+    /// When its batch last came.
+    came: Instant,
 }
 
 impl Sequences {
@@ -33,15 +36,17 @@ impl Sequences {
         &mut self,
         at: TopicPartition,
         Producer { id, epoch, sequence }: Producer,
-        led: Option<u64>,
+        now: Instant,
     ) -> bool {
         if self.0.len() > ENTRIES_MAX {
             self.0.clear();
         }
-        let new = Lowest { sequence, was_unknown: false, led };
+        let new = Lowest { sequence, was_unknown: false, came: now };
         let lowest = self.0.entry((at, id, epoch)).or_insert(new);
-        if sequence < lowest.sequence || lowest.led != led {
+        if sequence < lowest.sequence || now > lowest.came + RETRIED_WITHIN {
             *lowest = new;
+        } else if sequence == lowest.sequence {
+            lowest.came = now;
         }
         lowest.sequence == sequence && lowest.was_unknown
     }
@@ -64,15 +69,16 @@ mod tests {
     use crate::types::TopicId;
 
     #[test]
-    fn a_batch_of_an_earlier_leader_epoch_holds_up_no_later_one() {
+    fn a_batch_that_is_no_longer_retried_holds_up_no_later_one() {
         let at = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
         let batch = |sequence| Producer { id: ProducerId(7), epoch: 0, sequence };
-        for (epoch, resumes) in [(1, false), (3, true)] {
+        let first = crate::clock::now();
+        for (later, resumes) in [(first + RETRIED_WITHIN, false), (first + 2 * RETRIED_WITHIN, true)] {
             let mut sequences = Sequences::default();
-            sequences.arrived(at, batch(5), Some(1));
-            assert!(!sequences.arrived(at, batch(100), Some(epoch)));
+            sequences.arrived(at, batch(5), first);
+            assert!(!sequences.arrived(at, batch(100), later));
             sequences.unknown(at, batch(100));
-            assert_eq!(sequences.arrived(at, batch(100), Some(epoch)), resumes);
+            assert_eq!(sequences.arrived(at, batch(100), later), resumes);
         }
     }
 }

@@ -166,6 +166,14 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
     LISTENS.set(Some(world.clone()));
     let client = connect(&world, process).await;
     while !world.has_arrived() {
+        // Retention may have removed the very record that it is to arrive at.
+        if world.is_calm() {
+            for (partition, start) in
+                client.admin().list_offsets(&topic(), Position::Earliest).await.unwrap_or_default()
+            {
+                world.heard.borrow_mut().entry(partition).or_insert(start);
+            }
+        }
         let from = |partition| match world.heard.borrow().get(&partition) {
             _ if !world.is_calm() => Position::Latest,
             Some(next) => Position::Offset(*next),

@@ -106,7 +106,8 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     let answer = answer?;
     anyhow::ensure!(
         !answer.nodes.is_empty(),
-        "the node that answered has not found its cluster yet (start the other nodes, or read its log)"
+        "the node that answered has not found its cluster yet (start the other nodes; if they run, read its log before you \
+         empty any directory: after a restored backup it may alone have acknowledged records)"
     );
     let nodes = answer.nodes.into_iter().map(|node| NodeRow {
         node: node.node.0,

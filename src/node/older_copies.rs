@@ -83,7 +83,7 @@ pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Ph
 }
 
 fn refusal() -> NodeError {
-    let why = "the data directory is an older copy, and a restart does not change that. If the other nodes serve without this one, \
+    let why = "the data directory is an older copy, and a restart does not change that. If the others can serve without this node, \
                start it with its newest directory, or move this one aside: they fill an empty one. If not, stop all nodes, keep a \
                copy of each directory, and see \"Restoring from backups\" in config/README.md before you use \
                `highwater serve --accept-older-copies`";

@@ -174,6 +174,12 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
                 world.heard.borrow_mut().entry(partition).or_insert(start);
             }
         }
+        // `Latest` may be resolved behind the last record: then it has to begin again from what it heard.
+        let before = (!world.is_calm()).then(|| world.heard.borrow().clone());
+        let may_be_past = || {
+            let is_silent = |p| before.as_ref().is_some_and(|before| before.get(&p) == world.heard.borrow().get(&p));
+            (0..world.options.partitions).any(is_silent)
+        };
         let from = |partition| match world.heard.borrow().get(&partition) {
             _ if !world.is_calm() => Position::Latest,
             Some(next) => Position::Offset(*next),
@@ -201,7 +207,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
         let rest = Duration::from_millis(2_000 + u64::from(below(&world, 18_000)));
         let over = async {
             tokio::time::sleep(rest).await;
-            while world.is_calm() && !world.has_arrived() {
+            while world.is_calm() && !world.has_arrived() && !may_be_past() {
                 tokio::time::sleep(AGAIN).await;
                 world.waits(format!("the listener stands at {:?}", world.heard.borrow()));
             }

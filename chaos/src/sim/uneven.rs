@@ -14,6 +14,8 @@ const _: () = assert!(2 * (WRONG_S_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAU
 
 /// Size of a record in a fetch answer: most are alone in their batch.
 const RECORD_BYTES: u64 = 200;
+/// Bytes that QUIC delivers in a round trip here. Simulated datagrams overtake each other, which counts as loss and keeps its window small.
+const QUIC_WINDOW: u64 = 12_000;
 /// Polls needed to empty a busy reader's prefetch buffer.
 const POLLS: u64 = 10;
 /// Times that one partition may fill that buffer before another's turn: two requests are in flight.
@@ -104,7 +106,10 @@ impl World {
     /// Returns the extra delay allowed to a reader that starts now, in milliseconds: a slow link delivers an answer's first record with its
     /// last, and a busy reader takes one partition after the other.
     pub(super) fn reads_late_by(&self, process: u32, busy: bool) -> u64 {
-        let rate = self.line_of(process, Duration::ZERO).rate.filter(|_| !self.options.full);
+        let rate = match self.options.full {
+            true => (QUIC_WINDOW * 1_000).checked_div(2 * self.uneven().far_ms),
+            false => self.line_of(process, Duration::ZERO).rate.map(u64::from),
+        };
         let line = rate.map_or(0, |rate| self.sums.borrow().acked * RECORD_BYTES * 1_000 / rate);
         // On the average it takes half of the longest time.
         line + if busy { TURNS * POLLS * self.uneven().busy_ms / 2 } else { 0 }

@@ -437,7 +437,14 @@ impl Votes {
             Fact::Faulty { group, replica, .. } => drop(self.opened.remove(&(*group, *replica))),
             Fact::Voters { group, index, sets } if self.voters.get(group).is_none_or(|(newest, _)| newest < index) => {
                 let set = |set: &str| set.split(',').filter_map(|replica| replica.parse().ok()).collect();
-                self.voters.insert(*group, (*index, sets.split(' ').map(set).collect()));
+                let before = self.voters.insert(*group, (*index, sets.split(' ').map(set).collect()));
+                // A learner was open earlier, but counts towards a majority only from now on.
+                let before = before.map(|(_, sets)| sets).unwrap_or_default();
+                for (_, (place, _)) in self.opened.range_mut((*group, 0)..=(*group, u64::MAX)) {
+                    if before.iter().any(|set| !set.contains(&place.replica)) {
+                        place.since = now;
+                    }
+                }
             }
             _ => {}
         }

@@ -78,6 +78,14 @@ fn records_that_wait_while_a_majority_could_take_them_are_a_gap() {
     assert_eq!(found(waits(wiped), 25.0), NONE, "what voted on node 2 is gone");
     let empty = vec![(3.0, 0, reach(&[3], &[])), (3.5, 2, What::Wiped), (4.0, 0, reach(&[2, 3], &[]))];
     assert_eq!(found(waits(empty), 25.0), NONE, "also before it opens anything");
+    let saw = |at, fact| (at, 2, What::Saw { life: 9, fact });
+    let promoted = vec![
+        (3.0, 0, reach(&[2, 3], &[])),
+        saw(3.0, Fact::Opened { group: 7, replica: 21, end: 0, state: 0 }),
+        saw(11.0, Fact::Voters { group: 7, index: 2, sets: "10,21,30".into() }),
+    ];
+    assert_eq!(found(waits(promoted.clone()), 20.9), NONE, "a learner made no majority");
+    assert_eq!(found(waits(promoted), 21.1), ["write gap"]);
 }
 
 #[test]

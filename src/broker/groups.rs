@@ -1,8 +1,8 @@
 //! Requests about consumer groups that need more than their coordinator.
 //!
 //! **Invariant:** a Kafka member that joined with a client certificate is known to its coordinator by an id that ends in a digest of the
-//! certificate's name, and only callers of that name can use such an id. Native members have no owner: their ids are stored, and must
-//! stay valid through an upgrade.
+//! certificate's name, and only callers of that name can use such an id. The ids of native members must stay valid through an upgrade,
+//! so their coordinator keeps their owners beside them.
 
 use super::Broker;
 use crate::{

@@ -95,7 +95,8 @@ impl Broker {
     /// Makes the handle for one client, once its handshake has told who it is.
     #[must_use]
     pub fn for_caller(&self, caller: Caller) -> Self {
-        Self { caller: Arc::new(caller), ..self.clone() }
+        let groups = self.groups.for_certificate(caller.certificate.as_deref());
+        Self { caller: Arc::new(caller), groups, ..self.clone() }
     }
 
     /// Client that this handle asks for.

@@ -58,6 +58,8 @@ pub(super) enum Request {
     DeleteOffsets(api::DeleteOffsets, AnswerSlot<api::Done>),
     /// A request of a member that speaks Kafka's protocol.
     Classic(classic::Request),
+    /// A request of a client that showed a certificate, with the name in it.
+    Authenticated(Arc<str>, Box<Self>),
     TopicsChanged,
     /// Removes groups that have been unused since `before_ms`.
     ForgetIdle {
@@ -101,6 +103,8 @@ pub(super) struct Beat {
 #[derive(Default)]
 pub(super) struct Term {
     watches: BTreeMap<Key, Watch>,
+    /// The certificate name, or its absence, of each member's first request in this term after its join.
+    owners: BTreeMap<Key, Option<Arc<str>>>,
     expiries: BTreeSet<(Instant, Key)>,
     parked: BTreeMap<Key, Beat>,
     waits: BTreeSet<(Instant, Key)>,
@@ -162,9 +166,26 @@ impl Term {
             Effect::Gone { group, member } => {
                 let key = (group, member);
                 self.forget(&key);
+                self.owners.remove(&key);
                 self.news.insert(key);
             }
         }
+    }
+
+    /// Refuses a request in the name of another client's member: ids are listed by `group describe`, so they are no credentials.
+    fn impersonates(&mut self, request: &Request, certificate: Option<Arc<str>>) -> Option<Refused> {
+        let (Request::Join(api::Join { group, member: Some(member), .. }, _)
+        | Request::Commit(api::Commit { group, member: Some(member), .. }, _)
+        | Request::Heartbeat(api::Heartbeat { group, member, .. }, _)
+        | Request::Start(api::Start { group, member, .. }, _)
+        | Request::Leave(api::Leave { group, member }, _)) = request
+        else {
+            return None;
+        };
+        let key = Some((group.clone(), member.clone())).filter(|key| self.watches.contains_key(key))?;
+        let is_foreign = *self.owners.entry(key).or_insert_with(|| certificate.clone()) != certificate;
+        let said = || format!("member {member} belongs to a client with another certificate: join under another id");
+        is_foreign.then(|| Refused::new(Code::Denied, said()))
     }
 
     fn unpark(&mut self, key: &Key) -> Option<Beat> {
@@ -462,6 +483,10 @@ impl ReplicaLogic for CoordinatorLogic {
         request: Request,
         out: &mut Outbox<Self>,
     ) {
+        let (certificate, request) = match request {
+            Request::Authenticated(name, request) => (Some(name), *request),
+            request => (None, request),
+        };
         if !status.ready && !matches!(request, Request::TopicsChanged) {
             return convert::refuse(
                 request,
@@ -474,10 +499,12 @@ impl ReplicaLogic for CoordinatorLogic {
         if status.ready {
             term.classic.restore(machine, clock::now());
         }
-        if let Some(refused) = Self::mixes(term, machine, &request) {
+        if let Some(refused) = term.impersonates(&request, certificate).or_else(|| Self::mixes(term, machine, &request))
+        {
             return convert::refuse(request, &refused);
         }
         match request {
+            Request::Authenticated(..) => unreachable!("a request is wrapped once, and was unwrapped above"),
             Request::Classic(request) => Self::classic(term, machine, request, out),
             Request::TopicsChanged => self.propose_topics(term, machine, out),
             Request::ForgetIdle { before_ms, renew_ms } => Self::forget_idle(term, machine, before_ms, renew_ms, out),

@@ -52,6 +52,7 @@ pub(super) fn refuse(request: Request, why: &Refused) {
         Request::Delete(_, slot) => slot.answer(Err(why.clone())),
         Request::DeleteOffsets(_, slot) => slot.answer(Err(why.clone())),
         Request::Classic(request) => request.refuse(why),
+        Request::Authenticated(_, request) => refuse(*request, why),
         Request::TopicsChanged | Request::ForgetIdle { .. } => {}
     }
 }

@@ -29,7 +29,11 @@ const SYNC_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// The coordinators of consumer groups on this node. Clones share; may be used from any thread.
 #[derive(Clone)]
-pub struct Groups(Arc<Shared>);
+pub struct Groups {
+    shared: Arc<Shared>,
+    /// The name in the certificate of the client that this handle asks for.
+    certificate: Option<Arc<str>>,
+}
 
 /// A coordinator's view of the cluster: read from snapshots, never by message.
 pub trait ClusterView: Send + Sync + 'static {
@@ -120,21 +124,28 @@ impl<T: std::fmt::Debug + Send + 'static> AnswerSlot<T> {
 impl Groups {
     /// Creates a handle that hosts no coordinator yet.
     pub fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
-        Self(Arc::new(Shared { view, metrics, retention_ms: OnceLock::new(), coordinators: ArcSwap::default() }))
+        let shared = Shared { view, metrics, retention_ms: OnceLock::new(), coordinators: ArcSwap::default() };
+        Self { shared: Arc::new(shared), certificate: None }
+    }
+
+    /// Makes the handle for a client with this name in its certificate. Only clients of that name can act as its native members.
+    #[must_use]
+    pub fn for_certificate(&self, name: Option<&str>) -> Self {
+        Self { shared: self.shared.clone(), certificate: name.map(Arc::from) }
     }
 
     /// Sets how long unused groups without members are kept, in milliseconds; `None`, the default, is for ever.
     /// Only the first call counts.
     pub fn keep_for(&self, retention_ms: Option<u64>) {
-        let _ = self.0.retention_ms.set(retention_ms);
+        let _ = self.shared.retention_ms.set(retention_ms);
     }
 
     /// Tells this node's coordinators to remove groups past their retention. `now_ms` must be a trustworthy wall-clock time.
     pub fn forget_idle(&self, now_ms: u64) {
-        if let Some(retention_ms) = self.0.retention_ms.get().copied().flatten() {
+        if let Some(retention_ms) = self.shared.retention_ms.get().copied().flatten() {
             let before_ms = now_ms.saturating_sub(retention_ms);
             let renew_ms = now_ms.saturating_sub(retention_ms / 2);
-            let coordinators = self.0.coordinators.load();
+            let coordinators = self.shared.coordinators.load();
             coordinators.values().for_each(|address| address.send(Request::ForgetIdle { before_ms, renew_ms }));
         }
     }
@@ -143,7 +154,7 @@ impl Groups {
     pub(crate) fn host(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
         let address = ActorAddress::default();
         let group = identity.group;
-        self.0.coordinators.rcu(|coordinators| {
+        self.shared.coordinators.rcu(|coordinators| {
             let mut coordinators = BTreeMap::clone(coordinators);
             coordinators.insert(group, address.clone());
             coordinators
@@ -151,11 +162,11 @@ impl Groups {
         let replica_handle = replica::start(
             env,
             address.clone(),
-            CoordinatorLogic::new(self.0.view.clone(), self.0.metrics.clone()),
+            CoordinatorLogic::new(self.shared.view.clone(), self.shared.metrics.clone()),
             identity,
         );
-        let mut changed = self.0.view.changed();
-        let coordinator = Arc::downgrade(&self.0);
+        let mut changed = self.shared.view.changed();
+        let coordinator = Arc::downgrade(&self.shared);
         env.spawn_local(async move {
             while changed.changed().await.is_ok()
                 && coordinator.upgrade().is_some_and(|coordinator| coordinator.coordinators.load().contains_key(&group))
@@ -168,7 +179,7 @@ impl Groups {
 
     /// Forgets a coordinator whose replica is closed.
     pub(crate) fn remove(&self, group: GroupId) {
-        self.0.coordinators.rcu(|coordinators| {
+        self.shared.coordinators.rcu(|coordinators| {
             let mut coordinators = BTreeMap::clone(coordinators);
             coordinators.remove(&group);
             coordinators
@@ -177,8 +188,8 @@ impl Groups {
 
     /// Returns a group's coordinator: the Raft group, and its current leader as far as this node knows.
     pub fn coordinator_of(&self, group: &GroupName) -> (GroupId, Option<NodeId>) {
-        let coordinator = GroupId(1 + machine::coordinator_of(group, self.0.view.coordinators()));
-        (coordinator, self.0.view.leaders().of(coordinator).and_then(|leader| leader.node))
+        let coordinator = GroupId(1 + machine::coordinator_of(group, self.shared.view.coordinators()));
+        (coordinator, self.shared.view.leaders().of(coordinator).and_then(|leader| leader.node))
     }
 
     async fn ask<T: Send + 'static>(
@@ -189,15 +200,19 @@ impl Groups {
     ) -> Result<T, Refused> {
         let (coordinator, leader) = self.coordinator_of(group);
         let elsewhere = || Refused {
-            leader: leader.filter(|node| *node != self.0.view.node()),
+            leader: leader.filter(|node| *node != self.shared.view.node()),
             ..Refused::new(
                 Code::NotCoordinator,
                 format!("this node is not the coordinator of group {group} now; find it again"),
             )
         };
-        let address = self.0.coordinators.load().get(&coordinator).cloned().ok_or_else(elsewhere)?;
+        let address = self.shared.coordinators.load().get(&coordinator).cloned().ok_or_else(elsewhere)?;
         let (slot, answer) = ReplySlot::channel();
-        address.send(request(AnswerSlot(slot)));
+        let request = request(AnswerSlot(slot));
+        address.send(match &self.certificate {
+            Some(name) => Request::Authenticated(name.clone(), Box::new(request)),
+            None => request,
+        });
         match tokio::time::timeout(wait + DEADLINE, answer).await {
             Ok(Answered(answer)) => answer.map_err(|refused| match refused.code {
                 Code::NotCoordinator => elsewhere(),
@@ -328,7 +343,7 @@ impl Groups {
 
     /// The groups whose coordinator this node is now, as Kafka's clients see them.
     pub async fn overview(&self) -> Vec<classic::Overview> {
-        let coordinators = self.0.coordinators.load_full();
+        let coordinators = self.shared.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {
             let (slot, answer) = ReplySlot::<Answered<Vec<classic::Overview>>>::channel();
             address.send(Request::Classic(classic::Request::Overview(AnswerSlot(slot))));
@@ -340,7 +355,7 @@ impl Groups {
 
     /// Returns the committed offsets of the groups that this node coordinates, as far as it knows them.
     pub async fn positions(&self) -> Vec<Committed> {
-        let coordinators = self.0.coordinators.load_full();
+        let coordinators = self.shared.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {
             let (slot, answer) = ReplySlot::<Answered<Vec<Committed>>>::channel();
             address.send(Request::Positions(AnswerSlot(slot)));
@@ -352,14 +367,14 @@ impl Groups {
 
     /// The groups whose coordinator this node is now.
     pub async fn list(&self) -> Listed {
-        let coordinators = self.0.coordinators.load_full();
+        let coordinators = self.shared.coordinators.load_full();
         let asked: Vec<_> = coordinators.values().map(|address| list_of(address.clone())).collect();
         let (mut groups, mut elsewhere) = (Vec::new(), Vec::new());
         for (coordinator, answer) in coordinators.keys().zip(join_all(asked).await) {
             match answer {
                 Some(some) => groups.extend(some),
                 None => elsewhere
-                    .push((*coordinator, self.0.view.leaders().of(*coordinator).and_then(|leader| leader.node))),
+                    .push((*coordinator, self.shared.view.leaders().of(*coordinator).and_then(|leader| leader.node))),
             }
         }
         groups.sort_by(|a, b| a.group.cmp(&b.group));

@@ -234,11 +234,6 @@ impl Fault {
             _ => None,
         }
     }
-
-    /// Whether the fault only signals processes, and so works on any cluster.
-    pub fn is_for_any_cluster(&self) -> bool {
-        matches!(self, Self::Kill { .. } | Self::Pause { .. })
-    }
 }
 
 impl Scenario {

@@ -17,7 +17,7 @@ use crate::{
     },
     limits,
     replica::{Leaders, ReplicaIdentity},
-    types::GroupName,
+    types::{Generation, GroupName, MemberId},
 };
 use bytes::Bytes;
 use highwater_raft::{GroupId, ReplicaId};
@@ -249,6 +249,38 @@ async fn offsets_are_deleted_for_topics_that_no_member_reads() {
         client.join(&member, b"\0\0\0\0\0\x01\0\x05other").await;
         assert_eq!(client.delete_offsets().await, [0, 3]);
         assert_eq!(committed(&world).await, [(1, 6)]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_native_member_belongs_to_its_certificate() {
+    local(async {
+        let world = with_coordinator().await;
+        let broker = |certificate| world.gateway.0.broker.for_caller(caller(certificate));
+        let (id, generation) = (|| "one".parse::<MemberId>().unwrap(), Generation::default());
+        let (member, kind) = (Some(id()), api::GroupKind::Offset);
+        let requests: [api::Message; 5] = [
+            api::Join { group: BILLING, member, topics: vec![], session_ms: 60_000, kind, start: None }.into(),
+            api::Heartbeat { group: BILLING, member: id(), generation, owned: vec![], wait_ms: 0 }.into(),
+            api::Start { group: BILLING, member: id(), generation, offsets: vec![] }.into(),
+            api::Commit { group: BILLING, member: Some(id()), generation, n: 0, offsets: vec![] }.into(),
+            api::Leave { group: BILLING, member: id() }.into(),
+        ];
+        let clients = [Some("shop"), Some("other"), None];
+        // The id is free again when its member has left.
+        for owner in clients {
+            // A second join keeps the owner.
+            for request in [0, 1, 0] {
+                broker(owner).ask(requests[request].clone()).await.unwrap();
+            }
+            for request in &requests {
+                for other in clients.into_iter().filter(|other| *other != owner) {
+                    assert_eq!(broker(other).ask(request.clone()).await.unwrap_err().code, api::Code::Denied);
+                }
+                broker(owner).ask(request.clone()).await.unwrap();
+            }
+        }
     })
     .await;
 }

@@ -1,4 +1,4 @@
-//! The seam for faults: everything that touches a file goes through [`Disk`].
+//! The file system interface, where tests inject faults: everything that touches a file goes through [`Disk`].
 //!
 //! The real disk completes each call at once, blocking the calling thread (the WAL thread, a reader);
 //! the simulated one (`testing::disk`) waits in virtual time, loses unsynced bytes, tears, flips, fills up, stalls and fails.
@@ -18,7 +18,7 @@ use std::{io, sync::Arc};
 
 /// A directory of files that belongs to one node.
 pub trait Disk: Send + Sync + 'static {
-    /// Opens a file for reading and writing; creates it when `create` (then the directory still wants `sync_directory`).
+    /// Opens a file for reading and writing. With `create`, a missing file is created; its name is durable only after `sync_directory`.
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>>;
     /// Names (no folders in front) of files and folders in `path`, sorted; empty when the folder does not exist.
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>>;
@@ -28,7 +28,7 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Renames within the data directory, replacing what is there.
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>>;
-    /// Removes a file; a folder with all in it.
+    /// Removes a file, or a folder with all its content.
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Bytes that may still be written.
     fn free_bytes(&self) -> io::Result<u64>;
@@ -44,11 +44,11 @@ pub trait File: Send + Sync + 'static {
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>>;
     /// Reads up to `len` bytes; fewer only at the end of the file.
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>>;
-    /// `fdatasync`.
+    /// Makes the file's data durable (`fdatasync`).
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>>;
     /// Length in bytes.
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>>;
-    /// Cuts or extends with zeros.
+    /// Truncates the file to `len` bytes, or extends it with zeros.
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>>;
     /// Evicts the file from the page cache where possible, so that the next read comes from the medium.
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {

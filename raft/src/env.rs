@@ -1,4 +1,4 @@
-//! The seam for time, randomness, tasks, threads and UDP sockets.
+//! The interface to time, randomness, tasks, threads and UDP sockets, real or simulated.
 //!
 //! Monotonic time is `tokio::time` everywhere (virtual in simulation). All else that a program takes from its
 //! surroundings comes from an [`Env`]. In simulation every task belongs to a node's [`TaskSet`]: whatever a task
@@ -257,7 +257,7 @@ impl TaskSet {
         TaskSet(Arc::new(Shared { label, ..Shared::default() }))
     }
 
-    /// Its label; 0 without one.
+    /// The set's label; 0 if it has none.
     pub fn label(&self) -> u64 {
         self.0.label
     }
@@ -343,7 +343,7 @@ impl TaskSet {
     }
 }
 
-/// A future during whose polls its set is the current one.
+/// A future that makes its task set the current one while it is polled.
 struct Tagged<F> {
     set: TaskSet,
     future: Pin<Box<F>>,

@@ -1,4 +1,4 @@
-//! Identities. Each is a number that is never used twice for another thing.
+//! Identifier types. Each id is a number that is never reused for another thing.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -29,7 +29,7 @@ pub struct At {
 pub struct Command {
     /// The command's type.
     pub kind: u8,
-    /// Its bytes: shared with log and network.
+    /// The command's bytes, shared with the log and the network.
     pub body: Bytes,
 }
 
@@ -65,9 +65,9 @@ pub struct Damaged {
 /// The header of an entry: the proposal's identity and the layout of its commands.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Head {
-    /// The term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: u64,
-    /// Its number in that term, from 1.
+    /// The proposal's number within its term, from 1.
     pub n: u64,
     /// The leader's wall clock, milliseconds.
     pub stamp_ms: u64,

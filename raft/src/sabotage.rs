@@ -1,6 +1,5 @@
-//! Planted bugs, one switch each, to show that histories give them away: those of this crate and those of the broker above it,
-//! so that there is one list. Without the feature `sabotage` every switch is off at compile time, and so is the place that
-//! asks for it.
+//! Planted bugs, one switch each, which show that checks of test histories detect them. The list covers this crate and the broker. Without
+//! the feature `sabotage` every switch is off at compile time, and so is the code behind it.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
@@ -38,11 +37,11 @@ bugs! {
     Unfenced = "unfenced-proposal",
     /// A new term begins without its producers' sequences.
     ProducersDropped = "producers-dropped",
-    /// A waiter is parked without a look at the mark that it waits for.
+    /// A waiter is parked without checking whether its watermark is already reached.
     ParkBlind = "park-without-compare",
-    /// A leader serves what it has proposed and nobody has committed.
+    /// A leader serves records that it has proposed but that are not committed.
     ReadAboveMark = "read-above-watermark",
-    /// A leader answers without showing that it still is one.
+    /// A leader answers without confirming its leadership.
     StaleLeader = "stale-leader",
     /// Checksums of data on disk are not verified.
     CrcIgnored = "crc-ignored",
@@ -62,21 +61,21 @@ bugs! {
     OldDiskVotes = "old-disk-votes",
     /// A lack of file descriptors counts as a failed disk.
     NoFilesFatal = "no-files-fatal",
-    /// A producer sets no timer for a batch whose linger ends between two looks at the clock.
+    /// A producer sets no timer for a batch whose linger ends between two clock readings.
     LingerForgotten = "linger-forgotten",
     /// A consumer gives up a fetch whose answer is still arriving.
     FetchCutShort = "fetch-cut-short",
-    /// A listener throws away deliveries that begin before what it has.
+    /// A consumer discards deliveries that begin before its fetch position.
     OverlapDropped = "overlap-dropped",
     /// A leader that is cut off from its peers goes on as if it were one, and clients stay with it.
     CutLeaderKept = "cut-leader-kept",
-    /// A client that was refused once leaves a new leader alone for seconds.
+    /// A client that was refused once avoids a new leader for seconds.
     FencedTooLong = "fenced-too-long",
-    /// A consumer with little room asks the first node only.
+    /// A consumer with little buffer space fetches from the first node only.
     FirstNodeOnly = "first-node-only",
     /// A replica whose restart back-off ends while another one is being opened is forgotten.
     PauseForgotten = "pause-forgotten",
-    /// Calls whose answers went into a connection that is gone wait for their deadline.
+    /// Calls whose answers were sent over a lost connection wait until their deadline.
     AnswersIntoNothing = "answers-into-nothing",
     /// A leader that is itself delayed concludes that its followers are silent.
     LateLeaderGivesUp = "late-leader-gives-up",
@@ -105,7 +104,7 @@ mod switches {
 
     static PLANTED: AtomicU64 = AtomicU64::new(0);
 
-    /// Takes a planted bug out again.
+    /// Removes a planted bug.
     pub fn remove(bug: Bug) {
         PLANTED.fetch_and(!(1 << bug as u32), Relaxed);
     }

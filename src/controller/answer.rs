@@ -16,10 +16,10 @@ pub enum Answer {
     /// The cluster exists.
     #[serde(rename = "b")]
     Bootstrapped {
-        /// Its id.
+        /// The cluster's id.
         cluster_id: u64,
     },
-    /// The node is known.
+    /// The node is registered.
     #[serde(rename = "r")]
     Registered {
         /// The cluster's id.
@@ -27,20 +27,20 @@ pub enum Answer {
         /// The node's replica of the controller group.
         controller: ReplicaId,
     },
-    /// The topic is there.
+    /// The topic was created.
     #[serde(rename = "c")]
     TopicCreated {
-        /// Its id.
+        /// The topic's id.
         id: TopicId,
-        /// Its partitions.
+        /// The topic's number of partitions.
         partitions: u32,
-        /// Copies of each.
+        /// The number of replicas of each partition.
         replication_factor: u32,
     },
     /// The topic was altered as requested.
     #[serde(rename = "a")]
     TopicAltered,
-    /// The topic is gone.
+    /// The topic was deleted.
     #[serde(rename = "d")]
     TopicDeleted {
         /// The deleted topic's id.
@@ -76,7 +76,7 @@ impl Answer {
     }
 }
 
-/// An answer, and the version of metadata in which it is true.
+/// A command's outcome, with the metadata version that reflects it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Executed {
     /// The command's outcome.
@@ -90,11 +90,11 @@ pub struct Executed {
 /// Failure to execute a controller command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ExecuteError {
-    /// The controller refuses it.
+    /// The controller refused the command.
     #[error("{}", .0.message)]
     #[serde(rename = "r")]
     Refused(Refused),
-    /// The controller is led elsewhere, or by nobody now.
+    /// Another node leads the controller group, or it has no leader now.
     #[error("this node does not lead the controller group")]
     #[serde(rename = "l")]
     NotLeader {
@@ -105,7 +105,7 @@ pub enum ExecuteError {
     #[error("no quorum of the controller group answers")]
     #[serde(rename = "q")]
     NoQuorum,
-    /// The deadline passed; it may be executed or not.
+    /// The deadline passed; the command may or may not be executed.
     #[error("the controller group gave no answer in time")]
     #[serde(rename = "t")]
     TimedOut,

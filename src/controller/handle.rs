@@ -1,4 +1,4 @@
-//! The controller as every node sees it: a snapshot to read, and commands that find the leader themselves.
+//! A node's handle to the controller: a metadata snapshot to read, and commands that are routed to the leader.
 
 use super::{
     actor::{ControllerLogic, Request},
@@ -85,7 +85,7 @@ impl Controller {
         replica::start(env, self.0.address.clone(), ControllerLogic::new(self.0.clone()), identity)
     }
 
-    /// This node.
+    /// This node's id.
     pub fn node(&self) -> NodeId {
         self.0.node
     }
@@ -100,7 +100,7 @@ impl Controller {
         self.0.feature_level.load(Relaxed)
     }
 
-    /// Raises the cluster's feature level to `level` unless it is there. Only the raise needs all nodes to have been heard.
+    /// Raises the cluster's feature level to `level` if it is lower. Only an actual raise needs all nodes to have reported their level.
     pub async fn require_level(&self, level: u32, deadline: Duration) -> Result<(), Refused> {
         if self.feature_level() >= level {
             return Ok(());
@@ -147,8 +147,8 @@ impl Controller {
         self.0.leaders.of(GROUP)?.node
     }
 
-    /// Runs a command at the leader, wherever it is, and waits until this node's snapshot has it. Tries again over
-    /// elections: all commands are harmless when they come twice.
+    /// Runs a command at the leader and waits until this node's snapshot reflects it. Retries across elections:
+    /// every command is safe to repeat.
     pub async fn execute(&self, command: Command, deadline: Duration) -> Result<Answer, ExecuteError> {
         let until = clock::now() + deadline;
         let raw = command.encode();

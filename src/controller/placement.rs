@@ -11,11 +11,11 @@ use std::{
 /// A node's load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Groups that it is preferred to lead.
+    /// The number of groups whose preferred leader is this node.
     pub leaders: u32,
-    /// Replicas that it hosts.
+    /// The number of replicas that the node hosts.
     pub replicas: u32,
-    /// Used only where there are not enough others.
+    /// Whether to use this node only if there are not enough others.
     pub avoid: bool,
 }
 

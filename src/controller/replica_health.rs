@@ -17,7 +17,7 @@ pub enum ReplicaTrouble {
     Failed = 1,
     /// A damaged segment is being fetched from a peer.
     Mending = 2,
-    /// Its data are damaged: another replica is asked for in its place.
+    /// The replica's data are damaged, and a replacement is requested.
     Damaged = 3,
 }
 

@@ -8,7 +8,7 @@
 //!  else ─▶ register at the cluster: a new replica id
 //! ```
 //! **Invariant:** a seed takes its first replica id (its node id) only with the directory that the founding names, and only
-//! until it has joined. A wiped seed has another directory: it registers like a new node. So does one that ended when its
+//! until it has joined. A wiped seed has another directory: it registers like a new node. So does a seed that stopped when its
 //! first replica was removed and the next one was not made yet.
 
 use super::error::NodeError;
@@ -88,7 +88,7 @@ impl Seeds {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The founder that this directory belongs to, when that is another node.
+    /// Returns the founding node that owns this data directory, if that is another node.
     pub(super) fn other_owner(&self) -> Option<NodeId> {
         let founders = self.known()?.founders;
         let owner = founders.iter().find(|(_, directory)| **directory == self.directory.id())?;
@@ -188,7 +188,7 @@ impl Seeds {
         }
     }
 
-    /// Whether this directory has had a replica of the controller group in a cluster that is there.
+    /// Whether this data directory has joined an existing cluster, and so has had a replica of the controller group.
     pub(super) fn has_joined(&self) -> bool {
         self.directory.noted(CLUSTER).is_some()
     }
@@ -229,7 +229,7 @@ impl Seeds {
         }
     }
 
-    /// Runs a command of the controller before this node has a replica of it: seeds are asked in turn, with their hints.
+    /// Runs a controller command before this node has a controller replica: asks the seeds in turn, and follows their leader hints.
     async fn execute(&self, command: &machine::Command) -> Result<Answer, NodeError> {
         let Raw { kind, body } = command.encode();
         let request: Bytes = [&[kind], &body[..]].concat().into();

@@ -74,7 +74,7 @@ impl Builder {
         }
     }
 
-    /// Time, randomness and tasks; simulated ones put the whole node on the current thread's `LocalSet`.
+    /// Sets the source of time, randomness and tasks. A simulated one puts the whole node on the current thread's `LocalSet`.
     #[doc(hidden)]
     pub fn env(mut self, env: Env) -> Self {
         self.env = Some(env);
@@ -121,7 +121,7 @@ impl Builder {
         self
     }
 
-    /// Builds and starts it. The node then finds its cluster by itself: see [`Node::serving`] and [`Node::run`].
+    /// Builds and starts the node, which then finds its cluster by itself: see [`Node::serving`] and [`Node::run`].
     pub async fn start(self) -> Result<Node, NodeError> {
         let env = self.env.clone().unwrap_or_else(Env::real);
         let threads = |error: std::io::Error| NodeError::Threads(error.to_string());

@@ -1,4 +1,4 @@
-//! Copies records that their queue gave up to its dead-letter topic, each exactly once.
+//! Dead-lettering: copies each record that a queue has given up on to the queue's dead-letter topic, exactly once.
 //!
 //! ```text
 //!  dying (entry) ─▶ appended there by the cursor's own idempotent producer ─▶ settled (entry)
@@ -38,7 +38,7 @@ use std::{
     time::Duration,
 };
 
-/// How often led partitions are looked at while there are queues.
+/// The interval at which the partitions led here are scanned while there are queues.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The scan interval while there are no queues.
 const LOOK_SELDOM: Duration = Duration::from_secs(5);
@@ -121,17 +121,17 @@ pub(super) async fn run(
     }
 }
 
-/// The records of a schedule that wait in one partition, by their time.
+/// The scheduled records that wait in one partition, by due time.
 #[derive(Default)]
 struct Agenda {
-    /// The leader epoch in which this was built; another leader may have released records since.
+    /// The leader epoch in which this agenda was built; another leader may have released records since.
     epoch: u64,
     seen: u64,
     due: BTreeSet<(u64, u64)>,
 }
 
 impl Agenda {
-    /// When there is something to do, milliseconds since 1970; 0: now.
+    /// Returns the time at which work is next due, in milliseconds since 1970; 0 means now.
     fn next_ms(&self, handle: &Handle) -> u64 {
         let marks = handle.marks();
         if self.epoch != marks.epoch || self.seen < marks.high_watermark {

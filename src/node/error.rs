@@ -7,13 +7,13 @@ use crate::{
 use highwater_raft::{group, log, transport::quic};
 use std::io;
 
-/// A node cannot go on.
+/// An error that keeps a node from starting, or stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The data directory cannot be used.
     #[error("the data directory: {0}")]
     Directory(String),
-    /// Its log does not open.
+    /// The node's log cannot be opened.
     #[error(transparent)]
     Log(log::OpenError),
     /// A replica does not open.
@@ -22,10 +22,10 @@ pub enum NodeError {
     /// A write or sync failed. The node stops, since it could lose records that it acknowledges.
     #[error("storage failed: {0}")]
     Storage(io::Error),
-    /// Certificates or key do not make this node of this cluster.
+    /// The certificates or the key do not identify this node of this cluster.
     #[error("the node's certificates: {0}")]
     Identity(String),
-    /// There are no connections to other nodes.
+    /// The network to other nodes cannot be started.
     #[error("replication: {0}")]
     Network(quic::StartError),
     /// An address cannot be listened on.
@@ -52,7 +52,7 @@ pub enum NodeError {
         /// The cluster id that the seeds report.
         found: u64,
     },
-    /// The cluster does not take this node.
+    /// The cluster refuses this node.
     #[error("the cluster refuses this node: {why}")]
     Refused {
         /// The cluster's reason.

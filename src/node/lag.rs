@@ -48,7 +48,7 @@ impl Course {
     }
 }
 
-/// Measures for as long as the node lives.
+/// Measures the lag of consumer groups for as long as the node lives.
 pub(super) async fn run(
     groups: Groups,
     partitions: Partitions,

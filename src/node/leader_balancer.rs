@@ -14,10 +14,10 @@ use highwater_raft::{GroupId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// A voter this close to the leader's last entry may take over.
+/// Maximum lag, in entries, of a voter that may take over leadership.
 const BEHIND_MAX: u64 = 64;
 
-/// Hands leaderships of this node to the voters that are to have them.
+/// Transfers leaderships of this node to their groups' preferred leaders.
 pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, Hosted>, others: &[NodeId]) {
     let me = controller.node();
     let alive: BTreeSet<NodeId> = others.iter().copied().chain([me]).collect();

@@ -28,10 +28,10 @@ const EVERY: Duration = Duration::from_millis(500);
 /// The time for which no node must have come, gone or restarted before leaders move back to their preferred nodes.
 const SETTLED: Duration = Duration::from_secs(5);
 const EXECUTE: Duration = Duration::from_secs(5);
-/// A learner this close to the leader's last entry has caught up: the rest fits into one append.
+/// Maximum lag, in entries, of a learner that counts as caught up: the rest fits into one append.
 const BEHIND_MAX: u64 = 64;
 
-/// Attends to the groups that this node leads, for as long as it lives.
+/// Maintains the Raft groups that this node leads, for as long as the node lives.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     tokio::join!(
         lead(&manager, &controller, peer_client),

@@ -1,4 +1,4 @@
-//! A node: everything built in order, its failure policy, and its end.
+//! A broker node: its start-up order, failure policy and shutdown.
 //!
 //! ```text
 //!  start:  disk → log → network → Raft host → peers → controller, groups, partitions → gateways
@@ -6,7 +6,7 @@
 //!  stop:   no new connection → leaderships to others → what is in flight is answered → Raft closed → log sealed → threads
 //! ```
 //! **Invariants**
-//! - A storage error ends the node: [`Node::run`] resolves to it, nothing goes on lying, the host program lives.
+//! - A storage error ends the node: [`Node::run`] resolves to it, the node stops serving, and the host program keeps running.
 //! - A panic in one replica's turn ends that replica alone.
 //! - Several nodes live in one process without sharing anything; in simulation all of a node runs on the current thread.
 
@@ -86,7 +86,7 @@ struct Inner {
     health: Arc<NodeHealth>,
     listeners: Vec<SocketAddr>,
     failure: Failure,
-    /// Held while the node closes. If that future is dropped, the next holder finishes the remaining steps.
+    /// Lock held while the node closes. If the closing future is dropped, the next holder finishes the remaining steps.
     closing: tokio::sync::Mutex<()>,
 }
 
@@ -138,13 +138,13 @@ impl Drop for Inner {
 }
 
 impl Node {
-    /// A node of this config: see [`Builder`]. It opens the config's listeners, of which [`Config::default`] has none, and
-    /// the ports for its peers when the config names some; clients of this process need none (`Client::in_process`).
+    /// Returns a [`Builder`] for a node with this config. The node opens the config's listeners ([`Config::default`] has none), and its
+    /// peer ports if the config names peers. Clients in this process need no listener (`Client::in_process`).
     pub fn builder(config: Config) -> Builder {
         Builder::new(config)
     }
 
-    /// Its id.
+    /// The node's id.
     pub fn id(&self) -> NodeId {
         self.0.config.node.id
     }
@@ -155,14 +155,13 @@ impl Node {
         &self.0.phases
     }
 
-    /// Waits until it serves: it belongs to a cluster and knows the metadata. Check [`Node::run`] beside it.
+    /// Waits until the node serves: it belongs to a cluster and knows the metadata. Watch [`Node::run`] for a failure meanwhile.
     pub async fn serving(&self) {
         self.0.phases.reached(Phase::Serving).await;
     }
 
-    /// Resolves when the node has stopped: `Ok` after [`Node::shutdown`], an error when it failed. It may be dropped at any
-    /// time, as in a `select!` beside a signal: [`Node::shutdown`] and [`Node::stop`] go on with an end that has begun, and
-    /// tell why it did.
+    /// Resolves when the node has stopped: `Ok` after [`Node::shutdown`], an error when it failed. The future may be dropped at any time,
+    /// as in a `select!` with a signal: [`Node::shutdown`] and [`Node::stop`] finish a stop that has begun, and return its cause.
     pub async fn run(&self) -> Result<(), NodeError> {
         tokio::select! {
             biased;
@@ -200,7 +199,7 @@ impl Node {
         self.0.health.metrics()
     }
 
-    /// Bytes in flight.
+    /// The pools that limit the node's bytes in flight.
     #[doc(hidden)]
     pub fn pools(&self) -> &Pools {
         self.0.gateway.pools()
@@ -212,7 +211,7 @@ impl Node {
         &self.0.directory
     }
 
-    /// Where its listeners are, in the order of the config (ports that the system chose are filled in).
+    /// The bound addresses of the node's listeners, in the order of the config (ports that the system chose are filled in).
     pub fn listeners(&self) -> &[SocketAddr] {
         &self.0.listeners
     }
@@ -232,7 +231,7 @@ impl Node {
         self.close().await
     }
 
-    /// Stops without handing anything over: flushes and seals.
+    /// Stops the node without transferring leaderships: flushes and seals the log.
     ///
     /// # Errors
     /// As those of [`Node::shutdown`].
@@ -241,7 +240,7 @@ impl Node {
         self.close().await
     }
 
-    /// Simulation: the replica of a group fails, as by a panic. Gives whether there was one here.
+    /// Simulation: fails a group's replica as a panic would. Returns whether this node had one.
     #[cfg(feature = "testing")]
     pub fn fail_replica(&self, group: highwater_raft::GroupId) -> bool {
         let hosted = self.0.manager.all().remove(&group);

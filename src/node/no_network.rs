@@ -1,4 +1,4 @@
-//! The network of a cluster of one that opens no port.
+//! A network that opens no port, for a single-node cluster.
 
 use highwater_raft::{
     NodeId, Payload,

@@ -1,4 +1,4 @@
-//! The durable half of refusing disks that went back to an older copy; the transport compares starts in each HELLO.
+//! Durable state for refusing data directories that were rolled back to an older copy; the transport compares starts in each HELLO.
 //!
 //! **Invariants**
 //! - A node remembers its peers' newest starts over its own restarts. Raft alone may never notice an older copy: it can elect a second
@@ -40,7 +40,7 @@ pub(super) async fn accept(directory: &Directory) -> io::Result<()> {
     directory.note(REFUSED, encode(&false)).await
 }
 
-/// Notes this start and gives the transport what earlier lives knew. Fails if a peer has refused the directory.
+/// Records this start and gives the transport the starts known from earlier boots. Fails if a peer has refused the directory.
 pub(super) async fn prepare(directory: &Directory, options: &mut Options) -> Result<(), NodeError> {
     if noted(directory, REFUSED) {
         return Err(refusal());
@@ -63,7 +63,7 @@ async fn note_boot(directory: &Directory, boot: BootId) -> io::Result<Boots> {
     Ok(boots)
 }
 
-/// Runs for as long as the node lives. Storage errors are left to the watch over storage, which ends the node.
+/// Stores peers' starts and handles refusals while the node lives. Storage errors are left to the storage monitor, which ends the node.
 pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Phases, failure: Failure) {
     let of_peers =
         async { while note_peers(&directory, &quic.changed_starts().await, &quic.lineages()).await.is_ok() {} };

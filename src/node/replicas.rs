@@ -1,8 +1,8 @@
 //! The replicas of this node: opened, made and removed as the metadata says.
 //!
-//! **Invariant:** a snapshot older than one that this node has acted on is not acted on: the newest version that was is
-//! durable before its first step. (After a restart the snapshot is at first as old as the last checkpoint.) Nor is one that
-//! knows this node by another directory: the replicas that it names were made in that one, and are lost.
+//! **Invariant:** the node ignores a snapshot older than one it has acted on: it stores a version durably before acting on it. (After a
+//! restart the snapshot is at first as old as the last checkpoint.) It also ignores one that lists another directory for this node: the
+//! replicas that it names were made in that one, and are lost.
 //! **Invariant:** the task that removes the controller's replica also creates its successor, which is opened whatever the snapshot says.
 
 use super::{error::NodeError, restart_backoff::Restarts};
@@ -43,7 +43,7 @@ const AGAIN: Duration = Duration::from_millis(500);
 const LOOK_ANYWAY: Duration = Duration::from_secs(60);
 /// Number of replicas that are opened or created concurrently, so that their writes share flushes.
 const OPENED_AT_ONCE: usize = 32;
-/// Replicas that are removed side by side before the metadata is looked at again: new ones do not wait for old ones.
+/// Number of replicas removed concurrently before the metadata is checked again, so that new replicas do not wait for removals.
 const REMOVED_AT_ONCE: usize = 32;
 
 /// A replica that runs here.
@@ -151,7 +151,7 @@ impl ReplicaManager {
         self.0.opening.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The groups whose replica here failed more than once, and stays out for now.
+    /// The groups whose local replica failed more than once and stays closed for now.
     pub(super) fn failed(&self) -> BTreeSet<GroupId> {
         self.restarts().out(clock::now())
     }
@@ -169,7 +169,7 @@ impl ReplicaManager {
         closed.chain(open).collect()
     }
 
-    /// Whether a replica cannot be opened before its segment is mended.
+    /// Whether a replica cannot be opened until its damaged segment is repaired.
     pub(super) fn waits(&self, group: GroupId) -> bool {
         self.restarts().waiting.contains(&group)
     }
@@ -188,7 +188,7 @@ impl ReplicaManager {
         self.0.host.liveness()
     }
 
-    /// Says that a replica cannot go on; what follows is [`ReplicaManager::fail`].
+    /// Reports a replica's failure, which [`ReplicaManager::fail`] then handles.
     pub(super) fn has_failed(&self, failed_replica: FailedReplica) {
         let _ = self.0.failures.send(failed_replica);
     }
@@ -264,8 +264,8 @@ impl ReplicaManager {
         let _ = closed.await;
     }
 
-    /// A replica has failed: it leaves Raft, so that others elect; the node goes on. A damaged one is replaced, one that
-    /// needs a damaged segment waits for it, another one is opened again, behind a pause when it failed before.
+    /// Handles a replica's failure: it leaves Raft so that others elect, and the node continues. A damaged replica is replaced; one that
+    /// needs a damaged segment waits for the repair; any other is reopened, after a pause if it failed before.
     pub(super) async fn fail(&self, FailedReplica { group, replica, why }: FailedReplica) {
         let hosted = {
             let mut opening = self.opening();
@@ -341,7 +341,7 @@ impl ReplicaManager {
         self.open(group, by, purpose).await
     }
 
-    /// Follows the metadata for as long as the node lives.
+    /// Reconciles the local replicas with the metadata for as long as the node lives.
     pub(super) async fn follow(self) -> Result<(), NodeError> {
         let mut changed = self.0.controller.changed();
         loop {
@@ -513,7 +513,7 @@ impl ReplicaManager {
         futures_util::future::try_join_all(groups.iter().map(one)).await.map(drop)
     }
 
-    /// A replica is damaged and not open: tells the controller, which plans another one.
+    /// Reports a damaged replica that is not open to the controller, which plans a replacement.
     fn lose(&self, group: GroupId, replica: ReplicaId, why: &str) {
         self.restarts().lost(group, replica, why.to_owned());
         tracing::error!(

@@ -1,10 +1,10 @@
 //! Restart back-off for this node's failed replicas: the cause of each failure, and when to reopen. Time is passed in.
 //!
-//! | what | what follows |
+//! | state of the replica | action |
 //! |---|---|
 //! | it failed | opened again at once; when it fails again within [`STEADY`], after a pause that doubles from [`PAUSE`] on |
 //! | its data are damaged | another replica takes its place |
-//! | it needs a segment that is damaged | it waits, closed, for a peer's |
+//! | it needs a segment that is damaged | it waits, closed, for a peer's copy |
 //!
 //! **Invariant:** a failed replica's served marks are kept: reopened in the same boot, it serves nothing until it reaches
 //! them again.
@@ -40,7 +40,7 @@ struct Fall {
     back: Instant,
 }
 
-/// The marks that a replica served in this boot.
+/// The marks (log start, high watermark) that a replica served in this boot.
 struct Served {
     replica: ReplicaId,
     /// The marks served up to the failure before the last one.

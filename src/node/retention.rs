@@ -7,7 +7,7 @@
 //! - Files go whole, on each replica by itself: a segment goes when all of it lies below the log start.
 //! - The logs of the controller and of group coordinators keep nothing below their newest checkpoint at a segment's boundary.
 //!
-//! **Invariant:** nothing goes by a clock that is in doubt: one that most other nodes contradict, or that has just jumped.
+//! **Invariant:** nothing expires by a clock that is in doubt: one that most other nodes contradict, or that has just jumped.
 
 mod doubt;
 
@@ -27,7 +27,7 @@ use doubt::Watch;
 use highwater_raft::machine::stamp_ms;
 use std::{io, sync::Arc, time::Duration};
 
-/// Looks at every hosted replica, for as long as the node lives.
+/// Applies retention to every hosted replica, for as long as the node lives.
 pub(super) async fn run(
     manager: ReplicaManager,
     controller: Controller,

@@ -53,7 +53,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Whether it holds what was asked for: entries one behind the other from `from`, at least one, all below `to`.
+    /// Whether the page matches the request: consecutive entries from `from`, at least one, all below `to`.
     pub(crate) fn answers(&self, from: u64, to: u64) -> bool {
         !self.entries.is_empty()
             && (from..to).zip(&self.entries).filter(|(index, piece)| piece.index == *index).count()
@@ -82,7 +82,7 @@ pub(crate) struct Piece {
     pub(crate) payload: Bytes,
 }
 
-/// Bytes as MessagePack's own kind, not as a list of numbers.
+/// Serialization of bytes as MessagePack's binary type instead of a list of numbers.
 mod raw {
     use bytes::Bytes;
     use serde::{Deserializer, Serializer, de::Visitor};
@@ -143,7 +143,7 @@ async fn page(manager: &ReplicaManager, request: &Bytes) -> Option<Page> {
     Some(Page { entries: entries.into_iter().map(Piece::from).collect(), begin: Some(begin) })
 }
 
-/// Looks after all replicas here, for as long as the node lives.
+/// Handles damage in this node's replicas, for as long as the node lives.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     loop {
         tokio::time::sleep(EVERY).await;
@@ -192,9 +192,9 @@ fn say(manager: &ReplicaManager, controller: &Controller, mending: impl Iterator
 /// The outcome of an attempt to repair a segment.
 enum Outcome {
     Mended,
-    /// Some node has not answered, or cannot read it either.
+    /// Some peer has not answered, or cannot read the segment either.
     NotYet,
-    /// No other node keeps it.
+    /// No other node retains the segment's entries.
     Gone,
 }
 
@@ -265,7 +265,7 @@ mod tests {
     use crate::runtime::PeerClientError;
     use highwater_raft::testing::golden;
 
-    /// Another node, which answers all questions with one page.
+    /// A mock peer that answers every request with the same page.
     struct Always(Bytes);
 
     impl PeerClient for Always {

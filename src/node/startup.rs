@@ -319,7 +319,7 @@ impl Startup {
         }
     }
 
-    /// Looks at the free space also while nothing is written: produce is taken again when there is room again.
+    /// Measures free space even while nothing is written, so that produce requests are accepted again once there is space.
     async fn watch_space(self) {
         let mut low = false;
         loop {

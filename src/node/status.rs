@@ -180,7 +180,7 @@ mod tests {
         LocalSet::new().run_until(test).await;
     }
 
-    /// A fault common to all nodes must not take all of them from behind a load balancer.
+    /// A fault common to all nodes must not make a load balancer remove all of them.
     #[tokio::test(start_paused = true)]
     async fn a_node_that_serves_readers_is_ready_also_when_its_disk_is_full() {
         let test = async {

@@ -38,7 +38,7 @@ pub(super) enum Slot {
     Own,
 }
 
-/// A produce request whose batches are on their way.
+/// A produce request whose batches are in flight.
 pub(super) struct Waiting {
     ack: AckLevel,
     batches: usize,
@@ -107,7 +107,7 @@ pub(super) struct PartitionLogic {
     bytes_at_hw: u64,
     /// The marks that this replica served before it failed in this boot; it serves nothing until it reaches them again.
     served: Option<Marks>,
-    /// Whether it leads while most replicas are damaged and no majority answers. It keeps the role, as no other replica can take it.
+    /// Whether this replica leads while most replicas are damaged and no majority answers. It keeps the role, as no other can take it.
     stranded: bool,
     guesses: Guesses,
     env: Env,

@@ -13,7 +13,7 @@ pub struct Partitions {
 }
 
 impl Partitions {
-    /// The replica hosted here.
+    /// Returns the local replica of a partition, if there is one.
     pub fn find(&self, partition: TopicPartition) -> Option<Handle> {
         self.hosted.load().get(&partition).cloned()
     }

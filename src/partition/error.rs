@@ -23,22 +23,22 @@ pub enum ProduceError {
         /// The leader's epoch.
         epoch: u64,
     },
-    /// This replica leads, but is not yet sure of its log.
+    /// This replica leads, but is not ready to serve yet.
     #[error("the leader of epoch {epoch} is not ready yet")]
     NotReady {
-        /// Its epoch.
+        /// The leader's epoch.
         epoch: u64,
     },
     /// The state machine refused a batch.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No quorum answers; surely not appended.
+    /// No quorum answers; the batches were certainly not appended.
     #[error("no quorum of replicas answers")]
     NoQuorum,
     /// Free space is low.
     #[error("the data directory is below its low-water mark of free space")]
     DiskFull,
-    /// The leader lost its role with the batches on their way: they may appear or not.
+    /// The leader lost its role with the batches in flight: they may or may not be appended.
     #[error("leadership moved while the batches were on their way (leader now: {})", or_unknown(leader))]
     Unknown {
         /// The current leader, if known.
@@ -133,12 +133,12 @@ pub enum FetchError {
         /// The first available offset.
         log_start: u64,
     },
-    /// Not known here yet: a later leader or a lagging replica will know it.
+    /// This replica does not have the offset yet; a later leader, or a lagging replica that catches up, will.
     #[error("offset {offset} is above the high watermark {high_watermark} of this replica")]
     NotYet {
         /// The requested offset.
         offset: u64,
-        /// The next offset here.
+        /// This replica's high watermark.
         high_watermark: u64,
     },
     /// This replica does not serve readers now.
@@ -149,13 +149,13 @@ pub enum FetchError {
         /// The leader's epoch.
         epoch: u64,
     },
-    /// This replica leads, but is not yet sure of its log.
+    /// This replica, leader or follower, is not ready to serve the read yet.
     #[error("the leader of epoch {epoch} is not ready yet")]
     NotReady {
-        /// Its epoch.
+        /// The leader's epoch.
         epoch: u64,
     },
-    /// The bytes on disk do not check out.
+    /// The bytes on disk fail verification.
     #[error("the log is damaged at offset {offset}: {why}")]
     Damaged {
         /// The offset that could not be read.

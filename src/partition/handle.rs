@@ -64,19 +64,19 @@ pub(super) struct Shared {
     pub(super) dying: AtomicU64,
 }
 
-/// Stands for the oldest unsettled record where there is no queue.
+/// The value of `unsettled` for a partition without queues.
 pub(super) const NO_QUEUE: u64 = u64::MAX;
 
-/// Batches pushed to the leader.
+/// A produce request: batches for the leader to append.
 #[derive(Debug)]
 pub struct Produce {
-    /// When to answer.
+    /// The acknowledgement level at which the request is answered.
     pub ack: AckLevel,
     /// The batches to append, in order: they go into one entry.
     pub batches: Vec<Batch>,
-    /// Their bytes in the produce pool; held to the answer.
+    /// The batches' permit from the produce pool, held until the answer.
     pub permit: BytePermit,
-    /// Answered once for all batches: the first refusal, else where the first batch went.
+    /// The reply slot, answered once for all batches: with the first refusal, or else the first batch's position.
     pub slot: ReplySlot<Result<Produced, ProduceError>>,
 }
 
@@ -93,7 +93,7 @@ pub struct Produced {
     pub quorum: u32,
     /// The number of voters in the group.
     pub voters: u32,
-    /// All batches were there already.
+    /// Whether all batches were in the log already.
     pub duplicate: bool,
 }
 
@@ -111,11 +111,11 @@ pub struct Park {
 /// A batch ready to be sent: `prefix` then `rest`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Served {
-    /// Offset of its first record.
+    /// Offset of the batch's first record.
     pub base_offset: u64,
-    /// The offset behind its last record.
+    /// The offset after the batch's last record.
     pub offset_end: u64,
-    /// Highest timestamp in it, milliseconds since 1970.
+    /// The batch's highest record timestamp, in milliseconds since 1970.
     pub max_timestamp: i64,
     /// Base offset, length and leader epoch.
     pub prefix: Bytes,
@@ -129,7 +129,7 @@ impl Served {
         self.prefix.len() + self.rest.len()
     }
 
-    /// Records in it.
+    /// The number of records in the batch.
     pub fn records(&self) -> u64 {
         self.offset_end - self.base_offset
     }
@@ -137,11 +137,11 @@ impl Served {
 
 /// The result of a read.
 pub enum Read {
-    /// From memory. Never empty.
+    /// Batches from memory; never empty.
     Hot(Vec<Served>),
-    /// From disk; resolves to at least one batch.
+    /// A read from disk, which resolves to at least one batch.
     Cold(BoxFuture<'static, Result<Vec<Served>, FetchError>>),
-    /// The offset is the high watermark: park.
+    /// The offset is the high watermark: the reader has to wait for new records.
     Empty,
     /// There is nothing to read at this offset.
     Refused(FetchError),
@@ -150,7 +150,7 @@ pub enum Read {
 /// The offset that a position resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The offset; the high watermark when no record is that late.
+    /// The resolved offset; the high watermark if no record is at or after the requested time.
     pub offset: u64,
     /// The leader's epoch.
     pub leader_epoch: u64,
@@ -165,13 +165,13 @@ pub(super) enum Request {
         token: u64,
     },
     Barrier(ReplySlot<Result<(), Unavailable>>),
-    /// Whether it leads without a majority that could ever answer.
+    /// Sets whether this replica leads without a majority that could ever answer.
     Strand(bool),
-    /// See `queue/`.
+    /// A request about a work queue; see `queue/`.
     Queue(queue::Request),
     /// Asks for the offset at which an epoch ended.
     EndOfEpoch(u64, ReplySlot<Result<Option<(u64, u64)>, Unavailable>>),
-    /// Producers that are remembered.
+    /// Asks for the idempotent producers that the partition remembers.
     Producers(ReplySlot<Result<Vec<(Producer, u64)>, Unavailable>>),
     /// A command of retention.
     Propose(Command),
@@ -212,27 +212,27 @@ impl Handle {
         self.0.partition
     }
 
-    /// Its Raft group.
+    /// The partition's Raft group.
     pub fn group(&self) -> GroupId {
         self.0.group
     }
 
-    /// The replica hosted here.
+    /// The id of the local replica.
     pub fn replica(&self) -> ReplicaId {
         self.0.replica
     }
 
-    /// Marks and role now; never waits.
+    /// Returns the current log start, high watermark and role; never waits.
     pub fn marks(&self) -> Marks {
         self.0.marks.read()
     }
 
-    /// Appends; a replica that does not lead refuses.
+    /// Appends batches; a replica that does not lead refuses them.
     pub fn produce(&self, produce: Produce) {
         self.0.address.send(Request::Produce(produce));
     }
 
-    /// Asks to be woken once: in the actor's next turn when the mark is reached already.
+    /// Registers a waiter to be woken once. If its mark is already reached, it is woken in the actor's next turn.
     pub fn park(&self, park: Park) {
         self.0.address.send(Request::Park(park));
     }
@@ -271,8 +271,8 @@ impl Handle {
         }
     }
 
-    /// Waits until this replica has shown, after now, that it leads, and has applied all that was committed before. All
-    /// callers of a turn share one round of messages.
+    /// Waits until this replica has confirmed its leadership after this call, and has applied all entries committed before. All callers in
+    /// one turn of the actor share one round of messages.
     pub async fn barrier(&self) -> Result<(), Unavailable> {
         self.ask(Request::Barrier).await
     }
@@ -283,13 +283,12 @@ impl Handle {
         self.ask(|slot| Request::EndOfEpoch(epoch, slot)).await
     }
 
-    /// The idempotent producers that the leader remembers, each with the sequence of its last record and when that came, by the wall
-    /// clock.
+    /// Returns the idempotent producers that the leader remembers, each with its last record's sequence and wall-clock append time.
     pub async fn producers(&self) -> Result<Vec<(Producer, u64)>, Unavailable> {
         self.ask(Request::Producers).await
     }
 
-    /// Bytes of its log on this node's disk.
+    /// Size of the partition's log on this node's disk, in bytes.
     pub async fn bytes_on_disk(&self) -> u64 {
         match self.0.raft.get() {
             Some(raft) => raft.log().bytes().await.unwrap_or(0),
@@ -334,7 +333,7 @@ impl Handle {
         self.first_record_at(there).await
     }
 
-    /// The first record with this timestamp or a later one, Kafka's rule: its offset and its own timestamp.
+    /// Returns the offset and timestamp of the first record whose timestamp is at least `timestamp`, as Kafka does.
     pub async fn first_record_at(&self, timestamp: i64) -> Result<Option<(u64, i64)>, FetchError> {
         let marks = self.marks();
         let raft = self.0.raft.get().ok_or(FetchError::NotReady { epoch: marks.epoch })?;
@@ -413,7 +412,7 @@ impl Handle {
         self.0.address.send(Request::Strand(stranded));
     }
 
-    /// Moves the log start up, and waits until it is there.
+    /// Advances the log start to `offset`, and waits until that has taken effect.
     pub(crate) async fn trimmed(&self, offset: u64) -> Result<(), Unavailable> {
         self.enter(machine::Trim { offset }.command()).await.map(drop)
     }

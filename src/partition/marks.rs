@@ -1,4 +1,4 @@
-//! Marks of a partition as atomics: one writer (the partition's actor), any number of readers.
+//! A partition's marks (log start, high watermark, epoch, role) as atomics: one writer (its actor), any number of readers.
 
 use crate::{limits, types::NodeId};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -17,9 +17,9 @@ pub enum Role {
 /// Marks at one instant. `log_start ≤ high_watermark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marks {
-    /// First offset that is still there.
+    /// The log start: the first offset that is retained.
     pub log_start: u64,
-    /// The next offset that is not yet there.
+    /// The high watermark: the offset after the last readable record.
     pub high_watermark: u64,
     /// Bytes of batches ever appended below the watermark, as this replica counted them since it started.
     pub bytes_at_hw: u64,
@@ -46,7 +46,7 @@ pub(super) struct MarkCells {
     bytes_at_hw: AtomicU64,
     /// The leader's node id; 0 for none.
     leader: AtomicU32,
-    /// Bit 0 ready, bits 1–2 role, 0 while never written; the epoch above them.
+    /// Readiness (bit 0), role (bits 1–2) and epoch (the higher bits) in one word; 0 until first written.
     standing: AtomicU64,
 }
 
@@ -123,7 +123,7 @@ mod tests {
         }
     }
 
-    /// A replica leads in odd epochs and follows in even ones: nobody sees it otherwise while it is written.
+    /// The replica leads in odd epochs and follows in even ones; a concurrent reader must never see another combination.
     #[test]
     fn an_epoch_is_never_seen_with_the_role_of_another() {
         const EPOCHS: u64 = 300_000;

@@ -1,4 +1,4 @@
-//! A partition: a replicated log of record batches, its marks, and who waits at them.
+//! A partition: a replicated log of record batches, its watermarks, and the readers that wait for them.
 //!
 //! Entry points: [`Handle`] for sessions; `machine` for the rules. **Invariant:** nothing above the high watermark is served.
 

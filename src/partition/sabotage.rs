@@ -16,7 +16,7 @@ pub(super) struct Guesses {
 }
 
 impl Guesses {
-    /// Guesses where batches go, and serves them at once if that bug is planted. Returns the offset to answer with, if that one is.
+    /// Guesses the batches' offsets. With `ReadAboveMark` planted, serves them at once; with `OffsetsAtPropose`, returns the first offset.
     pub(super) fn guess(&mut self, shared: &Shared, next_offset: u64, term: u64, batches: &[Batch]) -> Option<u64> {
         let (answers, serves) = (sabotage::on(Bug::OffsetsAtPropose), sabotage::on(Bug::ReadAboveMark));
         if !answers && !serves {
@@ -37,7 +37,7 @@ impl Guesses {
         answers.then_some(first)
     }
 
-    /// End of the records that were served before they were committed; 0 without that bug.
+    /// End offset of the records that were served before they were committed; 0 unless `ReadAboveMark` is planted.
     pub(super) fn served(&self) -> u64 {
         if sabotage::on(Bug::ReadAboveMark) { self.end } else { 0 }
     }

@@ -48,7 +48,7 @@ pub(super) fn place(item: Item, batch: &Bytes, epoch: u64) -> Served {
     }
 }
 
-/// The batches of entries that end behind `offset`, below `end`; `Err` names the entry whose note makes no sense.
+/// Returns the entries' batches that end after `offset` and no later than `end`. `Err` is the index of an entry with a malformed note.
 pub(super) fn batches(entries: &[Applied], offset: u64, end: u64, bytes_max: usize) -> Result<Vec<Served>, u64> {
     let (mut out, mut bytes) = (Vec::new(), 0);
     for Applied { entry, stamp } in entries {

@@ -4,7 +4,7 @@
 //!  chunks: [ c0 (first 100) | c1 (first 412) | c2 (first 790, filling) ]   an ArcSwap of a short list
 //!            up to 256 slots each, a slot is set once; readers search by offset and never pass their watermark
 //! ```
-//! All tails of a node share one [`TailBudget`]: above it the oldest chunk of the node goes, whosever it is. So memory is
+//! All tails of a node share one [`TailBudget`]: above it the oldest chunk of the node is evicted, from any partition. So memory is
 //! divided by use, and a thousand quiet partitions hold no more than what was written last.
 //!
 //! **Invariants**
@@ -51,7 +51,7 @@ impl TailBudget {
         self.0.used.load(Ordering::Relaxed)
     }
 
-    /// Its size in bytes.
+    /// The budget's size in bytes.
     pub fn limit(&self) -> u64 {
         self.0.limit
     }
@@ -126,7 +126,7 @@ impl Tail {
         self.writing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Appends; gives the chunk that was begun for it, if one was.
+    /// Appends a batch; returns the new chunk if the batch started one.
     fn append(&self, served: Served) -> Option<Arc<Chunk>> {
         let len = u64::try_from(served.bytes_len()).expect("a batch is bounded");
         let _writing = self.writing();
@@ -189,7 +189,7 @@ impl TailLog {
         budget.shrink();
     }
 
-    /// Forgets everything.
+    /// Drops all cached batches.
     pub(super) fn clear(&self) {
         let _writing = self.0.writing();
         self.0.gone(&self.0.chunks.swap(Arc::default()));

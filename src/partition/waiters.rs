@@ -5,7 +5,7 @@
 //! 3. Park: **compare first, insert second.** A session that read an old mark is woken in the same turn.
 //! 4. A wake-up is one-shot, idempotent and carries the waiter's token; it is a hint: the session decides from the marks.
 //! 5. Any change that makes waiting pointless wakes all waiters: role, term, log start, deletion, shutdown.
-//! 6. A dropped [`Waiter`] wakes from its `Drop`: a `Park` lost in a mailbox is heard of.
+//! 6. A dropped [`Waiter`] wakes from its `Drop`: a `Park` lost in a mailbox still wakes its session.
 //!
 //! **Invariant:** at the end of a turn no parked waiter is satisfied by the marks.
 
@@ -22,16 +22,16 @@ use std::{
 /// The mark that a waiter waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WakeAt {
-    /// `bytes_at_hw` has reached this.
+    /// The value that `bytes_at_hw`, the byte count below the high watermark, must reach.
     Bytes(u64),
-    /// The high watermark has reached this.
+    /// The offset that the high watermark must reach.
     Offset(u64),
 }
 
 /// Why a waiter was woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// Its mark is reached.
+    /// The waiter's mark was reached.
     Ready,
     /// Role or epoch changed.
     Moved,
@@ -50,7 +50,7 @@ pub struct Wakeup {
     pub why: Why,
 }
 
-/// Takes wake-ups for a session. Called in a partition's turn: must only hand over.
+/// The receiver of a session's wake-ups. Called by a partition's actor, so it must only pass them on.
 pub trait WakeTarget: Send + Sync + 'static {
     /// Delivers wake-ups, at most [`limits::FIRES_PER_MESSAGE_MAX`] per call.
     fn wake(&self, wakeups: Vec<Wakeup>);
@@ -65,7 +65,7 @@ impl Waiter {
         Self(Some((target, token)))
     }
 
-    /// Its token.
+    /// The waiter's token.
     pub fn token(&self) -> u64 {
         self.0.as_ref().map_or(0, |(_, token)| *token)
     }
@@ -156,7 +156,7 @@ impl Waiters {
         }
     }
 
-    /// Wakes all whose marks were reached since the last call, and tells `each`. After the acks.
+    /// Delivers the wake-ups queued since the last call, and calls `each` for every one. Called after the acks are sent.
     pub fn wake(&mut self, each: impl FnMut(&Wakeup)) {
         let wakeups = std::mem::take(&mut self.wakeups);
         wakeups.all.iter().flat_map(|(_, woken)| woken).for_each(each);
@@ -224,7 +224,7 @@ mod tests {
         }
     }
 
-    /// A look at every other target for each waiter would take minutes.
+    /// A linear search through the targets for each waiter would take minutes.
     #[test]
     fn many_wake_targets_are_told_at_once() {
         const TARGETS: u64 = 100_000;

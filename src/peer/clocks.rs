@@ -34,7 +34,7 @@ pub struct Others {
     pub silent: bool,
 }
 
-/// Asks all other nodes that are alive. Those of a release that does not tell are left out.
+/// Reads the clocks of all other live nodes. Nodes whose release does not report its clock are left out.
 pub async fn ask(peer_client: &dyn PeerClient, env: &Env) -> Others {
     let asked = peer_client.others().into_iter().map(|node| async move {
         let begun = clock::now();

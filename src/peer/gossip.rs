@@ -23,7 +23,7 @@ pub(crate) struct Led {
     /// Groups and epochs that the sender leads.
     #[serde(rename = "g", default)]
     pub(crate) groups: Vec<(u64, u64)>,
-    /// Groups whose replica at the sender is not well, and how.
+    /// The groups whose replica at the sender has a fault, each with the fault's number.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) replica_health: Vec<(u64, u8)>,
     /// Whether the sender is shutting down, and must not be handed leaderships.
@@ -32,13 +32,13 @@ pub(crate) struct Led {
     /// The sender takes no records: it has too little free space.
     #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) full: bool,
-    /// Replicas that the sender has memory for; 0 when it does not say.
+    /// The number of replicas that the sender has memory for; 0 if not reported.
     #[serde(rename = "m", default, skip_serializing_if = "is_zero")]
     pub(crate) room: u32,
     /// The feature level of the sender's release.
     #[serde(rename = "l", default, skip_serializing_if = "is_zero")]
     pub(crate) level: u32,
-    /// Where Kafka's clients reach the sender.
+    /// The sender's addresses for Kafka clients.
     #[serde(rename = "k", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) kafka: Vec<String>,
     /// Rack of the sender.

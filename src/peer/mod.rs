@@ -81,7 +81,7 @@ pub struct PeerServer {
 }
 
 impl PeerServer {
-    /// `seed` answers [`Service::Seed`], `entries` [`Service::Entries`], `append` [`Service::Append`].
+    /// Creates the server. `seed` handles [`Service::Seed`], `entries` handles [`Service::Entries`], `append` handles [`Service::Append`].
     pub fn new(
         controller: Controller,
         partitions: Partitions,

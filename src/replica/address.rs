@@ -27,7 +27,7 @@ impl<R: Send + 'static> Default for ActorAddress<R> {
 }
 
 impl<R: Send + 'static> ActorAddress<R> {
-    /// Sends; without an actor the request is dropped, which answers it.
+    /// Sends a request. Without an actor it is dropped, and its reply slot answers from `Drop`.
     pub fn send(&self, request: R) {
         if let Some(to) = &*self.0.load() {
             to.do_send(Envelope(request));

@@ -85,7 +85,7 @@ impl EventQueue {
         self.lock().as_mut()?.flushed.take()
     }
 
-    /// Whether no note waits.
+    /// Whether no event is queued.
     pub(super) fn is_empty(&self) -> bool {
         self.lock().as_ref().is_none_or(|notes| notes.events.is_empty())
     }

@@ -16,7 +16,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Holds a [`Replica`] while it does not lead.
+/// The actor that holds a [`Replica`] while the replica does not lead.
 pub(super) struct FollowerActor<D: ReplicaLogic> {
     replica: Option<Replica<D>>,
     wake: Wake,

@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Holds a [`Replica`] for one term as leader.
+/// The actor that holds a [`Replica`] for one term as leader.
 pub(super) struct LeaderActor<D: ReplicaLogic> {
     replica: Option<Replica<D>>,
     leading: Leading<D>,

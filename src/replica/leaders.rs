@@ -13,7 +13,7 @@ use tokio::sync::watch;
 pub struct Leader {
     /// The leading node; `None` while no leader of `epoch` is known.
     pub node: Option<NodeId>,
-    /// Its epoch: Raft's term.
+    /// The leader's epoch: Raft's term.
     pub epoch: u64,
 }
 

@@ -58,7 +58,7 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// Reacts to the machine being replaced by a checkpoint.
     fn restored(&mut self, machine: &Self::Machine);
 
-    /// Makes visible what this turn changed, before anybody is answered.
+    /// Publishes this turn's changes to readers, before any request is answered.
     fn publish(&mut self, machine: &Self::Machine, status: &Status);
 
     /// Reports the outcome of a command or barrier to its slot.
@@ -112,9 +112,9 @@ pub struct Status {
     pub leader: Option<NodeId>,
     /// Whether this replica leads.
     pub leading: bool,
-    /// Whether it leads, has applied the first entry of its term, and hears a majority of the voters.
+    /// Whether this replica leads, has applied the first entry of its term, and hears a majority of the voters.
     pub ready: bool,
-    /// Members: (node, votes), by replica id.
+    /// The group's members by replica id: each one's node, and whether it is a voter.
     pub members: BTreeMap<u64, (NodeId, bool)>,
 }
 
@@ -159,19 +159,19 @@ pub struct Entry<'a, D: ReplicaLogic> {
 pub struct Noted {
     /// Highest record timestamp, milliseconds since 1970; `None` without records.
     pub max_timestamp: Option<i64>,
-    /// Given back with the entry when it is read.
+    /// Bytes that the log returns with the entry when it is read.
     pub note: Bytes,
 }
 
 /// The outcome of a command or a barrier.
 pub enum Outcome<D: ReplicaLogic> {
-    /// Applied, with this reply.
+    /// The command was applied, with this reply.
     Applied(At, <D::Machine as Machine>::Reply),
-    /// A barrier: this replica led after it was asked, and has applied all that was committed before.
+    /// The barrier passed: this replica still led after the request, and has applied all entries committed before.
     Shown,
-    /// Surely not applied: another replica leads, or the term is over.
+    /// The command was certainly not applied: another replica leads, or the term is over.
     NotLeader,
-    /// Surely not applied: no quorum answers.
+    /// The command was certainly not applied: no quorum answers.
     NoQuorum,
     /// The proposal was under way when the term ended.
     Unknown,
@@ -216,7 +216,7 @@ impl<D: ReplicaLogic> Outbox<D> {
         self.commands.iter().map(|(command, _)| command)
     }
 
-    /// Answers `slot` after a read-index round that begins after now; all of a turn share it.
+    /// Answers `slot` after a read-index round that begins after this call; all barriers of a turn share the round.
     pub fn barrier(&mut self, slot: D::Slot) {
         self.barriers.push(slot);
     }

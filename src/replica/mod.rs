@@ -80,12 +80,12 @@ pub struct Replica<D: ReplicaLogic> {
     machine: D::Machine,
     sequence: ProposalSequence,
     status: Status,
-    /// Whether Raft considers it a ready leader: the first entry of the term is applied.
+    /// Whether Raft considers this replica a ready leader: the first entry of the term is applied.
     is_sure: bool,
-    /// The term in which it hears no majority of its voters.
+    /// The term in which this replica, as leader, hears no majority of the voters.
     deaf: Option<u64>,
     proposals: u64,
-    /// Rounds of barriers, of all terms.
+    /// The number of barrier rounds started, over all terms.
     rounds: u64,
     ended: bool,
     events: Arc<EventQueue>,
@@ -99,13 +99,13 @@ pub struct Replica<D: ReplicaLogic> {
 /// The start-up parameters of a replica.
 #[derive(Clone)]
 pub struct ReplicaIdentity {
-    /// Its Raft group.
+    /// The replica's Raft group.
     pub group: GroupId,
-    /// Its replica id.
+    /// The replica's id.
     pub replica: ReplicaId,
-    /// The table in which it records the group's leader.
+    /// The table in which the replica records its group's leader.
     pub leaders: Leaders,
-    /// The callback for its failure.
+    /// The callback for the replica's failure.
     pub on_failed: OnFailed,
 }
 

@@ -23,7 +23,7 @@ pub(super) struct ProposalQueue<D: ReplicaLogic> {
     waiting: VecDeque<(Command, D::Slot)>,
     flying: VecDeque<Flying<D>>,
     mending: bool,
-    /// Some outcome is unknown: the term is over, Raft will say so.
+    /// Whether a proposal's outcome is unknown. The term is then over, as Raft will report.
     over: bool,
 }
 
@@ -55,7 +55,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.waiting.push_back((command, slot));
     }
 
-    /// The next entry, if the proposal queue is open and something waits. `last` is the sequence's number in this term.
+    /// Builds the next proposal, if the queue is open and commands wait. `last` is the last proposal number applied in this term.
     pub(super) fn next(&mut self, proposal: u64, last: u64) -> Option<Proposal> {
         let mending = self.mending && !sabotage::on(Bug::Unfenced);
         let open = !mending && !self.over && self.flying.back().is_none_or(|flying| flying.handed_over);

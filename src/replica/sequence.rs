@@ -14,19 +14,19 @@ use highwater_raft::machine::{Damaged, Head};
 const VERSION: u8 = 1;
 const LEN: usize = 1 + 3 * 8;
 
-/// The last entry that counted.
+/// The position of the last entry that apply accepted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProposalSequence {
-    /// Its term.
+    /// The term of the last accepted entry.
     pub term: u64,
-    /// Its number in that term, from 1.
+    /// The last accepted entry's proposal number within its term, from 1.
     pub n: u64,
-    /// Its stamp, milliseconds: later ones are not below it.
+    /// The last accepted entry's timestamp, in milliseconds; later entries have none lower.
     pub stamp_ms: u64,
 }
 
 impl ProposalSequence {
-    /// Whether an entry of Raft's term `term` with this head counts; if so it is the last one now.
+    /// Whether apply accepts an entry with this Raft `term` and head; if so, records it as the last accepted entry.
     pub fn admit(&mut self, term: u64, head: &Head) -> bool {
         let next = if term > self.term { 1 } else { self.n + 1 };
         let counts = head.term == term && term >= self.term && head.n == next;
@@ -37,7 +37,7 @@ impl ProposalSequence {
         true
     }
 
-    /// The last number that counted in `term`.
+    /// The last proposal number accepted in `term`; 0 if that is not the sequence's term.
     pub fn last_of(&self, term: u64) -> u64 {
         if term == self.term { self.n } else { 0 }
     }

@@ -1,4 +1,4 @@
-//! A turn of a replica: takes what waits, applies, decides, then acts once.
+//! A turn, one pass of a replica's actor: takes the pending events and requests, applies, decides, then acts once.
 //!
 //! Order within a turn: events and requests → publish marks → acks → wake-ups → one proposal → the answers to Raft.
 
@@ -57,9 +57,9 @@ pub(super) enum Then {
     Stay,
     /// The role or the term has changed.
     HandOver,
-    /// Closed by the node.
+    /// The node closed the replica.
     Close,
-    /// Raft gave this replica up.
+    /// Raft reported this replica as failed, with the reason.
     Failed(String),
 }
 
@@ -114,7 +114,7 @@ impl<D: ReplicaLogic> Leading<D> {
 }
 
 impl<D: ReplicaLogic> Replica<D> {
-    /// Runs one turn. `leading` is there in the leader actor.
+    /// Runs one turn. `leading` is `Some` in the leader actor.
     pub(super) fn turn(&mut self, mut leading: Option<&mut Leading<D>>, requests: &mut VecDeque<D::Request>) -> After {
         self.wake.taken();
         let begun = clock::now();

@@ -1,4 +1,5 @@
-//! Threads for actors. A real node owns some; in simulation everything runs on the thread that is there. Placement goes through [`Arbiters::run`] only.
+//! Arbiters: the threads that run actors. A real node has its own; in simulation everything runs on the current thread. Work is placed on
+//! them through [`Arbiters::run`] only.
 
 use super::guard;
 use crate::{
@@ -36,7 +37,7 @@ type Ended = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
 /// A thread of actors.
 struct Arbiter(Mutex<Option<mpsc::UnboundedSender<Begin>>>);
 
-/// Starts something on the thread it is sent to.
+/// A closure that starts work on the arbiter thread it is sent to.
 type Begin = Box<dyn FnOnce() + Send>;
 
 /// When each arbiter last ran a task, microseconds since the start.
@@ -72,7 +73,7 @@ impl Beats {
 /// An arbiter does not answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArbitersError {
-    /// Its thread has ended.
+    /// The arbiter's thread has ended.
     #[error("arbiter {arbiter} has stopped")]
     Stopped {
         /// The arbiter's index.
@@ -114,7 +115,7 @@ impl Arbiters {
         Ok(Self(Arc::new(Kind::Own { arbiters, beats, ended })))
     }
 
-    /// Calls this, on any thread, when an arbiter ends that nobody stopped: all that ran on it is gone.
+    /// Sets the callback for an arbiter that ends unexpectedly, taking all its tasks with it. The callback may run on any thread.
     pub fn on_end(&self, tell: impl Fn(ArbitersError) + Send + Sync + 'static) {
         if let Kind::Own { ended, .. } = &*self.0 {
             let _ = ended.set(Box::new(tell));

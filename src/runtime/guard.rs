@@ -27,14 +27,14 @@ pub async fn guard<T>(what: &'static str, task: impl Future<Output = T>) -> Resu
     ended.map_err(|panic| format!("{what} panicked: {}", words(&*panic)))
 }
 
-/// Runs a task that cannot begin again: a panic in it ends the node.
+/// Runs a task that cannot be restarted: a panic in it ends the node.
 pub async fn vital(env: Env, what: &'static str, task: impl Future<Output = ()>) {
     if let Err(why) = guard(what, task).await {
         env.fail(why);
     }
 }
 
-/// Runs a task that keeps nothing between its steps, and begins it again whenever it panics.
+/// Runs a task that keeps no state between its steps, and restarts it whenever it panics.
 pub async fn keep<F: Future>(what: &'static str, mut begin: impl FnMut() -> F) -> F::Output {
     let mut pause = PAUSE;
     loop {

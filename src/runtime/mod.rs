@@ -4,8 +4,8 @@
 //! **Invariants**
 //! - A request that carries a [`ReplySlot`] is always answered: by its handler, or by the slot's `Drop`.
 //! - Memory of requests is bounded by [`BytePool`]s, never by the length of a mailbox.
-//! - At most one [`Turn`] per actor is on its way ([`Wake`]), and between two of them others of the thread have theirs.
-//! - What a node cannot do without does not end in silence (`guard`, [`keep`], [`vital`], [`Arbiters::on_end`]).
+//! - At most one [`Turn`] per actor is pending ([`Wake`]), and between two of them the thread's other actors run.
+//! - A node's essential tasks never end unreported (`guard`, [`keep`], [`vital`], [`Arbiters::on_end`]).
 //!
 //! Not here: what is done in a turn (`replica/`), and who listens (`gateway/`).
 

@@ -1,4 +1,4 @@
-//! Back-pressure in bytes: taken once at admission, held to the answer.
+//! Back-pressure in bytes: a request takes one permit at admission and holds it until it is answered.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -32,7 +32,7 @@ struct Share {
     taken: AtomicU64,
 }
 
-/// The pool has not enough left.
+/// The error for a request that needs more bytes than the pool has left.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{wanted} bytes wanted of the {pool} pool, {taken} of {limit} are taken")]
 pub struct PoolFull {
@@ -42,7 +42,7 @@ pub struct PoolFull {
     pub wanted: u64,
     /// Bytes taken.
     pub taken: u64,
-    /// Its size in bytes.
+    /// The limit of the pool or share, in bytes.
     pub limit: u64,
 }
 
@@ -91,8 +91,8 @@ impl BytePool {
         Err(full)
     }
 
-    /// Waits until the pool has `bytes`, behind all who wait already. More than the pool has is cut down to all of it. The
-    /// caller has the deadline.
+    /// Waits for `bytes`, behind all earlier waiters. A request above the pool's size is reduced to that size. The
+    /// caller must apply its own deadline.
     pub async fn wait(&self, bytes: u64) -> BytePermit {
         let bytes = bytes.max(limits::REQUEST_BYTES_MIN.into()).min(self.pool.limit);
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -115,7 +115,7 @@ impl BytePool {
         }
     }
 
-    /// Its size in bytes.
+    /// The pool's size in bytes.
     pub fn limit(&self) -> u64 {
         self.pool.limit
     }
@@ -150,7 +150,7 @@ impl BytePermit {
         self.give_back(back);
     }
 
-    /// Takes a part away, to be held by itself.
+    /// Splits `bytes` off into a separate permit.
     pub fn split(&mut self, bytes: u64) -> BytePermit {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;

@@ -6,11 +6,11 @@ use tokio::sync::watch;
 /// A phase of a node's life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// Recovering its log, meeting its peers.
+    /// The node recovers its log and connects to its peers.
     Starting,
     /// The node serves clients.
     Serving,
-    /// No new connection; leaderships go to others, and their readers and writers with them; what is in flight is answered.
+    /// The node accepts no new connection, moves its leaderships and their clients to other nodes, and answers requests in flight.
     Draining,
     /// Waiting clients are told to go elsewhere; sessions close; the log is flushed and sealed.
     Closing,

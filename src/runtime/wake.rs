@@ -16,8 +16,8 @@ impl Message for Turn {
     type Result = ();
 }
 
-/// Arms at most one [`Turn`] at a time, from any thread. It outlives the actors it is aimed at: what was armed for
-/// the old one is armed again for the new one. Clones share.
+/// A scheduler of at most one pending [`Turn`], for use from any thread. It outlives the actors that it targets: a turn armed for the old
+/// actor is armed again for the new one. Clones share.
 ///
 /// ```text
 ///  resting ──arm──▶ armed ──taken──▶ turning ──arm──▶ turning, and again after it
@@ -25,7 +25,7 @@ impl Message for Turn {
 ///     └─── over ──────┼─────────────────┘                     │
 ///                     └── over: behind others of the thread ──┘
 /// ```
-/// An actor's mailbox is emptied before anybody else of its thread runs. So what is armed in a turn comes by way of a task.
+/// An actor's mailbox is emptied before any other task of its thread runs. So a turn armed during a turn is sent by a separate task.
 #[derive(Clone, Default)]
 pub struct Wake(Arc<Aim>);
 
@@ -96,7 +96,7 @@ mod tests {
     use actix::{Actor, AsyncContext as _, Context, Handler};
     use std::{cell::RefCell, rc::Rc};
 
-    /// Always has more to do.
+    /// A test actor that always has more work.
     struct Busy(Wake, Rc<RefCell<Vec<&'static str>>>);
 
     impl Actor for Busy {

@@ -1,4 +1,4 @@
-//! The actor of a connection: translates, reads, answers. Handlers only enqueue and arm one turn.
+//! The actor of a connection: drives the session's state machine, reads records and answers. Handlers only enqueue and schedule a turn.
 
 use super::{
     fill::{Delivery, Found, dismissal, fill, pull},
@@ -30,14 +30,14 @@ use tokio::{
 /// Limit on inputs per turn, after which the arbiter's other tasks run.
 const INPUTS_PER_TURN: usize = 128;
 
-/// An answer to a fetch: `permit` is held until it has left.
+/// An answer to a fetch; `permit` is held until the answer is sent.
 #[derive(Debug)]
 pub struct Polled {
     /// The result for each partition.
     pub fetched: api::Fetched,
-    /// Its batches.
+    /// The record batches of the answer.
     pub body: Vec<Bytes>,
-    /// Their bytes of the response pool.
+    /// The batches' permit from the response pool.
     pub permit: Option<BytePermit>,
 }
 
@@ -62,9 +62,9 @@ fn ended() -> Refused {
 pub struct Push {
     /// The delivery.
     pub frame: Frame,
-    /// Bytes of its body.
+    /// Size of the frame's body in bytes.
     pub bytes: u64,
-    /// Its bytes of the response pool.
+    /// The frame's permit from the response pool.
     pub permit: Option<BytePermit>,
 }
 
@@ -91,7 +91,7 @@ impl Session {
         why.unwrap_or("its session has failed on this node: connect again")
     }
 
-    /// A long poll; the slot is answered when it wakes.
+    /// Starts a long-poll fetch; `slot` is answered when the fetch completes.
     pub fn fetch(&self, link: u64, fetch: api::Fetch, slot: ReplySlot<Result<Polled, Refused>>) {
         self.actor.do_send(Request::Fetch { link, fetch, slot });
     }
@@ -112,7 +112,7 @@ impl Session {
         self.actor.do_send(Request::Grant { link, grant });
     }
 
-    /// Ends a subscription or takes partitions out; answered behind the last delivery.
+    /// Ends a subscription or removes partitions from it; `slot` is answered after the last delivery.
     pub fn unsubscribe(&self, link: u64, unsubscribe: api::Unsubscribe, slot: ReplySlot<Result<api::Done, Refused>>) {
         self.actor.do_send(Request::Unsubscribe { link, unsubscribe, slot });
     }
@@ -127,7 +127,7 @@ impl Session {
         self.actor.do_send(Request::LinkEnded { link });
     }
 
-    /// The node closes: parked fetches are told to go elsewhere, and none is taken any more.
+    /// Drains the session as the node closes: parked fetches are told to go elsewhere, and new ones are refused.
     pub fn drain(&self) {
         self.actor.do_send(Request::Drain);
     }
@@ -436,7 +436,7 @@ impl ConsumerSession {
         }
     }
 
-    /// Reads what is in memory at once; only what has to wait becomes a task.
+    /// Runs a read: at once if the data is in memory, as a task only if it has to wait.
     fn read(&mut self, reading: impl Future<Output = Came> + 'static) {
         let Some(me) = &self.me else { return };
         let mut reading = Box::pin(reading);

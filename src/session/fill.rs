@@ -1,4 +1,4 @@
-//! Reading for fetches and subscriptions: hot slices as they are, cold ones awaited, bytes from the response pool.
+//! Reads for fetches and subscriptions. Cached batches are used as they are, disk reads are awaited; bytes count against the response pool.
 
 use super::{
     machine::{Filled, Pulled, Standing, standing},
@@ -23,7 +23,7 @@ const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
 /// longer than a client waits, which would then ask for the same again.
 const READ_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Batches of one answer with their bytes of the pool.
+/// The batches of one answer, with their permit from the response pool.
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) filled: Filled,
@@ -68,7 +68,7 @@ struct Cursor {
     place: usize,
     seen: Seen,
     offset: u64,
-    /// Bytes that it may still add.
+    /// Bytes that this partition may still add to the answer.
     room: u64,
     batches: Vec<Served>,
     refused: Option<Refused>,
@@ -262,7 +262,7 @@ pub(super) fn dismissal(broker: &Broker, want: &FetchPartition, refused: Refused
     api::Delivery { partition: entry(want, broker.see(want).ok(), Some(refused), 0), records: 0 }
 }
 
-/// Reads for a subscription, within what is reserved.
+/// Reads records for a subscription, within its reserved credit.
 pub(super) async fn pull(
     broker: Broker,
     want: FetchPartition,

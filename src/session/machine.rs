@@ -28,13 +28,13 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A fetch of this session.
+/// The id of a fetch within this session.
 pub(super) type FetchId = u64;
-/// A subscription of this session; never used again, unlike its link.
+/// The id of a subscription within this session; never reused, unlike its link's id.
 pub(super) type SubscriptionId = u64;
 /// The id of a waiter parked at a partition.
 pub(super) type Token = u64;
-/// A link of this connection.
+/// The id of a link within this connection.
 pub(super) type LinkId = u64;
 
 /// An input to the session's state machine.
@@ -54,7 +54,7 @@ pub(super) enum Input {
         token: Token,
         ready: bool,
     },
-    /// Time passed.
+    /// A fetch's deadline may have passed.
     Deadline,
     Subscribe {
         link: LinkId,
@@ -96,11 +96,11 @@ pub(super) struct Filled {
     pub(super) bytes: u64,
     /// The number of records from the requested offsets on.
     pub(super) records: u64,
-    /// A partition was refused: the asker must know at once.
+    /// Whether a partition was refused, which the client must be told at once.
     pub(super) refused: bool,
     /// There is more below the watermark than the answer may hold.
     pub(super) more: bool,
-    /// Marks up to which was counted, in the order of the request. Complete unless `refused`.
+    /// Each partition's marks up to which data was counted, in the order of the request. Complete unless `refused`.
     pub(super) seen: Vec<Seen>,
 }
 
@@ -143,7 +143,7 @@ pub(super) enum Effect {
         id: FetchId,
         refused: Refused,
     },
-    /// Read at most this for a subscription; its credit is reserved.
+    /// Read records for a subscription, up to the credit that is reserved for this read.
     Pull {
         subscription: SubscriptionId,
         place: usize,
@@ -158,7 +158,7 @@ pub(super) enum Effect {
         place: usize,
         records: u64,
     },
-    /// Tell that a partition left the subscription.
+    /// Tell the subscriber that a partition left the subscription.
     Dismiss {
         link: LinkId,
         subscription: SubscriptionId,
@@ -182,7 +182,7 @@ pub(super) struct Machine {
     deadlines: BTreeSet<(Instant, FetchId)>,
     /// The token counter, shared by all sessions of the node because partitions know waiters by token alone.
     token_last: Arc<AtomicU64>,
-    /// Partitions of all fetches and subscriptions.
+    /// The number of partitions in all fetches and subscriptions.
     pub(super) partitions: usize,
     /// Fetches that wait for records.
     pub(super) parked: usize,
@@ -209,7 +209,7 @@ impl Machine {
         }
     }
 
-    /// Takes one input.
+    /// Handles one input and adds the resulting actions to `effects`.
     pub(super) fn step(&mut self, now: Instant, input: Input, view: &impl View, effects: &mut Vec<Effect>) {
         match input {
             Input::Fetch { link, id, fetch } => self.fetch(now, link, id, fetch, view, effects),
@@ -264,7 +264,7 @@ impl Machine {
         }
     }
 
-    /// Whether `more` partitions can be taken on.
+    /// Checks that the session is not draining, and that `more` partitions stay within its limit.
     pub(super) fn admit(&self, more: usize) -> Result<(), Refused> {
         if self.draining {
             return Err(shutting_down());
@@ -320,11 +320,11 @@ fn shutting_down() -> Refused {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Refused(Refused),
-    /// Below the watermark: there is something to read.
+    /// The offset is below the watermark: there are records to read.
     Behind(Seen),
-    /// At the watermark.
+    /// The offset is at the watermark.
     AtEnd(Seen),
-    /// Above a follower's watermark, which will come to it.
+    /// The offset is above a follower's watermark, which will reach it.
     Ahead(Seen),
 }
 

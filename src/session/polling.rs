@@ -1,9 +1,9 @@
-//! A long poll: counting, parking by the wake-up rule, answering.
+//! Long-poll fetches: counting the available data, parking at partitions until there is enough, and answering.
 //!
 //! With `missing` bytes over n partitions, each is parked `max(1, missing / 2n)` beyond the marks that were counted. A
 //! partition that wakes is counted and parked again at the same distance; when half of the missing bytes have come, a new
-//! round begins with a shorter one. The uncounted bytes of all partitions stay below half of those missing, so
-//! the last byte is never slept through, and a wait costs about 2n·log₂(missing / n) messages.
+//! round begins with a shorter one. The uncounted bytes of all partitions stay below half of those missing, so a fetch never sleeps past
+//! its last missing byte, and a wait costs about 2n·log₂(missing / n) messages.
 
 use super::{
     machine::{Effect, FetchId, Filled, LinkId, Machine, Owner, Standing, Token, standing},
@@ -32,12 +32,12 @@ enum State {
     Waiters(Waiters),
 }
 
-/// A wait, in bytes or in records.
+/// The state of a fetch's wait for more data, measured in bytes or in records.
 struct Waiters {
     unit: Unit,
     /// The amount still missing, as far as counted.
     missing: u64,
-    /// A new round begins when no more than this is missing.
+    /// The missing amount at or below which a new round begins.
     round_until: u64,
     distance: u64,
     places: Vec<Place>,
@@ -68,7 +68,7 @@ impl Unit {
 struct Place {
     token: Token,
     epoch: u64,
-    /// Counted up to here; `None` for a follower that has yet to come to the offset asked.
+    /// The mark up to which the partition was counted; `None` for a follower that has not reached the requested offset.
     counted: Option<u64>,
 }
 

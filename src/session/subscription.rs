@@ -41,7 +41,7 @@ struct Place {
     /// The partition, with the next offset wanted.
     want: FetchPartition,
     token: Option<Token>,
-    /// Credit in bytes that its first batch needs, once known.
+    /// The byte credit that the partition's first batch needs, once known.
     needs: u64,
 }
 
@@ -51,7 +51,7 @@ struct Amount {
     bytes: u64,
 }
 
-/// Counts since the subscription began: they only rise, `reserved` apart.
+/// A subscription's credit counters since it began. All but `reserved` only rise.
 #[derive(Debug, Default)]
 struct Credit {
     granted: Amount,
@@ -85,7 +85,7 @@ impl Credit {
         self.check();
     }
 
-    /// Turns what was used of the reservation into deliveries and frees the rest.
+    /// Counts the `used` part of the reserved credit as delivered, and frees the rest.
     fn settle(&mut self, used: Amount) {
         assert!(
             used.records <= self.reserved.records && used.bytes <= self.reserved.bytes,

@@ -12,11 +12,11 @@ use crate::{
 pub(super) struct Seen {
     pub(super) log_start: u64,
     pub(super) high_watermark: u64,
-    /// Bytes of all batches below the watermark, counted from anywhere: only differences matter.
+    /// Bytes of all batches below the watermark, from an arbitrary origin: only differences matter.
     pub(super) bytes: u64,
     pub(super) epoch: u64,
     pub(super) leading: bool,
-    /// A leader that has applied an entry of its own term.
+    /// Whether the replica is ready to serve reads; a leader must first have applied an entry of its own term.
     pub(super) ready: bool,
     pub(super) leader: Option<NodeId>,
 }

@@ -166,7 +166,7 @@ pub fn raise_files_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Raises nothing where there is no such limit.
+/// Does nothing: this platform has no limit of open files to raise.
 #[cfg(not(unix))]
 pub fn raise_files_limit() -> Option<u64> {
     None

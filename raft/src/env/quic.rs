@@ -1,4 +1,4 @@
-//! QUIC's share of the seam: sockets, timers, tasks and randomness of an endpoint.
+//! The QUIC part of `Env`: sockets, timers, tasks and randomness of an endpoint.
 //!
 //! On a real node sockets and randomness are the operating system's. In simulation sockets come from whatever
 //! [`Env::take_sockets_from`] was given, and all that quinn draws comes from the seed. The exception is random bytes inside
@@ -24,7 +24,7 @@ pub trait Datagrams: Send + Sync + 'static {
     /// When the address is taken or not the host's.
     fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>>;
 
-    /// The addresses of `host:port`; `None`: the system is asked.
+    /// Resolves `host:port`; `None` leaves the look-up to the operating system.
     fn look_up(&self, _address: &str) -> Option<Vec<SocketAddr>> {
         None
     }
@@ -32,7 +32,7 @@ pub trait Datagrams: Send + Sync + 'static {
 
 /// A bound UDP socket.
 pub enum Socket {
-    /// The operating system's, not driven by anything yet.
+    /// An operating system socket that no runtime drives yet.
     Real(UdpSocket),
     /// A simulated socket.
     Simulated(Arc<dyn AsyncUdpSocket>),

@@ -253,7 +253,7 @@ mod tests {
         assert_eq!((metas[0].len, socket.failures.count()), (5, 1));
     }
 
-    /// A loopback interface always has room: that there was none is pretended.
+    /// A loopback interface never fills the send buffer, so the test fakes a full one.
     #[tokio::test]
     async fn who_found_no_room_waits_until_it_is_told_of_some() {
         let socket = socket();

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Why a group was not opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// This node hosts it already.
+    /// This node already hosts the group.
     #[error("group {group} is already open as replica {replica}")]
     AlreadyOpen {
         /// The group.
@@ -96,13 +96,13 @@ pub enum TransferError {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
-    /// Not a voter of this group.
+    /// The target is not a voter of this group.
     #[error("replica {to} is not a voter")]
     NotVoter {
         /// The target of the transfer.
         to: ReplicaId,
     },
-    /// Its node is suspected, or its log does not reach the tail of ours.
+    /// The target's node is suspected, or its log is too far behind the leader's.
     #[error("replica {to} is not ready to lead: {why}")]
     NotReady {
         /// The target of the transfer.

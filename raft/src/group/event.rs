@@ -18,7 +18,7 @@ pub trait Owner: Send + Sync + 'static {
 /// An event of a Raft group.
 #[derive(Debug)]
 pub enum Event {
-    /// Apply these in order and answer with one stamp per entry. Dropping `done` fails this replica.
+    /// Committed entries, to be applied in order and answered with one stamp each. Dropping `done` fails this replica.
     Committed {
         /// Consecutive entries, bounded in bytes.
         entries: Vec<Committed>,
@@ -32,13 +32,13 @@ pub enum Event {
         /// Channel for the answer; dropping it only skips this checkpoint.
         reply: oneshot::Sender<MachineState>,
     },
-    /// Replace the machine.
+    /// A request to replace the state machine with a checkpoint.
     Restore {
-        /// Its bytes, as an earlier answer gave them.
+        /// The serialized state machine, as in an earlier `MachineState`.
         machine: Bytes,
         /// The next offset.
         offset: u64,
-        /// Last entry that is in it.
+        /// The last entry that the checkpoint includes.
         last: LogId,
         /// Channel for the answer; an error or a drop fails this replica.
         done: oneshot::Sender<Result<(), Damaged>>,
@@ -47,7 +47,7 @@ pub enum Event {
     HandedOver {
         /// The number that the proposer gave.
         proposal: u64,
-        /// Its index.
+        /// The log index that the proposal got.
         index: u64,
     },
     /// All entries up to `index` are on this replica's disk.
@@ -74,9 +74,9 @@ pub enum Event {
 /// A committed entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// Its index.
+    /// The entry's log index.
     pub index: u64,
-    /// Its term.
+    /// The entry's term.
     pub term: u64,
     /// The proposed bytes; empty for Raft's own entries (blank, membership).
     pub payload: Payload,
@@ -94,21 +94,21 @@ pub struct AppliedAnswer {
 /// The serialized state of a machine at some index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineState {
-    /// Its bytes.
+    /// The serialized state.
     pub machine: Bytes,
     /// The next offset.
     pub offset: u64,
 }
 
-/// Why a proposal has no index here.
+/// The reason why a proposal was refused, or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Surely not in any log: this replica does not lead, or not in the proposal's term.
+    /// The proposal is in no log: this replica does not lead, or not in the proposal's term.
     NotLeader {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
-    /// Surely not in any log: this replica leads but cannot show that it still does (its lease ran out), or is handing
+    /// The proposal is in no log: this replica leads but cannot show that it still does (its lease ran out), or is handing
     /// over leadership. Propose again after [`super::Group::barrier`].
     NotNow,
     /// The proposal was in the log of a leader that lost its role: it may or may not be applied later.
@@ -137,8 +137,8 @@ pub struct Role {
 /// A member of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The node that hosts it.
+    /// The node that hosts the member.
     pub node: NodeId,
-    /// Whether it is a voter rather than a learner.
+    /// Whether the member is a voter rather than a learner.
     pub voter: bool,
 }

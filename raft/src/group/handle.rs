@@ -41,8 +41,8 @@ impl Group {
         self.replica.role.subscribe()
     }
 
-    /// Read-index: after a quorum said that this replica still leads, waits until all that was committed before is
-    /// applied here, and returns the index of the last of it.
+    /// Read-index barrier: confirms with a quorum that this replica still leads, then waits until all entries committed before are applied
+    /// here. Returns the index of the last of them.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
         self.replica.barrier().await
     }
@@ -58,7 +58,7 @@ impl Group {
         self.replica.add_learner(replica, node).await
     }
 
-    /// Changes who votes; all of them are members already. Former voters leave with `remove_others`, else they stay
+    /// Sets the voters, which must be members already. Former voters leave with `remove_others`, else they stay
     /// as learners.
     pub async fn set_voters(&self, voters: BTreeSet<ReplicaId>, remove_others: bool) -> Result<(), ChangeError> {
         self.replica.set_voters(voters, remove_others).await
@@ -79,12 +79,12 @@ impl Group {
         self.replica.compact(start_offset).await
     }
 
-    /// Its log, for reads of applied entries.
+    /// The replica's log, for reads of applied entries.
     pub fn log(&self) -> log::Group {
         self.replica.shared.log.clone()
     }
 
-    /// Leaves Raft until it is opened again.
+    /// Stops this replica's part in Raft until the group is opened again.
     pub async fn close(&self) {
         self.node.close(self.replica.shared.group).await;
     }

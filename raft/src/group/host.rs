@@ -22,7 +22,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Time since each arbiter's last progress; asked on the detector's thread, must not wait.
+/// Callback for the time since each arbiter (actor thread) made progress. Runs on the failure detector's thread; must not block.
 pub type Arbiters = Arc<dyn Fn() -> Vec<Duration> + Send + Sync>;
 
 /// A node's identity, and the timing and limits of its Raft groups.
@@ -32,7 +32,7 @@ pub struct HostOptions {
     pub node: NodeId,
     /// This boot of the node.
     pub boot: BootId,
-    /// Heartbeats, elections, suspicion.
+    /// Timing of heartbeats, elections and failure detection.
     pub timing: Timing,
     /// Requests of one append stream that may be unanswered.
     pub append_window: usize,
@@ -74,7 +74,7 @@ impl HostOptions {
 pub struct Timing {
     /// Heartbeat interval of an active group; also the deadline of small requests.
     pub heartbeat: Duration,
-    /// No heartbeat to a follower that answered within this time.
+    /// Time after a follower's answer during which it is sent no heartbeat.
     pub heartbeat_min: Duration,
     /// Least random part of an election timeout.
     pub election_min: Duration,

@@ -1,5 +1,5 @@
 //! Groups as the broker sees them: a [`RaftHost`] per node, a [`Group`] per replica hosted there, and an [`Owner`] per
-//! group to whom all that happens is told as [`Event`]s. Nothing here is generic over the machine and no type of
+//! group that receives the group's [`Event`]s. Nothing here is generic over the machine and no type of
 //! openraft shows.
 //!
 //! ```text

@@ -53,7 +53,7 @@ impl Default for Options {
 /// Whether a group may be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// All acknowledged data are there.
+    /// All acknowledged data of the group are intact.
     Good,
     /// Acknowledged data are damaged, for this reason: the replica neither votes nor serves entries.
     Faulty(String),

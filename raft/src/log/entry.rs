@@ -101,7 +101,7 @@ pub(super) struct Encoded {
 /// An entry of a record that is being written.
 pub(super) struct EncodedEntry {
     pub(super) head: EntryHead,
-    /// Shares memory with the record.
+    /// The entry's payload, which shares memory with the record.
     pub(super) payload: Payload,
     /// Position of the head in the record.
     pub(super) at: u64,

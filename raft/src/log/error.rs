@@ -14,13 +14,13 @@ pub enum OpenError {
     Damaged {
         /// Name of the damaged file.
         file: String,
-        /// Kind of damage, for people.
+        /// Human-readable description of the damage.
         why: String,
     },
     /// A file was written by a later release.
     #[error("data directory: {file} has format version {found}, this release reads up to {known}")]
     Version {
-        /// Name of that file.
+        /// Name of the file with the newer format.
         file: String,
         /// Format version of the file.
         found: u16,

@@ -72,7 +72,7 @@ pub(super) struct Encoded {
     pub(super) parts: Vec<Bytes>,
     /// Position of each record in the frame.
     pub(super) starts: Vec<u64>,
-    /// Bytes, a multiple of [`ALIGN`].
+    /// Length of the frame in bytes, a multiple of [`ALIGN`].
     pub(super) len: u64,
     pub(super) digest: u32,
 }
@@ -150,7 +150,7 @@ pub(super) struct Header {
     digest: u32,
 }
 
-/// Whether a frame may begin here, of any directory and file.
+/// Whether `bytes` look like the start of a frame, whichever data directory and file wrote it.
 pub(super) fn looks_like_one(mut bytes: &[u8]) -> bool {
     bytes.len() >= HEADER && bytes.get_u32_le() == MAGIC
 }

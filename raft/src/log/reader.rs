@@ -29,7 +29,7 @@ type Work = Box<dyn FnOnce() -> BoxFuture<'static, ()> + Send>;
 /// Purpose of a read, which selects the thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum For {
-    /// Raft itself, so that a replica that catches up or applies does not queue behind consumers of old records.
+    /// Reads by Raft, kept apart so that a replica that catches up or applies does not queue behind consumers of old records.
     Replicas,
     Consumers,
 }

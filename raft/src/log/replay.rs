@@ -44,7 +44,7 @@ pub(super) struct Known {
 }
 
 impl Known {
-    /// Whether `next` stands right behind it.
+    /// Whether `next` directly follows this entry, by index and by position in the same file.
     pub(super) fn is_before(&self, next: &Known) -> bool {
         let (here, there) = (self.head.id.index + 1, self.position + self.head.size());
         self.file == next.file && (here, there) == (next.head.id.index, next.position)

@@ -22,7 +22,7 @@ pub(super) struct Scan {
 #[derive(Debug)]
 pub(super) enum Element {
     Frame(Frame),
-    /// No valid frame here although later ones follow: the directory of this one is damaged.
+    /// A position without a valid frame, although later frames follow: the frame's directory is damaged.
     Gap {
         at: u64,
     },

@@ -175,7 +175,7 @@ pub(super) fn encode_with(owner: Owner, applied: &Applied, payload_crc: u32, par
     (ENTRY + stamp.note.len() + entry.payload.len()) as u64
 }
 
-/// Goes through a segment entry by entry.
+/// A reader that iterates over a segment's entries.
 pub(super) struct Cursor {
     file: Arc<dyn File>,
     owner: Owner,

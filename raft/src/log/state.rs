@@ -106,7 +106,7 @@ pub(super) struct State {
     /// Installed checkpoint that is in no file yet.
     pub(super) installed: Option<Checkpoint>,
     pub(super) start_offset: u64,
-    /// Counts truncations and installs: tells entries of one index apart.
+    /// Count of truncations and installs, which distinguishes entries that had the same index.
     pub(super) epoch: u32,
     /// Counts restarts of the segments, so that work for earlier segments is recognised.
     pub(super) restarts: u32,

@@ -36,7 +36,7 @@ const KEEP_FULL: usize = 1;
 const SLOW: Duration = Duration::from_millis(5);
 /// Interval at which an idle log records how far its groups have applied.
 const NOTE_APPLIED: Duration = Duration::from_secs(1);
-/// Flushes between two looks at the free space.
+/// Number of flushes between two measurements of free space.
 const MEASURE_EACH: u64 = 256;
 
 /// Writer of the write-ahead log.
@@ -55,7 +55,7 @@ pub(super) struct Wal {
     /// Sequence below which no file is needed. The last of them may still be in `common.files` for a moment.
     pub(super) retired: u64,
     pub(super) cache: Cache,
-    /// Bytes written since the recycler was last asked, without its own records.
+    /// Bytes written since the recycler was last asked to free files, excluding the recycler's own records.
     pub(super) fresh: u64,
     /// Groups with entries that are not applied yet, as far as the WAL knows.
     pub(super) applying: BTreeMap<GroupId, Weak<Shared>>,
@@ -316,8 +316,8 @@ impl Wal {
         }
     }
 
-    /// Bytes of a frame that count towards the next round of the recycler. Its own records do not, nor do seals behind
-    /// nothing else: a round would set off the next one, and a long tail that is not applied would be copied for ever.
+    /// Bytes of a frame that count towards the recycler's next round. The recycler's own records, and seals that follow only those, do not
+    /// count: each round would trigger the next, and a long unapplied tail would be copied for ever.
     fn fresh_in(&self, pieces: &[Piece<'_>], len: u64) -> u64 {
         if pieces.is_empty() {
             return if self.fresh > 0 { len } else { 0 };
@@ -393,7 +393,7 @@ fn piece<'a>(body: &'a Body, encoded: Option<&'a Bytes>) -> Option<Piece<'a>> {
     }
 }
 
-/// Takes the operations for one frame, and the one behind them that ends the service, if there is one.
+/// Takes the operations for one frame, and the `Close` or `Fail` that follows them, if any.
 fn take_frame(waiting: &mut VecDeque<Op>) -> (Vec<Op>, Option<Op>) {
     let mut batch = Vec::with_capacity(waiting.len().min(FRAME_RECORDS));
     let mut bytes = 0;

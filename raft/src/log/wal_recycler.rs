@@ -49,7 +49,7 @@ impl WalRecycler {
         Self { common, core, spares_made: 0 }
     }
 
-    /// Serves until all senders are gone.
+    /// Runs jobs until all senders are dropped.
     pub(super) async fn run(mut self, mut jobs: mpsc::UnboundedReceiver<Job>) {
         let _running = Running(self.common.clone());
         while let Some(job) = jobs.recv().await {

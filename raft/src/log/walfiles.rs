@@ -29,7 +29,7 @@ const SEQUENCE_END: u64 = 1 << 62;
 const ZEROS: usize = 1 << 20;
 pub(super) const NEWEST: &str = "wal/newest";
 const MAGIC: u32 = 0x4e57_5748;
-/// Version of the newest file's note.
+/// Format version of the file `wal/newest`.
 pub(super) const VERSION: u16 = 1;
 
 pub(super) fn path(sequence: u64) -> String {

@@ -136,7 +136,7 @@ impl Replica {
         Some(replication.iter().map(|(replica, matching)| (*replica, matching.as_ref().map(own_id))).collect())
     }
 
-    /// Trim, then snapshot, then purge; the log deletes files after the purge.
+    /// Compacts the log: trims it, takes a snapshot, then purges. The log deletes files after the purge.
     pub(crate) async fn compact(&self, start_offset: u64) -> io::Result<()> {
         let Some(upto) = self.shared.log.trim(start_offset) else { return Ok(()) };
         let behind = |matching: &Option<log::LogId>| matching.is_none_or(|id| id.index < upto.index);

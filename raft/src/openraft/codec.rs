@@ -68,11 +68,11 @@ pub(super) enum Request {
         checkpoint: log::Checkpoint,
     },
     Transfer(TransferLeaderRequest<Types>),
-    /// The leader of this term cannot go on: elect.
+    /// A request to start an election, because the leader of this term cannot continue.
     Elect {
         term: u64,
     },
-    /// The sender has just started: if you lead, say so.
+    /// A request from a replica that has just started, asking the leader to announce itself.
     Greet,
 }
 
@@ -83,12 +83,12 @@ pub(super) enum Reply {
     UnknownReplica,
     /// The target replica has failed or stopped.
     Stopped,
-    /// The stream ended before this request: begin another.
+    /// The append stream ended before this request; the sender must start a new one.
     StreamEnded,
     Append(StreamAppendResult<Types>),
     Vote(VoteResponse<Types>),
     Snapshot(Vote),
-    /// Whether the transfer was taken.
+    /// Whether the leadership transfer was accepted.
     Transfer(bool),
 }
 
@@ -488,7 +488,7 @@ mod tests {
         assert!(shared && !proposal.payload.is_empty(), "the payload was copied");
     }
 
-    /// Incrementing them would overflow, and terms are leader epochs of 31 bits for clients.
+    /// Incrementing such indexes or terms would overflow, and clients see terms as leader epochs of 31 bits.
     #[test]
     fn indexes_and_terms_that_no_log_has_are_refused() {
         let append = |change: fn(&mut AppendEntriesRequest<Types>)| {
@@ -507,7 +507,7 @@ mod tests {
         append(|append| append.vote = Vote::new_committed(TERM_MAX + 1, ReplicaId(7))).unwrap_err();
     }
 
-    /// Every kind of request, of reply, of entry, and what is saved: the bytes between nodes and on disks.
+    /// Pins the wire and disk encoding of every kind of request, reply, entry and stored state.
     #[test]
     fn bytes_are_what_they_were() {
         use crate::testing::golden;

@@ -4,7 +4,7 @@
 //! its lease lapses. A follower starts elections when its leader's node is suspected or was started anew, when its
 //! leader has left the group, when nobody is known to lead, or when it is asked to. The k-th live voter tries k steps after
 //! the others, from the moment at which the lease that it gave ends, and again until a leader is known. In a group that was
-//! founded just now one is told to stand first, and the others give it a lease.
+//! founded just now one replica campaigns first; the others wait out a lease.
 //!
 //! **Invariant:** a group with a live quorum is not leaderless for ever: after the back-stop openraft's own timer is on.
 //! **Invariant:** timers of all groups beat together, so that messages of one beat leave together.
@@ -37,7 +37,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 /// A command to the driver.
 pub(super) enum Command {
-    /// The leader of this term cannot go on.
+    /// A request to start an election, because the leader of this term cannot continue.
     Elect {
         /// The leader's term.
         term: u64,
@@ -47,7 +47,7 @@ pub(super) enum Command {
         /// The replica that asks.
         from: ReplicaId,
     },
-    /// This replica leads that term and cannot go on: a transfer failed.
+    /// This replica cannot continue as leader of `term`, because a leadership transfer failed.
     Abandoned {
         /// The term.
         term: u64,
@@ -61,7 +61,7 @@ const TRIES_APART: u32 = 4;
 /// Time for which a stopped leader keeps asking voters to elect. A voter unreachable for longer notices the loss in other ways.
 const ASKED_AT_MOST: Duration = Duration::from_secs(60);
 
-/// Simulation: the detector's thread wakes the drivers of all groups at once, and on a busy node so many run before this one.
+/// Simulation: the number of drivers assumed to run before this one when the failure detector wakes those of all groups at once.
 const DRIVERS_BEFORE: u32 = 50;
 
 type Lives = BTreeMap<NodeId, Life>;
@@ -69,7 +69,7 @@ type Lives = BTreeMap<NodeId, Life>;
 struct Driver {
     replica: Arc<Replica>,
     opened: Instant,
-    /// Leaders of terms up to this one are as good as dead.
+    /// The highest term whose leader is treated as dead, because an election was requested.
     deposed: Option<u64>,
     /// The term that this replica leads but has given up, after a failed transfer.
     abandoned: Option<u64>,
@@ -104,7 +104,7 @@ struct Leaderless {
     term: u64,
     /// Earliest time of the next attempt.
     next: Option<Instant>,
-    /// The term before the last try.
+    /// The term before the last election attempt.
     before: Option<u64>,
     /// Attempts so far. The pause doubles with each, so that the attempts of many groups never crowd out the votes.
     tries: u32,
@@ -459,7 +459,7 @@ impl Driver {
     }
 }
 
-/// How many live voters try before this one: in the order of replica ids, rotated by the group.
+/// Counts the live voters that campaign before this one: in the order of replica ids, rotated by the group.
 fn rank(
     group: GroupId,
     replica: ReplicaId,

@@ -1,5 +1,5 @@
-//! The only place that names openraft. It decides what is committed and who may lead; when to elect, how appends are sent
-//! and what is on disk is decided here.
+//! The adapter to openraft, which no other module names. openraft decides what is committed and who may lead; when to elect, how appends
+//! are sent and what is on disk is decided here.
 //!
 //! ```text
 //!     RaftHost ─▶ Node ─┬─ Replica ─ proposer ─▶ ╔══════════╗ ─▶ Store   ─▶ log::Group

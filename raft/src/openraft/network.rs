@@ -98,7 +98,7 @@ impl Client {
         Route { group: self.shared.group, from: self.shared.replica, to: self.target }
     }
 
-    /// Sends now; the future waits for the answer.
+    /// Sends a request at once; the returned future waits for the answer.
     pub(super) fn send(
         &self,
         lane: Lane,

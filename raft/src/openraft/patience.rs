@@ -19,14 +19,14 @@ const CALM: Duration = Duration::from_secs(10);
 /// The election back-off of one replica.
 #[derive(Default)]
 pub(super) struct Patience {
-    /// The last observed term, and since when it has gone well.
+    /// The last observed term, and the time since which it has had no failure.
     seen: Option<(u64, Instant)>,
     /// Failed terms since the last stable leader.
     lost: u32,
 }
 
 impl Patience {
-    /// Takes in the present term, and that of the last entry known to be committed.
+    /// Updates the back-off from the current term and the term of the last entry known to be committed.
     pub(super) fn look(&mut self, now: Instant, term: u64, committed: Option<u64>) {
         let Some((seen, since)) = self.seen else {
             self.seen = Some((term, now));

@@ -16,9 +16,9 @@ use tokio::{sync::mpsc, time::Instant};
 
 /// A queued proposal.
 pub(crate) struct Proposed {
-    /// The number that the owner gave it.
+    /// The number that the group's owner gave the proposal.
     pub(crate) proposal: u64,
-    /// The only term in which it may be appended.
+    /// The only term in which the proposal may be appended.
     pub(crate) term: u64,
     /// The content of the entry.
     pub(crate) payload: Payload,

@@ -111,7 +111,7 @@ pub(crate) struct Replica {
     /// End of the silence that a leader without a quorum keeps, so that its followers' leases expire.
     pub(super) silent_until: Mutex<Option<Instant>>,
     stop: watch::Sender<bool>,
-    /// Its owner was told that it failed.
+    /// Whether the owner was told that this replica failed.
     failed: AtomicBool,
     pub(super) env: Env,
 }
@@ -221,7 +221,7 @@ impl Replica {
         }
     }
 
-    /// Whether it leads without a quorum, and leaves the group to others for a while.
+    /// Whether this replica leads without a quorum and is silent for a while, so that others can elect a leader.
     pub(super) fn is_silent(&self) -> bool {
         let until = self.silent_until.lock().unwrap_or_else(PoisonError::into_inner);
         until.is_some_and(|until| clock::now() < until)

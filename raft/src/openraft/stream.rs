@@ -59,7 +59,7 @@ pub(super) struct Pipeline<'c, S> {
     turning: Option<AppendEntriesRequest<Types>>,
     /// Pause before the next send: for the bulk rate limit, or while the connection is full.
     paced: Option<Pin<Box<Sleep>>>,
-    /// The next append, for which the connection had no room: other groups fill it.
+    /// The next append, which was refused because other groups have filled the connection.
     refused: Option<AppendEntriesRequest<Types>>,
 }
 

@@ -79,7 +79,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// Tells the owner how a proposal ended, if it did not end in apply.
+/// A responder that tells the owner the outcome of a proposal that did not reach apply.
 pub(crate) struct Outcome {
     shared: Arc<Shared>,
     proposal: u64,

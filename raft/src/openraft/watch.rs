@@ -5,7 +5,7 @@
 //! the value's lock knows the version of what it reads.
 //! **Invariant:** no wake-up is lost. A receiver enters its waker, *then* reads senders and version once more; a sender
 //! raises the version (the last one: takes itself out), *then* reads how many wait. All four are `SeqCst`, so at least
-//! one of the two sees the other. A sender that sees anyone takes the whole list; who enters after that reads a newer
+//! one of the two sees the other. A sender that sees anyone takes the whole list; a receiver that registers later reads a newer
 //! version, since both hold the list's lock.
 //! **Invariant:** wakers are called and dropped outside of all locks: either may run a task, or drop one with its
 //! receivers.
@@ -42,9 +42,9 @@ pub(crate) struct Sender<T>(Arc<Shared<T>>);
 /// The receiving half, which sees the newest value. A clone has seen what the original has.
 pub(crate) struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    /// The version that it saw last.
+    /// The last version that this receiver saw.
     seen: u64,
-    /// Key of its waker in the list, once it has waited.
+    /// Key of this receiver's waker in the list, once it has waited.
     waiter: Option<u64>,
 }
 

@@ -4,7 +4,7 @@
 //! then some sectors, none or all: by the seed). Names survive once their folder was synced; of the name changes since
 //! then a prefix survives. A folder is a name in the folder above: where that is lost, all in it is gone, synced or not.
 //! A failed sync behaves as Linux does: the pages are clean afterwards and never get written.
-//! After [`SimDisk::crash`] nothing of that life completes any more.
+//! After [`SimDisk::crash`] no call of that boot completes any more.
 
 mod names;
 #[cfg(test)]
@@ -80,7 +80,7 @@ pub enum Step {
     Length {
         /// The file.
         inode: u64,
-        /// Its length now.
+        /// The file's new length.
         len: u64,
     },
     /// The first changes of a file since its last sync are on the medium.
@@ -90,7 +90,7 @@ pub enum Step {
         /// Number of changes synced.
         changes: usize,
     },
-    /// A name was given, taken or changed, in memory.
+    /// A file or folder was created, removed or renamed, in memory only.
     Named(NameChange),
     /// Names in a folder are on the medium.
     FolderSynced(String),

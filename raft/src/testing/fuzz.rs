@@ -1,7 +1,7 @@
 //! Bodies of the fuzz targets: every decoder of bytes from outside, as a function of arbitrary bytes.
 //!
 //! A body panics when a property is violated, and only then. Each documents its own properties; all of them must
-//! end, and to allocate no more than [`Target::allocates_max`]. libFuzzer calls them through thin shells (`chaos/fuzz`);
+//! end, and allocate no more than [`Target::allocates_max`]. libFuzzer calls them through thin shells (`chaos/fuzz`);
 //! a plain test replays the inputs that were kept (`chaos/tests/corpora.rs`).
 //!
 //! Checksums would keep a fuzzer out of the code behind them. So, if an input's first byte says so, the body corrects them, as if the
@@ -12,7 +12,7 @@ use crate::{log, transport};
 /// A fuzz target.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// The name of its libFuzzer wrapper and of its corpus.
+    /// The name of the target's libFuzzer wrapper and of its corpus.
     pub name: &'static str,
     /// The body, which accepts any bytes.
     pub run: fn(&[u8]),
@@ -71,7 +71,7 @@ impl<'a> Input<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
-    /// Whether all was taken.
+    /// Whether all input is consumed.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -85,7 +85,7 @@ impl<'a> Input<'a> {
     pub fn u16(&mut self) -> u16 {
         u16::from_le_bytes([self.u8(), self.u8()])
     }
-    /// A number: small ones from one byte, the ends of the range, or eight bytes.
+    /// Reads a number. The first byte is a small value itself, selects a boundary value, or says that eight bytes follow.
     pub fn u64(&mut self) -> u64 {
         match self.u8() {
             0xff => u64::from_le_bytes(std::array::from_fn(|_| self.u8())),
@@ -95,7 +95,7 @@ impl<'a> Input<'a> {
             small => u64::from(small),
         }
     }
-    /// A number below `end`, from one byte; 0 when `end` is.
+    /// Reads a number below `end` from one byte; 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         usize::from(self.u8()) % end.max(1)
     }

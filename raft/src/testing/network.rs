@@ -22,9 +22,9 @@ use std::time::Duration;
 pub struct Timing {
     /// Least time from send to delivery.
     pub delay: Duration,
-    /// Random time on top, per message.
+    /// Random extra delay per message.
     pub jitter: Duration,
-    /// When a connection to a dead or unreachable node is given up (QUIC's idle timeout).
+    /// Time after which a connection to a dead or unreachable node is closed (QUIC's idle timeout).
     pub notice: Duration,
     /// Maximum delay between the two ends noticing that a connection broke.
     pub apart: Duration,

@@ -81,15 +81,15 @@ struct State {
 /// Counts of datagrams by outcome.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Given to a socket.
+    /// Datagrams delivered to a socket.
     pub delivered: u64,
-    /// Dropped by their link's loss rate.
+    /// Datagrams dropped by their link's loss rate.
     pub lost: u64,
-    /// Came twice.
+    /// Datagrams that were duplicated.
     pub twice: u64,
-    /// Were much later than others that were sent after them.
+    /// Datagrams delayed far beyond others that were sent after them.
     pub late: u64,
-    /// Dropped because the link was blocked.
+    /// Datagrams dropped because their link was blocked.
     pub blocked: u64,
 }
 
@@ -139,7 +139,7 @@ impl Wire {
         Arc::new(SimHost { wire: self.clone(), address: host, life })
     }
 
-    /// Ends a host's life: nothing that it sends from now on is delivered, and its sockets are gone.
+    /// Ends a host's current boot: nothing that it sends from now on is delivered, and its sockets are gone.
     pub fn cut(&self, host: IpAddr) {
         self.state().cut(host);
     }
@@ -190,7 +190,7 @@ impl Wire {
         self.state().counts
     }
 
-    /// A digest of times, ends and lengths of all that was sent, and what became of it: equal for equal histories.
+    /// A digest of the time, endpoints, length and outcome of every datagram sent: equal for equal histories.
     pub fn fingerprint(&self) -> u64 {
         self.state().fingerprint
     }

@@ -34,20 +34,20 @@ pub struct Life {
     /// The peer's boot id; `None` before its first heartbeat. A change means that the former process is dead, even when the state is
     /// `Alive` before and after.
     pub boot: Option<BootId>,
-    /// Whether it can be counted on.
+    /// Whether the peer is alive, suspected or not heard yet.
     pub state: State,
     /// Number of suspicions so far, so that an observer also notices one that is already over.
     pub suspicions: u32,
 }
 
-/// Whether a peer can be counted on.
+/// The failure detector's verdict on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// No heartbeat yet, and the timeout has not passed.
     Unknown,
     /// Heartbeats arrive and report healthy arbiters and disk.
     Alive,
-    /// To be treated as dead.
+    /// The peer is to be treated as dead.
     Suspected(Suspicion),
 }
 
@@ -58,7 +58,7 @@ pub enum Suspicion {
     Silent,
     /// The arbiter with this number made no progress.
     Arbiter(u16),
-    /// Its oldest flush takes too long.
+    /// The peer's oldest unfinished flush takes too long.
     Disk,
 }
 
@@ -149,7 +149,7 @@ impl Beat {
 /// An input to the detector's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// The peers are now these.
+    /// The new set of peers to monitor.
     Peers(BTreeSet<NodeId>),
     /// A heartbeat came.
     Heard {
@@ -228,7 +228,7 @@ impl Machine {
         self.peers.iter().map(|(node, seen)| (*node, seen.life)).collect()
     }
 
-    /// Takes one input.
+    /// Handles one input and returns the resulting actions.
     pub fn step(&mut self, now: Instant, input: Input) -> Vec<Output> {
         match input {
             Input::Peers(peers) => self.replace_peers(now, &peers),
@@ -362,7 +362,7 @@ impl Detector {
     }
 }
 
-/// Takes heartbeats off the network's thread.
+/// The service that passes heartbeats from the network's thread to the detector.
 struct Ear {
     heard: mpsc::Sender<(NodeId, Beat)>,
 }

@@ -1,6 +1,6 @@
-//! Messages between nodes. The seam is [`Network`]: ordered messages per (peer, lane, stream), with QUIC
+//! Messages between nodes. The interface is [`Network`]: ordered messages per (peer, lane, stream), with QUIC
 //! (`transport::quic`) and the simulated network (`testing::network`) behind it. Requests and answers, the failure
-//! detector and everything above use the seam only.
+//! detector and everything above use only this interface.
 
 pub mod detector;
 pub mod quic;
@@ -13,7 +13,7 @@ use std::{fmt, sync::Arc};
 /// The connection to a peer that a message takes. Lanes never block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Heartbeats, votes, the detector: small, never behind bulk.
+    /// Small messages that never queue behind bulk data: heartbeats, votes, failure detection.
     Control,
     /// Appends and their answers; broker-to-broker requests.
     Data,
@@ -42,7 +42,7 @@ impl fmt::Display for Lane {
 /// before any later message of that lane arrives. `send` never waits: it takes the message (bounded by bytes per peer and
 /// lane) or refuses it.
 pub trait Network: Send + Sync + 'static {
-    /// Sends; `key` chooses the stream within the lane (groups hash on it).
+    /// Sends a message; `key` chooses the stream within the lane (groups hash on it).
     fn send(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError>;
     /// Sets the peers' addresses. Called at start and when the cluster changes; a peer that is left out is disconnected.
     fn set_peers(&self, peers: Vec<Peer>);
@@ -79,7 +79,7 @@ pub trait Inbox: Send + Sync + 'static {
 /// Why a message was not taken.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// Not in the list of peers.
+    /// The node is not in the list of peers.
     #[error("node {node} is not a peer")]
     UnknownPeer {
         /// The peer.
@@ -96,12 +96,12 @@ pub enum SendError {
     Full {
         /// The peer.
         node: NodeId,
-        /// Bytes that wait.
+        /// Bytes queued for this peer and lane.
         waiting: usize,
         /// The limit.
         limit: usize,
     },
-    /// No message of this lane may be so large: it never leaves.
+    /// The message exceeds the lane's size limit and can never be sent.
     #[error("a message of {bytes} bytes for node {node}, limit {limit}")]
     TooLarge {
         /// The peer.

@@ -1,4 +1,4 @@
-//! Requests and answers over the [`Network`] seam.
+//! Requests and answers over the [`Network`] interface.
 //!
 //! Owns the calls that wait for an answer and the registered services.
 //!
@@ -103,7 +103,7 @@ pub enum CallError {
     },
 }
 
-/// Counts since start.
+/// RPC counters since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Frames that could not be read.
@@ -114,7 +114,7 @@ pub struct Stats {
     pub unserved: u64,
     /// Answers that the network did not take.
     pub answers_lost: u64,
-    /// Calls that wait now.
+    /// Calls that are waiting for an answer.
     pub pending: u64,
 }
 
@@ -161,7 +161,7 @@ impl Rpc {
         Arc::new(Rpc { shared })
     }
 
-    /// The network below.
+    /// The underlying network.
     pub fn network(&self) -> &Arc<dyn Network> {
         &self.shared.network
     }
@@ -239,7 +239,7 @@ impl Rpc {
         Lane::ALL.into_iter().for_each(|lane| self.shared.fail(node, lane));
     }
 
-    /// Lets go of services and observers and ends all calls.
+    /// Drops all services and observers, and ends all calls.
     pub fn close(&self) {
         self.shared.services.store(Arc::default());
         self.shared.observers.store(Arc::default());
@@ -247,7 +247,7 @@ impl Rpc {
         all.into_iter().for_each(|(node, lane)| self.shared.fail(node, lane));
     }
 
-    /// Counts since start.
+    /// Returns the RPC counters since the node started.
     pub fn stats(&self) -> Stats {
         let shared = &self.shared;
         let pending: usize = shared.pending().values().map(BTreeMap::len).sum();
@@ -401,7 +401,7 @@ pub struct ReplySender {
 }
 
 impl ReplySender {
-    /// An answer that nobody waits for.
+    /// Creates a reply slot that discards its answer.
     pub fn nowhere() -> Self {
         ReplySender { route: None, boot: None }
     }

@@ -7,9 +7,9 @@ use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, sync::Arc};
 
-/// Version of the layout; changes with it.
+/// Version of the checkpoint format; changes with its layout.
 pub const CHECKPOINT_VERSION: u8 = 1;
-/// Version of a checkpoint with a feature level: the first release refuses it, where it would overlook the field.
+/// Version of a checkpoint with a feature level, so that the first release refuses it instead of ignoring the field.
 const VERSION_WITH_LEVEL: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
@@ -22,7 +22,7 @@ struct Stored<'a> {
     next_replica: u64,
     #[serde(rename = "p")]
     next_producer_block: u64,
-    /// Absent at level 0, so that all releases write the same bytes during an upgrade.
+    /// The cluster's feature level. Absent at level 0, so that all releases write the same bytes during an upgrade.
     #[serde(rename = "f", default, skip_serializing_if = "Option::is_none")]
     feature_level: Option<u32>,
 }

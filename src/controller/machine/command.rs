@@ -34,7 +34,7 @@ pub struct Seed {
     /// The node's id, which is also the id of its first replica of the controller group.
     #[serde(rename = "n")]
     pub node: NodeId,
-    /// The id of its data directory, if the seed has reported it.
+    /// The id of the seed's data directory, if the seed has reported it.
     #[serde(rename = "d", default)]
     pub directory: Option<DirectoryId>,
     /// The node's addresses.
@@ -64,13 +64,13 @@ pub struct Bootstrap {
     pub coordinators: u64,
 }
 
-/// A node has started. A changed directory means that all its replicas are lost.
+/// Registration of a node that has started. A changed data directory means that all its replicas are lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterNode {
     /// The node's id.
     #[serde(rename = "n")]
     pub node: NodeId,
-    /// The id of its data directory.
+    /// The id of the node's data directory.
     #[serde(rename = "d")]
     pub directory: DirectoryId,
     /// The node's addresses.
@@ -81,16 +81,16 @@ pub struct RegisterNode {
 /// Makes a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateTopic {
-    /// Its name.
+    /// The topic's name.
     #[serde(rename = "n")]
     pub name: TopicName,
     /// The topic's id, chosen at random by the client or its node. A repeat with the same id is a harmless retry.
     #[serde(rename = "i")]
     pub id: TopicId,
-    /// Partitions; the default when 0.
+    /// The number of partitions; 0 selects the default.
     #[serde(rename = "p", default)]
     pub partitions: u32,
-    /// Copies; the default when 0.
+    /// The number of replicas of each partition; 0 selects the default.
     #[serde(rename = "r", default)]
     pub replication_factor: u32,
     /// Settings by name.
@@ -101,10 +101,10 @@ pub struct CreateTopic {
     pub avoid: BTreeSet<NodeId>,
 }
 
-/// Changes a topic: all of it or nothing.
+/// An atomic change to a topic's settings and number of partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlterTopic {
-    /// Its name.
+    /// The topic's name.
     #[serde(rename = "n")]
     pub name: TopicName,
     /// Settings by name; `None` goes back to the default.
@@ -121,7 +121,7 @@ pub struct AlterTopic {
 /// Removes a topic with all its records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteTopic {
-    /// Its name.
+    /// The topic's name.
     #[serde(rename = "n")]
     pub name: TopicName,
     /// The expected id, which protects a topic that was recreated under the same name since.
@@ -140,7 +140,7 @@ pub struct ReplicaFaulty {
     pub replica: ReplicaId,
 }
 
-/// A group's leader sees that a learner has the log.
+/// A report from a group's leader that a learner has caught up with the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaCaughtUp {
     /// The Raft group.
@@ -157,12 +157,12 @@ pub struct Swapped {
     /// The Raft group.
     #[serde(rename = "g")]
     pub group: GroupId,
-    /// All its voters.
+    /// All voters of the group.
     #[serde(rename = "v", default)]
     pub voters: BTreeSet<ReplicaId>,
 }
 
-/// A node wants producer ids to give out.
+/// A node's request for a block of producer ids to give out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeProducerBlock {
     /// The node's id.

@@ -18,7 +18,7 @@ pub struct Addresses {
     /// The address for control traffic from other nodes.
     #[serde(rename = "c", default)]
     pub control: String,
-    /// Health, metrics, admin.
+    /// The HTTP address for health, metrics and administration.
     #[serde(rename = "h", default)]
     pub http: String,
 }
@@ -26,7 +26,7 @@ pub struct Addresses {
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// The id of its data directory; absent for a seed that has not registered yet.
+    /// The id of the node's data directory; absent for a seed that has not registered yet.
     #[serde(rename = "d", default)]
     pub directory: Option<DirectoryId>,
     /// The node's addresses.
@@ -48,13 +48,13 @@ pub enum ReplicaState {
     /// The replica votes.
     #[serde(rename = "v")]
     Voter,
-    /// Copies the log in order to replace a dying replica.
+    /// The replica is copying the log in order to replace a dying one.
     #[serde(rename = "l")]
     Learner,
     /// The replica has the log, and may be made a voter.
     #[serde(rename = "r")]
     Ready,
-    /// Its data is gone or damaged: to be taken out of the voters.
+    /// The replica's data is lost or damaged, and it is to be removed from the voters.
     #[serde(rename = "d")]
     Dying,
     /// A permanent learner.
@@ -65,16 +65,16 @@ pub enum ReplicaState {
 /// A replica of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// Its id.
+    /// The replica's id.
     #[serde(rename = "i")]
     pub id: ReplicaId,
-    /// The node that hosts it.
+    /// The node that hosts the replica.
     #[serde(rename = "n")]
     pub node: NodeId,
-    /// Its life-cycle state.
+    /// The replica's life-cycle state.
     #[serde(rename = "s")]
     pub state: ReplicaState,
-    /// The data directory holding a dying replica whose node restarted with another one. The replica is intact if it comes back.
+    /// The data directory that holds a dying replica whose node restarted with another. If this directory returns, the replica is intact.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub left_in: Option<DirectoryId>,
 }
@@ -108,7 +108,7 @@ pub struct Placement {
     /// The replicas that initialise the group, all with this membership. Never changes.
     #[serde(rename = "f", default)]
     pub founders: BTreeMap<ReplicaId, NodeId>,
-    /// Its replicas, the preferred leader's first. A successor stands right behind the one it replaces.
+    /// The group's replicas, the preferred leader first. A successor directly follows the replica that it replaces.
     #[serde(rename = "r", default)]
     pub replicas: Vec<Replica>,
 }
@@ -182,16 +182,16 @@ impl Placement {
 /// A topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topic {
-    /// Its identity.
+    /// The topic's id.
     #[serde(rename = "i")]
     pub id: TopicId,
-    /// Copies of each partition.
+    /// The number of replicas of each partition.
     #[serde(rename = "r", default)]
     pub replication_factor: u32,
     /// The settings that differ from the defaults.
     #[serde(rename = "s", default)]
     pub settings: Settings,
-    /// The Raft groups of its partitions, in order from 0.
+    /// The Raft groups of the topic's partitions, in order from partition 0.
     #[serde(rename = "p", default)]
     pub partitions: Vec<GroupId>,
 }
@@ -199,7 +199,7 @@ pub struct Topic {
 /// The cluster's metadata. Nodes publish clones; nothing in it changes without a new `version`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
-    /// Rises with each change; 0 before the bootstrap.
+    /// The metadata version, which rises with each change; 0 before the bootstrap.
     #[serde(rename = "v", default)]
     pub version: u64,
     /// The cluster's id, generated at bootstrap.
@@ -217,7 +217,7 @@ pub struct Metadata {
     /// All Raft groups: controller, coordinators, partitions.
     #[serde(rename = "g", default)]
     pub groups: BTreeMap<GroupId, Placement>,
-    /// Derived from `topics`.
+    /// Topic names by id, derived from `topics`.
     #[serde(skip)]
     pub(super) names: BTreeMap<TopicId, TopicName>,
 }

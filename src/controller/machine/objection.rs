@@ -7,7 +7,8 @@ use highwater_raft::machine::Command as Raw;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl ControllerMachine {
-    /// The command that a leader proposes in front of one that needs a feature level, and has no [`objection`](Self::objection).
+    /// Returns the command that raises the feature level for `raw`, if `raw` needs one. A leader that has no [`objection`](Self::objection)
+    /// proposes it ahead of `raw`.
     pub fn raise_for(raw: &Raw) -> Option<Raw> {
         let (_, level) = needs(&Command::decode(raw)?.ok()?)?;
         Some(Command::RaiseLevel(RaiseLevel { level }).encode())

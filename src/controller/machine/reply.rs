@@ -14,10 +14,10 @@ use thiserror::Error;
 pub enum Reply {
     /// The cluster exists.
     Bootstrapped {
-        /// Its id.
+        /// The cluster's id.
         cluster_id: u64,
     },
-    /// The node is known.
+    /// The node is registered.
     Registered {
         /// The cluster's id.
         cluster_id: u64,
@@ -26,18 +26,18 @@ pub enum Reply {
         /// The number of replicas that the node lost because its data directory changed.
         lost: u32,
     },
-    /// The topic is there.
+    /// The topic was created.
     TopicCreated {
-        /// Its id.
+        /// The topic's id.
         id: TopicId,
-        /// Its partitions.
+        /// The topic's number of partitions.
         partitions: u32,
-        /// Copies of each.
+        /// The number of replicas of each partition.
         replication_factor: u32,
     },
     /// The topic was altered as requested.
     TopicAltered,
-    /// The topic is gone.
+    /// The topic was deleted.
     TopicDeleted {
         /// The deleted topic's id.
         id: TopicId,
@@ -64,7 +64,7 @@ pub enum Refusal {
     /// A cluster is bootstrapped once.
     #[error("the cluster is bootstrapped with id {cluster_id:016x}")]
     Bootstrapped {
-        /// Its id.
+        /// The existing cluster's id.
         cluster_id: u64,
     },
     /// The bootstrap's parameters are invalid.
@@ -85,13 +85,13 @@ pub enum Refusal {
         /// The node's id.
         node: NodeId,
     },
-    /// The name is taken.
+    /// A topic with this name already exists.
     #[error("topic {name} exists")]
     TopicExists {
         /// The topic's name.
         name: TopicName,
     },
-    /// The id is taken.
+    /// A topic with this id already exists.
     #[error("a topic with id {id} exists")]
     TopicIdExists {
         /// The topic's id.
@@ -109,10 +109,10 @@ pub enum Refusal {
         /// The topic's name.
         name: TopicName,
     },
-    /// A partition cannot have two copies on a node.
+    /// The replication factor exceeds the number of nodes: a node holds at most one replica of a partition.
     #[error("replication factor {replication_factor} needs as many nodes, there are {nodes}")]
     TooFewNodes {
-        /// Copies asked for.
+        /// The requested replication factor.
         replication_factor: u32,
         /// The number of nodes in the cluster.
         nodes: usize,
@@ -120,16 +120,16 @@ pub enum Refusal {
     /// The replication factor is above the limit.
     #[error("replication factor {replication_factor} is above the limit of {}", limits::REPLICATION_FACTOR_MAX)]
     TooManyCopies {
-        /// Copies asked for.
+        /// The requested replication factor.
         replication_factor: u32,
     },
     /// More partitions than a topic may have.
     #[error("{partitions} partitions are above the limit of {} per topic", limits::PARTITIONS_PER_TOPIC_MAX)]
     TooManyPartitions {
-        /// How many it would have.
+        /// The number of partitions that the topic would have.
         partitions: u32,
     },
-    /// Partitions are never taken away.
+    /// The number of a topic's partitions cannot be reduced.
     #[error("topic {name} has {partitions} partitions and cannot have {wanted}")]
     FewerPartitions {
         /// The topic's name.
@@ -142,21 +142,21 @@ pub enum Refusal {
     /// A node would host more replicas than it can hold in memory.
     #[error("node {node} would host more than {} replicas", limits::REPLICAS_PER_NODE_MAX)]
     NodesFull {
-        /// The first such node.
+        /// The first node that would host too many replicas.
         node: NodeId,
     },
     /// A node lacks the memory for its share of a topic.
     #[error("node {node} has memory for {room} replicas and would host more")]
     NoMemory {
-        /// The first such node.
+        /// The first node that lacks the memory.
         node: NodeId,
-        /// Replicas that it has memory for.
+        /// The number of replicas that the node has memory for.
         room: u32,
     },
     /// A node's release does not know a setting, or the node has not reported its release yet.
     #[error("node {node} has not said that it knows the setting {setting}")]
     OlderNode {
-        /// The first such node.
+        /// The first node that is not known to support the setting.
         node: NodeId,
         /// The setting's name.
         setting: &'static str,
@@ -192,15 +192,15 @@ pub enum Refusal {
     /// The bytes of a command do not decode.
     #[error("command {kind} does not decode: {why}")]
     Malformed {
-        /// Its kind.
+        /// The command's kind.
         kind: u8,
         /// A description of the problem.
         why: String,
     },
-    /// A kind that this version does not have.
+    /// A command kind that this version does not know.
     #[error("command {kind} is not known to this version")]
     UnknownCommand {
-        /// Its kind.
+        /// The command's kind.
         kind: u8,
     },
 }

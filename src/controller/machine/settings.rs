@@ -14,7 +14,7 @@ use thiserror::Error;
 pub const RETENTION_MS: &str = "retention.ms";
 /// How many bytes of a partition are kept, or `unlimited` (also `-1`).
 pub const RETENTION_BYTES: &str = "retention.bytes";
-/// Bytes of a batch at most.
+/// The maximum size of a batch, in bytes.
 pub const MAX_BATCH_BYTES: &str = "max.batch.bytes";
 /// The codec for producers that choose none themselves: `none`, `lz4` or `zstd`. The broker recompresses nothing.
 pub const COMPRESSION: &str = "compression";
@@ -26,9 +26,9 @@ const LOG_APPEND_TIME: &str = "LogAppendTime";
 /// Prefix of settings that only the Kafka gateway reads. It checks their names and values.
 const KAFKA_PREFIX: &str = "kafka.";
 const KAFKA: &str = "kafka.NAME";
-/// Number of such settings per topic.
+/// Maximum number of `kafka.` settings per topic.
 const KAFKA_SETTINGS_MAX: usize = 32;
-/// Bytes of the name and value of each.
+/// Maximum bytes of the name and value of a `kafka.` setting.
 const KAFKA_SETTING_BYTES_MAX: usize = 256;
 /// The hold on records past their retention: `groups` keeps those that a queue has not settled, `none` keeps none.
 const RETENTION_HOLD: &str = "retention.hold";
@@ -65,7 +65,7 @@ pub(super) fn later(name: &str) -> Option<(&'static str, u32)> {
     LATER.iter().find(|(later, _)| *later == name).copied()
 }
 
-/// Why a setting was not taken.
+/// The reason why a setting was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SettingError {
     /// No setting has this name.
@@ -108,12 +108,12 @@ impl Settings {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// How long records are kept, milliseconds; `None` is for ever. `default` is the node's.
+    /// How long records are kept, milliseconds; `None` is for ever. `default` is the node's setting.
     pub fn retention_ms(&self, default: Option<u64>) -> Option<u64> {
         self.limit(RETENTION_MS, default)
     }
 
-    /// How many bytes of a partition are kept; `None` is all. `default` is the node's.
+    /// How many bytes of a partition are kept; `None` is unlimited. `default` is the node's setting.
     pub fn retention_bytes(&self, default: Option<u64>) -> Option<u64> {
         self.limit(RETENTION_BYTES, default)
     }
@@ -128,12 +128,12 @@ impl Settings {
         self.limit(RETENTION_HOLD_BYTES, None)
     }
 
-    /// Bytes of a batch at most.
+    /// The maximum size of a batch, in bytes.
     pub fn batch_bytes_max(&self) -> u32 {
         self.0.get(MAX_BATCH_BYTES).and_then(|value| value.parse().ok()).unwrap_or(limits::BATCH_BYTES_MAX)
     }
 
-    /// How far a record's timestamp may be ahead of the broker's clock, milliseconds; `None` is as far as it likes.
+    /// How far a record's timestamp may be ahead of the broker's clock, milliseconds; `None` is unlimited.
     pub fn timestamp_after_max_ms(&self) -> Option<u64> {
         self.limit(TIMESTAMP_AFTER_MAX_MS, Some(limits::TIMESTAMP_AFTER_MS_DEFAULT))
     }
@@ -162,7 +162,7 @@ impl Settings {
         of_queues.take_while(|(name, _)| name.starts_with(QUEUE_SETTING)).filter_map(queue)
     }
 
-    /// Gives queues that are new an id that none had before; `version` is that of the metadata with them. Others keep theirs.
+    /// Assigns each new queue an unused id, derived from the metadata `version` that adds it. Existing queues keep their ids.
     pub(super) fn identify_queues(&mut self, before: &Self, version: u64) {
         for (n, (group, mut queue)) in (0..).zip(self.queues().collect::<Vec<_>>()) {
             let fresh = version.wrapping_mul(limits::QUEUES_PER_TOPIC_MAX as u64).wrapping_add(n);

@@ -1,4 +1,4 @@
-//! Topics: made, altered, deleted.
+//! Creation, alteration and deletion of topics.
 
 use super::{
     AlterTopic, ControllerMachine, CreateTopic, DeleteTopic, Placement, Purpose, Refusal, Reply, Settings, Topic,

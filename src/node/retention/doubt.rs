@@ -8,7 +8,7 @@ use crate::{
 };
 use tokio::time::Instant;
 
-/// Why a clock is not believed.
+/// The reason why the wall clock is not trusted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Doubt {
     #[error(
@@ -23,7 +23,7 @@ pub(super) enum Doubt {
     Jumped { by_ms: i64 },
 }
 
-/// Compares the clock with those of others, and with itself.
+/// A monitor that compares the wall clock with other nodes' clocks and with its own earlier readings.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     last: Option<(Instant, u64)>,
@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(Watch::default().believed(Instant::now(), 5, &silent), None);
     }
 
-    /// Looks each minute; the clock jumps before the third one.
+    /// The clock is checked each minute, and jumps before the third check.
     #[test]
     fn a_clock_that_jumps_is_not_believed_until_others_confirm_it_or_an_hour_has_passed() {
         for (ahead, jump, doubted) in

@@ -11,7 +11,7 @@ use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Version of the layout of a partition without queues: that of the first release, which reads it.
+/// Checkpoint version of a partition without queues: the first release's layout, so that release can read it.
 pub const CHECKPOINT_VERSION: u8 = 1;
 /// Version of the layout with queues, which the first release refuses.
 pub const CHECKPOINT_VERSION_QUEUES: u8 = 2;
@@ -40,7 +40,7 @@ struct StoredProducer {
     epoch: u16,
     #[serde(rename = "t", default)]
     stamp_ms: u64,
-    /// (sequence, records, base offset), oldest first.
+    /// The producer's last batches as (sequence, records, base offset), oldest first.
     #[serde(rename = "b", default)]
     batches: Vec<(u32, u32, u64)>,
 }

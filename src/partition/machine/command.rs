@@ -78,7 +78,7 @@ pub struct Attach {
     /// The time a worker may hold a record without renewing, in milliseconds.
     #[serde(rename = "l", default)]
     pub lease_ms: u64,
-    /// The version of the metadata that asks for it. The command is ignored after one of a later version.
+    /// The metadata version that this command comes from. The command is ignored after one of a later version.
     #[serde(rename = "v", default, skip_serializing_if = "is_zero")]
     pub version: u64,
 }
@@ -109,7 +109,7 @@ pub struct Detach {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
-    /// The version of the metadata that asks for it. The command is ignored after one of a later version.
+    /// The metadata version that this command comes from. The command is ignored after one of a later version.
     #[serde(rename = "v", default, skip_serializing_if = "is_zero")]
     pub version: u64,
 }
@@ -156,10 +156,10 @@ pub struct Step {
 /// A state change of records in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// A worker completed them.
+    /// A worker completed the records.
     #[serde(rename = "a")]
     Accept,
-    /// An attempt failed: they are redelivered later, unless it was the last attempt.
+    /// An attempt failed: the records are redelivered later, unless it was the last attempt.
     #[serde(rename = "r")]
     Release {
         /// The earliest redelivery, in milliseconds since 1970, chosen by the leader.
@@ -176,7 +176,7 @@ pub enum Change {
         #[serde(rename = "r", default)]
         reason: Box<str>,
     },
-    /// A worker has them.
+    /// The records are leased to a worker.
     #[serde(rename = "l")]
     Lease {
         /// The lease's id.
@@ -192,7 +192,7 @@ pub enum Change {
     /// The records are in the dead-letter topic.
     #[serde(rename = "d")]
     Buried,
-    /// An operator removes them from the queue.
+    /// An operator removes the records from the queue.
     #[serde(rename = "p")]
     Purge,
     /// Like `Purge`, but only for records that are not given up yet.

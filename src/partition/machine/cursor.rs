@@ -7,7 +7,7 @@
 //! ```
 //! **Invariants**
 //! - Everything below `start` is settled, and what begins at `start` is not.
-//! - Runs are in order, apart from each other, and as few as say it: equal states are equal bytes.
+//! - Runs are ordered, disjoint, and merged wherever possible: equal states are equal bytes.
 //! - A record leaves a queue in exactly one of four ways, each counted: accepted, dead-lettered, expired, purged.
 //!
 //! In mode `any` only the partition's leader knows the leases (`partition/queue/`); the cursor records just their outcomes.
@@ -55,10 +55,10 @@ impl Failures {
 /// The state of a delivered record. A record without a state was never delivered, or was returned unprocessed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// Accepted, dead-lettered, expired or purged.
+    /// The record was accepted, dead-lettered, expired or purged.
     #[serde(rename = "s")]
     Settled,
-    /// Failed, and waiting for redelivery.
+    /// The record failed and waits for redelivery.
     #[serde(rename = "w")]
     Waiting {
         /// The failed attempts.
@@ -68,7 +68,7 @@ pub enum State {
         #[serde(rename = "n", default)]
         not_before_ms: u64,
     },
-    /// With a worker, in the modes that keep an order.
+    /// The record is leased to a worker; used only in the ordered modes.
     #[serde(rename = "l")]
     Leased {
         /// The earlier failed attempts.
@@ -81,7 +81,7 @@ pub enum State {
         #[serde(rename = "u", default)]
         until_ms: u64,
     },
-    /// Given up: to be copied to the dead-letter topic.
+    /// The record was given up, and is to be copied to the dead-letter topic.
     #[serde(rename = "d")]
     Dying {
         /// The failed attempts.
@@ -132,7 +132,7 @@ pub struct Burial {
     /// The dead-letter topic.
     #[serde(rename = "t")]
     pub topic: TopicId,
-    /// Its partition.
+    /// The partition of the dead-letter topic.
     #[serde(rename = "p", default)]
     pub partition: u32,
     /// The ordinal, among all dead records, of the record with sequence 0.
@@ -143,24 +143,24 @@ pub struct Burial {
 /// A record that is to be copied to the dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dying {
-    /// Its offset.
+    /// The record's offset.
     pub offset: u64,
-    /// Its ordinal among all dead records.
+    /// The record's ordinal among all dead records.
     pub n: u64,
-    /// Its failed attempts.
+    /// The record's failed attempts.
     pub failures: Failures,
 }
 
 /// The new state of records, for updating the leader's lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Became {
-    /// Settled.
+    /// The records are settled.
     Settled,
-    /// Due for redelivery from this time on, in milliseconds since 1970.
+    /// The records are due for redelivery from this time on, in milliseconds since 1970.
     Waiting(u64),
-    /// With a worker.
+    /// The records are leased to a worker.
     Leased,
-    /// Given up.
+    /// The records were given up, and are to be dead-lettered.
     Dying,
 }
 
@@ -219,7 +219,7 @@ impl Cursor {
         (self.backoff_ms, self.lease_ms) = (attach.backoff_ms, attach.lease_ms);
     }
 
-    /// Whether it has these limits.
+    /// Whether the cursor already has the mode and limits of `attach`.
     pub fn is_as(&self, attach: &Attach) -> bool {
         (self.mode, self.attempts_max, self.backoff_ms, self.lease_ms)
             == (attach.mode, attach.attempts_max.max(1), attach.backoff_ms, attach.lease_ms)
@@ -275,7 +275,7 @@ impl Cursor {
         self.dying
     }
 
-    /// The state of a record; `None` for one that was not given yet.
+    /// The state of a record; `None` for one that was not delivered yet.
     pub fn state(&self, offset: u64) -> Option<&State> {
         if offset < self.start {
             return Some(&State::Settled);
@@ -297,7 +297,7 @@ impl Cursor {
         }
     }
 
-    /// The first records at or above `offset` and below `end` that were not given yet: `first .. end`.
+    /// Returns the first range of undelivered records at or above `offset` and below `end`, half-open.
     pub fn fresh(&self, offset: u64, end: u64) -> Option<(u64, u64)> {
         let mut first = offset.max(self.start);
         let until = loop {
@@ -314,7 +314,7 @@ impl Cursor {
         self.runs.iter()
     }
 
-    /// Whether so many runs are open that records from `offset` on, which would add to them, have to wait.
+    /// Whether the unsettled runs are at their limit, so that records from `offset` on, which would add runs, have to wait.
     pub fn is_full_at(&self, offset: u64) -> bool {
         self.runs.open.len() >= limits::QUEUE_RUNS_MAX
             && self.runs.open.last_key_value().is_some_and(|(_, run)| run.end <= offset)
@@ -326,7 +326,7 @@ impl Cursor {
         first >= end || self.runs.settled.at_or_after(first).is_some_and(|range| range.0 <= first && end <= range.1)
     }
 
-    /// Bytes of its runs on the heap, with trees counted as half filled.
+    /// Heap bytes of the cursor's runs, with trees counted as half filled.
     #[cfg(test)]
     pub(crate) fn heap_bytes(&self) -> usize {
         self.runs.settled.heap_bytes() + 2 * self.runs.open.len() * size_of::<(u64, Run)>()

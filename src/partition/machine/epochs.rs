@@ -5,7 +5,7 @@
 pub(super) struct Epochs(Vec<(u64, u64)>);
 
 impl Epochs {
-    /// `None` when the list is not ascending.
+    /// Builds the epoch history from a list; `None` if the list is not ascending.
     pub(super) fn from_list(list: Vec<(u64, u64)>) -> Option<Self> {
         let ascending = list.windows(2).all(|pair| pair[0].0 < pair[1].0 && pair[0].1 < pair[1].1);
         ascending.then_some(Self(list))
@@ -34,7 +34,7 @@ impl Epochs {
         }
     }
 
-    /// The newest epoch at or below `epoch`, and the offset at which it ended. Below all: the first offset there is.
+    /// Returns the newest epoch at or below `epoch` and its end offset. If all are newer: `epoch` and the oldest one's first offset.
     pub(super) fn end_of(&self, epoch: u64, next_offset: u64) -> Option<(u64, u64)> {
         let later = self.0.partition_point(|entry| entry.0 <= epoch);
         let end = self.0.get(later).map_or(next_offset, |entry| entry.1);

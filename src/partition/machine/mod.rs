@@ -1,7 +1,7 @@
 //! The rules of one partition, as a function of its log: offsets, sequences, leader epochs, log start.
 //!
 //! ```text
-//!   log_start                      next_offset (= the high watermark of who applied so far)
+//!   log_start                      next_offset (= the high watermark as applied so far)
 //!      ├──────────── served ───────────┤
 //!      └ epoch 3 ─┴──── epoch 4 ───────┘   (epoch, first offset): epochs that wrote
 //! ```
@@ -92,7 +92,7 @@ impl PartitionMachine {
         self.next_offset
     }
 
-    /// The first offset that is still there.
+    /// The log start: the first offset that is retained.
     pub fn log_start(&self) -> u64 {
         self.log_start
     }
@@ -102,12 +102,12 @@ impl PartitionMachine {
         self.epochs.list()
     }
 
-    /// The newest epoch at or below `epoch` and the offset at which it ended. `None` while nothing is there.
+    /// The newest epoch at or below `epoch` and the offset at which it ended. `None` while the log is empty.
     pub fn end_of_epoch(&self, epoch: u64) -> Option<(u64, u64)> {
         self.epochs.end_of(epoch, self.next_offset)
     }
 
-    /// The epoch whose leader wrote `offset`. `None` outside of what is there.
+    /// The epoch whose leader wrote `offset`. `None` for an offset outside the log.
     pub fn epoch_of(&self, offset: u64) -> Option<u64> {
         if offset < self.log_start || offset >= self.next_offset {
             return None;
@@ -256,8 +256,8 @@ fn effect(queue: u64, (first, end, became): (u64, u64, Became)) -> Effect {
     Effect { queue, first, end, became }
 }
 
-/// The batch of a command. Admission checked it on the leader; apply checks shape again, since it is total, but not the
-/// checksum, which log and network have covered with theirs.
+/// Parses a command's batch, which the leader checked at admission. Apply must accept any bytes, so it checks the structure again, but not
+/// the checksum: the log and the network have their own.
 fn checked(body: &Bytes) -> Result<Batch, BatchError> {
     let batch = Batch::trusted(body.clone())?;
     let header = batch.header();

@@ -46,9 +46,9 @@ pub(super) struct Appended {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProducerState {
     pub(super) epoch: u16,
-    /// Stamp of its last append, milliseconds.
+    /// Timestamp of the producer's last append, in milliseconds.
     pub(super) stamp_ms: u64,
-    /// Its last batches, oldest first; never empty.
+    /// The producer's last batches, oldest first; never empty.
     pub(super) batches: VecDeque<Appended>,
 }
 
@@ -73,7 +73,7 @@ fn after(sequence: u32, records: u32) -> u32 {
 pub(super) enum Standing {
     /// The batch is the expected next one.
     Next,
-    /// Appended before, at this offset.
+    /// The batch was appended before, at this offset.
     Duplicate(u64),
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Producers {
 }
 
 impl Producers {
-    /// `None` when a producer has no batch, or two have the same last offset.
+    /// Builds the table from producers' states; `None` if a producer has no batch, or the last batches of two have the same base offset.
     pub(super) fn from_map(known: BTreeMap<ProducerId, ProducerState>) -> Option<Self> {
         let mut recent = BTreeMap::new();
         for (id, state) in &known {
@@ -110,7 +110,7 @@ impl Producers {
         self.known.iter().map(last).collect()
     }
 
-    /// Refuses what a newer epoch has fenced: the only verdict that entries in flight cannot change.
+    /// Refuses a producer that a newer epoch has fenced: the only verdict that entries in flight cannot change.
     pub(super) fn fence(&self, producer: Producer) -> Result<(), Refusal> {
         match self.known.get(&producer.id) {
             Some(state) if producer.epoch < state.epoch => {

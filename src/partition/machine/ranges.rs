@@ -5,13 +5,13 @@
 
 use std::{collections::BTreeMap, fmt};
 
-/// Most ranges of a leaf: a look-up decodes one leaf.
+/// Maximum number of ranges in a leaf: a look-up decodes one leaf.
 const LEAF_MAX: usize = 48;
 
 /// Offsets `first .. end`.
 type Range = (u64, u64);
 
-/// See the top of this file.
+/// A compact set of offsets, stored as disjoint ranges.
 #[derive(Clone, Default)]
 pub(super) struct Ranges {
     /// Leaves by their first offset: distances from each bound to the next, as LEB128.

@@ -10,20 +10,20 @@ use thiserror::Error;
 /// Outcome of a command. Replicas that do not lead use it too: to know which batches of an entry are served, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The batch is in the log: now, or since before.
+    /// The batch is in the log, newly appended or as a duplicate of an earlier append.
     Produced {
-        /// Offset of its first record; that of the first time for a duplicate.
+        /// Offset of the batch's first record; for a duplicate, that of the original append.
         base_offset: u64,
-        /// Its records: offsets `base_offset .. base_offset + records` are theirs.
+        /// The number of records in the batch, which have the offsets `base_offset .. base_offset + records`.
         records: u32,
-        /// Highest timestamp of its records, milliseconds since 1970.
+        /// The batch's highest record timestamp, in milliseconds since 1970.
         max_timestamp: i64,
         /// Whether the batch was in the log already; this copy is then not served.
         duplicate: bool,
     },
-    /// The log start, moved or not.
+    /// A trim was applied, whether or not it moved the log start.
     Trimmed {
-        /// The first offset that is still there.
+        /// The log start: the first offset that is retained.
         log_start: u64,
     },
     /// Producers that were forgotten.
@@ -97,7 +97,7 @@ pub enum Refusal {
     /// A queue that the partition was not told of, or that is gone.
     #[error("the partition has no queue {queue} (any more)")]
     UnknownQueue {
-        /// Its id.
+        /// The queue's id.
         queue: u64,
     },
     /// More queues than a partition keeps.
@@ -109,15 +109,15 @@ pub enum Refusal {
     /// The bytes of a command do not decode.
     #[error("command {kind} does not decode: {why}")]
     Malformed {
-        /// Its kind.
+        /// The command's kind.
         kind: u8,
         /// A description of the problem.
         why: String,
     },
-    /// A kind that this version does not have.
+    /// A command kind that this version does not know.
     #[error("command {kind} is not known to this version")]
     UnknownCommand {
-        /// Its kind.
+        /// The command's kind.
         kind: u8,
     },
 }

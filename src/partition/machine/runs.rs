@@ -1,4 +1,4 @@
-//! Runs of a lease cursor. Settled ones are most and have no facts, so memory holds them apart; a checkpoint has all in one map.
+//! Runs of a lease cursor. Most are settled and carry no data, so they are kept separately in memory; a checkpoint has all in one map.
 
 use super::{State, ranges::Ranges};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap as _};

@@ -6,7 +6,7 @@ use crate::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// Keys by their hashes.
+/// The order of unsettled records within each key; keys are identified by their hashes.
 #[derive(Default)]
 pub(super) struct Keys {
     /// Key of each head, by offset.
@@ -24,7 +24,7 @@ pub(super) struct Keys {
 #[derive(Default)]
 struct Withheld {
     strays: usize,
-    /// The head, once it was due.
+    /// The offset of the key's head, once it has become due for delivery.
     head: Option<u64>,
 }
 
@@ -101,7 +101,7 @@ impl Keys {
         self.heads.range(..offset).find(|(_, key)| has(key)).map(|(head, _)| *head)
     }
 
-    /// Counts what is parked behind heads that have failed.
+    /// Counts the records parked behind heads that have failed, and their keys.
     pub(super) fn blocked(&self, cursor: &Cursor) -> Option<Blocked> {
         let failed = cursor.open_runs().filter(|(.., state)| {
             matches!(state, State::Waiting { failures, .. } | State::Leased { failures, .. } if failures.attempts > 0)

@@ -25,7 +25,7 @@ type Out = Outbox<actor::PartitionLogic>;
 /// A proposed entry about a queue's records, with the request waiting for it.
 pub(in crate::partition) struct Pending {
     queue: u64,
-    /// The records that are `busy` for it.
+    /// The offsets of the records that are `busy` while this entry is in flight.
     offsets: Vec<u64>,
     then: Then,
 }
@@ -37,7 +37,7 @@ const NOTIFY_AGAIN: Duration = Duration::from_millis(20);
 
 enum Then {
     Nothing,
-    /// Records expire: one that was given meanwhile would free its key while its worker is at it.
+    /// Ends the pause in deliveries during an expiry: a record delivered meanwhile would free its key while a worker still processes it.
     Resume(std::sync::Arc<()>),
     /// The standing of each lease, and for each of [`Pending::offsets`] the index of its lease.
     Settled(Slot<Vec<Standing>>, Vec<Standing>, Vec<usize>),

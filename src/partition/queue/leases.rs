@@ -27,16 +27,16 @@ use tokio::time::{Duration, Instant};
 #[derive(Clone, Debug)]
 struct Held {
     lease: u64,
-    /// The connection that it went to; 0 when that was another leader's.
+    /// The connection that holds the lease; 0 if an earlier leader granted it.
     owner: u64,
     attempt: u32,
     until: Instant,
-    /// Length of the lease when it was given, in milliseconds: its worker renews by that, also when the queue has a shorter one since.
+    /// The lease's length when granted, in milliseconds. The worker renews by this length even if the queue's was shortened since.
     length_ms: u64,
     busy: Option<Busy>,
 }
 
-/// What the entry in flight does to a lease.
+/// The change that an entry in flight makes to a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Busy {
     Granting,
@@ -55,11 +55,11 @@ pub(super) struct Asked {
 #[derive(Clone, Copy)]
 struct Active {
     owner: u64,
-    /// Time by which it has to take the record that waits for it.
+    /// Deadline for the connection to take the record that is reserved for it.
     until: Option<Instant>,
 }
 
-/// Whether leases of a queue are entries, and so outlive their leader.
+/// Whether a queue's leases are written to the log, and so outlive their leader.
 pub(super) fn are_logged(cursor: &Cursor) -> bool {
     cursor.mode() != QueueMode::Any && !sabotage::on(Bug::LeasesNotLogged)
 }
@@ -70,17 +70,17 @@ pub(super) struct Leases {
     mode: QueueMode,
     /// Whether the mode has changed in this term, so that entries of another mode may be in flight.
     pub(super) has_changed_mode: bool,
-    /// Records from here on were not looked at in this term.
+    /// The first offset that was not scanned in this term.
     seen: u64,
     /// Records awaiting delivery, as (earliest time in milliseconds since 1970, offset).
     ready: BTreeSet<(u64, u64)>,
     leased: BTreeMap<u64, Held>,
     deadlines: BTreeSet<(Instant, u64)>,
     keys: Keys,
-    /// Shared with whoever has paused the queue.
+    /// The pause token: deliveries are paused while a clone of it exists.
     pauses: Arc<()>,
     active: Option<Active>,
-    /// Time of the last look, in milliseconds since 1970. Heads of keys are ready from it on, so that they and retries take turns.
+    /// Time of the last scan, in milliseconds since 1970. A key's first record is ready from then on, so it takes turns with retries.
     looked_ms: u64,
 }
 
@@ -128,7 +128,7 @@ impl Leases {
         }
     }
 
-    /// How many records are with workers.
+    /// The number of leased records.
     pub(super) fn len(&self) -> usize {
         self.leased.len()
     }
@@ -166,7 +166,7 @@ impl Leases {
         self.leased.contains_key(&offset)
     }
 
-    /// Records of a range that no worker has, each `first .. end`.
+    /// Returns the parts of `first .. end` that are not leased, as half-open ranges.
     pub(super) fn free(&self, mut first: u64, end: u64) -> Vec<(u64, u64)> {
         let mut free = Vec::new();
         for offset in self.leased.range(first..end.max(first)).map(|(offset, _)| *offset) {
@@ -215,7 +215,7 @@ impl Leases {
         found
     }
 
-    /// Gives no records for as long as the result lives.
+    /// Pauses deliveries until the returned token is dropped.
     pub(super) fn pause(&self) -> Arc<()> {
         self.pauses.clone()
     }
@@ -246,7 +246,7 @@ impl Leases {
         self.ready.range((now_ms.saturating_add(1), 0)..).next().map(|(at, _)| *at)
     }
 
-    /// When the next lease ends.
+    /// Returns the time at which the next lease expires.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(until, _)| *until)
     }
@@ -443,7 +443,7 @@ impl Leases {
         Ok(())
     }
 
-    /// Records whose leases are over; they are `busy` from now on.
+    /// Marks the records whose leases have expired as `busy`, and returns them.
     pub(super) fn expired(&mut self, now: Instant) -> Vec<u64> {
         let mut offsets = Vec::new();
         while let Some((until, offset)) = self.deadlines.first().copied().filter(|(until, _)| *until <= now) {
@@ -458,7 +458,7 @@ impl Leases {
         offsets
     }
 
-    /// Records that a connection has, in the order of their offsets; they are `busy` from now on.
+    /// Marks the records leased to a connection as `busy`, and returns them in offset order.
     pub(super) fn forsaken(&mut self, owner: u64) -> Vec<u64> {
         let mine = self.leased.iter_mut().filter(|(_, held)| held.owner == owner && held.busy.is_none());
         let busy = |(offset, held): (&u64, &mut Held)| {

@@ -1,4 +1,4 @@
-//! Work queues of a partition: what its leader knows beside the replicated cursors, and how others ask it.
+//! Work queues of a partition: the leader's state beside the replicated cursors, and the requests to it.
 //!
 //! ```text
 //!  Acquire ─▶ leases (who has what, for one term) ─▶ records                    mode any: no entry
@@ -98,7 +98,7 @@ pub(super) enum Request {
 /// A record that is to be copied to a dead-letter topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Burying {
-    /// The id of the queue that gave it up.
+    /// The id of the queue that gave up on the record.
     pub queue: u64,
     /// The record.
     pub dying: Dying,
@@ -119,11 +119,11 @@ pub(super) struct WatchRequest {
 /// Records leased to a worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grant {
-    /// How long the worker may be silent, milliseconds.
+    /// The time the worker may hold the records without renewing, in milliseconds.
     pub lease_ms: u64,
     /// The records, in order.
     pub given: Vec<Lease>,
-    /// Nothing more can be given before the keys of records from here on are known ([`Handle::learn`]).
+    /// The offset from which the leader needs record keys ([`Handle::learn`]) before it can deliver more.
     pub keys_from: Option<u64>,
 }
 
@@ -137,7 +137,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Resolves when there are records, which others may take first (`true`), or when its time is over.
+    /// Resolves to `true` when records are available (others may take them first), or to `false` at the watch's deadline.
     pub async fn notified(&mut self) -> Result<bool, Unavailable> {
         (&mut self.answer).await
     }
@@ -163,8 +163,8 @@ impl Handle {
         self.ask_queue(Request::Wanted { queues, version });
     }
 
-    /// Records for a connection, at once: none when there are none. Unless it `has_learnt` keys just now, it is asked for them
-    /// before it takes the last records that are known.
+    /// Leases available records to a connection without waiting for more. Unless the caller has just supplied keys (`has_learnt`), it is
+    /// asked for further keys before it gets the last records whose keys are known.
     pub async fn acquire(
         &self,
         queue: u64,
@@ -175,7 +175,7 @@ impl Handle {
         self.answer_of(|slot| Request::Acquire { queue, owner, records_max, has_learnt, slot }).await
     }
 
-    /// Tells the keys of records from `first` on, as hashes.
+    /// Gives the leader the key hashes of the records from `first` on.
     pub fn learn(&self, queue: u64, first: u64, keys: Vec<Option<u64>>) {
         self.ask_queue(Request::Learn { queue, first, keys });
     }

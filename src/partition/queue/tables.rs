@@ -1,4 +1,4 @@
-//! Record tables: keys, sizes and expiry of the single records of a batch, and the means to give some of them without the others.
+//! Record tables: keys, sizes and expiry of each record of a batch, so that some records can be delivered without the others.
 //!
 //! Only a leader makes a table, when a worker's request first needs it, and never in the partition's actor. A node keeps the newest
 //! ones, so that a batch is read and decompressed once and not for each of its records.
@@ -17,12 +17,12 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// Most bytes of one read.
+/// Maximum size of one read, in bytes.
 const READ_BYTES: usize = 256 << 10;
 /// Bytes that are read for each record that is wanted; a read gives one batch at least.
 const RECORD_BYTES: usize = 1 << 10;
 
-/// Tables of a node, within [`limits::QUEUE_TABLES_BYTES_MAX`] and one table. Clones share.
+/// A node's cache of record tables, which exceeds [`limits::QUEUE_TABLES_BYTES_MAX`] by one table at most. Clones share.
 #[derive(Clone, Default)]
 pub(crate) struct Tables(Arc<Mutex<Kept>>);
 
@@ -39,9 +39,9 @@ struct Kept {
 pub(crate) struct Packed {
     /// Records that go to the worker.
     pub(crate) leased: Vec<Lease>,
-    /// Batches that hold them.
+    /// The batches that hold the worker's records.
     pub(crate) body: Vec<Bytes>,
-    /// Credit that they take: their bytes uncompressed or as they are sent, whichever is more.
+    /// The credit that the worker's records use: their bytes uncompressed or as sent, whichever is more.
     pub(crate) bytes: usize,
     pub(crate) expired: Vec<Lease>,
     /// Records for which the credit had no room.
@@ -154,9 +154,9 @@ struct Table {
     batch: Bytes,
     /// Rows of the records that can be read.
     rows: Vec<Row>,
-    /// The same records, as far as the node's limit has room for them.
+    /// The decoded records of `rows`, as far as the node's memory limit allows.
     records: Vec<Record>,
-    /// Memory that all this takes.
+    /// The table's memory use, in bytes.
     bytes: usize,
 }
 
@@ -244,8 +244,8 @@ impl Table {
         left.front().is_none_or(|lease| lease.first >= self.end)
     }
 
-    /// Makes a batch of each run of records. `None` where the whole batch is smaller or cannot be cut: the client takes from it what it
-    /// was given.
+    /// Makes a batch of each run of records. `None` if the whole batch is smaller or cannot be split: the client then picks its leased
+    /// records out of the whole batch.
     fn cut(&self, wanted: &[Lease]) -> Option<Vec<Bytes>> {
         if wanted.iter().map(|lease| lease.end - lease.first).sum::<u64>() == self.end - self.first {
             return None;

@@ -240,7 +240,7 @@ fn checkpoint(input: &mut Input<'_>) -> Checkpoint {
     Checkpoint { last, offset, membership: Bytes::from_static(b"members"), machine }
 }
 
-/// Inputs to start from.
+/// Returns seed inputs for the fuzzer.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     // One file, one frame: create, vote, two appends.
     let plain = vec![0, 0, 4, 10, 5, b'a', b'b', 0, 0x11, 0, 0x12];

@@ -18,7 +18,7 @@ pub enum NameChange {
 }
 
 impl NameChange {
-    /// Whether a sync of this folder makes it durable.
+    /// Whether a sync of the folder `path` makes this change durable.
     pub fn is_in(&self, path: &str) -> bool {
         match self {
             Self::Link(name, _) | Self::Unlink(name) | Self::MakeFolder(name) | Self::RemoveFolder(name) => {
@@ -38,13 +38,13 @@ pub struct Names {
 }
 
 impl Names {
-    /// These files, and the folders that they are in.
+    /// Creates a namespace of these files and the folders that contain them.
     pub fn of(files: BTreeMap<String, u64>) -> Self {
         let folders = files.keys().flat_map(|path| upwards(folder(path))).map(String::from).collect();
         Self { files, folders }
     }
 
-    /// Makes a change.
+    /// Applies a change to the namespace.
     pub fn apply(&mut self, change: &NameChange) {
         match change {
             NameChange::Link(path, inode) => {
@@ -96,7 +96,7 @@ pub(super) fn upwards(path: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(path), |&at| Some(folder(at))).take_while(|at| !at.is_empty())
 }
 
-/// Whether a file or folder is in this folder, or in one that is in it.
+/// Whether `name` is inside the folder `path`, at any depth.
 pub(super) fn is_below(name: &str, path: &str) -> bool {
     name.strip_prefix(path).is_some_and(|rest| rest.starts_with('/'))
 }

@@ -59,7 +59,7 @@ impl Hub {
         others.into_iter().for_each(|other| self.partition(node, other));
     }
 
-    /// Removes all blocks; what they held back is on its way again.
+    /// Unblocks all links; the messages that were held back are sent on.
     pub fn heal(&self) {
         let mut state = self.state();
         state.blocked.clear();

@@ -35,7 +35,7 @@ pub(super) struct State {
     unaware: BTreeMap<(LifeNumber, Link), u64>,
     /// Links whose dialler has sent into a broken connection since it last connected.
     swallowed: BTreeSet<Link>,
-    /// The sequence number at which a life was cut.
+    /// The sequence number at which each boot was cut off from the network.
     cuts: BTreeMap<LifeNumber, u64>,
     next: u64,
 }
@@ -75,7 +75,7 @@ enum Event {
     Message(Message),
     Up(NodeId, BootId, Lane),
     Down(NodeId, Lane),
-    /// An end hears late that a connection broke.
+    /// The delayed notification to one end that its connection broke.
     Late {
         link: Link,
         number: u64,
@@ -98,7 +98,7 @@ pub(super) enum Due {
     Message(Message),
     Up(NodeId, BootId, Lane),
     Down(NodeId, Lane),
-    /// Nothing to tell; look again at once.
+    /// An internal event with nothing for the inbox; the caller polls again at once.
     Internal,
     /// Nothing is due before this instant.
     Wait(Option<Instant>),
@@ -268,7 +268,7 @@ impl State {
         self.schedule(receiver, at, Event::Message(message));
     }
 
-    /// Breaks one connection: what is under way is lost, both ends hear it, the dialler begins anew. Either may hear it late.
+    /// Breaks one connection: messages in flight are lost, both ends are notified (either may be late), and the dialler redials.
     pub(super) fn break_link(&mut self, now: Instant, link: Link) {
         self.end_link(now, link, None);
     }

@@ -26,7 +26,7 @@ const HANDSHAKES_PROVED: usize = 16;
 /// Maximum of concurrent handshakes: a cluster's nodes need a few each.
 const HANDSHAKES_MAX: usize = 256;
 
-/// Accepts until the endpoint is closed.
+/// Accepts connections until the endpoint is closed.
 pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint, control: bool) {
     let under_way = Arc::new(());
     while let Some(incoming) = endpoint.accept().await {
@@ -89,7 +89,7 @@ async fn visit(shared: Arc<Shared>, incoming: Incoming, control: bool, under_way
     }
 }
 
-/// Whether the peer ended a handshake for no reason of this node's: it dials again.
+/// Whether the peer abandoned a handshake through no fault of this node, and will dial again.
 fn gave_up(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::ConnectionClosed(close) => close.reason.is_empty(),

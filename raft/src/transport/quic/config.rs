@@ -16,7 +16,7 @@ use std::{
 
 /// Requested size of each socket buffer: with the usual 208 KiB, QUIC's own bursts lose packets.
 pub(super) const SOCKET_BYTES: usize = 4 << 20;
-/// Window of one stream. Larger ones only queue.
+/// Flow control window of one stream, in bytes. A larger window only adds queueing.
 const WINDOW: u32 = 1 << 20;
 /// Window of one stream when the socket buffers were refused.
 const WINDOW_SMALL: u32 = 256 << 10;
@@ -43,18 +43,18 @@ const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// Packet size settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mtu {
-    /// Bytes of a UDP payload that surely pass.
+    /// UDP payload size, in bytes, that the path is known to carry.
     pub initial: u16,
-    /// Whether larger ones, up to an Ethernet's 1452, are probed for.
+    /// Whether to probe for larger payloads, up to Ethernet's 1452 bytes.
     pub discover: bool,
     /// Whether to use the kernel's segmentation offload.
     pub offload: bool,
 }
 
 impl Mtu {
-    /// Safe on any path; probes up to Ethernet's size.
+    /// Packet sizes that are safe on any path, with probing up to Ethernet's size.
     pub const INTERNET: Mtu = Mtu { initial: 1200, discover: true, offload: true };
-    /// The loopback interface and networks of 9000 B frames: half the CPU per byte.
+    /// Packet sizes for loopback and for networks with 9000 B frames: half the CPU per byte.
     pub const JUMBO: Mtu = Mtu { initial: 6500, discover: false, offload: true };
 
     fn check(self) -> Result<(), StartError> {

@@ -32,7 +32,7 @@ const SLOW: Duration = Duration::from_millis(250);
 /// Head start of each address of a name over the next one (RFC 8305, 5).
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// Dials, says HELLO, writes; begins anew until the link is stopped.
+/// Dials the peer, sends HELLO and writes messages; reconnects until the link is stopped.
 pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint, profile: Arc<Profile>, link: Arc<Link>, lane: Lane) {
     let mut stopped = link.stopped();
     let dialler = Dialler { shared, endpoint, profile, link, lane, tries: AtomicUsize::new(0) };

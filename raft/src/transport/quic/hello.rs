@@ -31,7 +31,7 @@ pub(super) struct Hello {
     pub(super) node: NodeId,
     #[serde(rename = "b")]
     pub(super) boot: BootId,
-    /// 0 control, 1 data, 2 bulk.
+    /// The connection's lane: 0 control, 1 data, 2 bulk.
     #[serde(rename = "l")]
     pub(super) lane: u8,
     /// The dialler's own address, for an acceptor that does not know it.
@@ -39,13 +39,13 @@ pub(super) struct Hello {
     pub(super) address: String,
     #[serde(rename = "k")]
     pub(super) control_address: String,
-    /// Its data directory, and how often that was opened.
+    /// The id of the dialler's data directory, and the number of times it was opened.
     #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
     pub(super) directory: Option<(DirectoryId, u64)>,
-    /// The last starts of that directory.
+    /// The boot ids of the last starts of the dialler's data directory.
     #[serde(rename = "s", default, skip_serializing_if = "Boots::is_empty")]
     pub(super) boots: Boots,
-    /// The starts that it knows of other nodes' directories.
+    /// The starts of other nodes' data directories that the dialler knows.
     #[serde(rename = "w", default, skip_serializing_if = "Lineages::is_empty")]
     pub(super) lineages: Lineages,
 }

@@ -17,7 +17,7 @@ const STARTS_MAX: usize = 8;
 /// Maximum size of encoded [`Lineages`]: a number takes up to nine bytes.
 pub(super) const BYTES_MAX: usize = 1 + DIRECTORIES_MAX * (20 + STARTS_MAX * 18);
 
-/// A node, its data directory, and the last starts of that.
+/// A node, its data directory, and that directory's last starts.
 pub(super) type Lineage = (NodeId, DirectoryId, Boots);
 
 /// The last starts of other nodes' data directories, seen or heard of. The directory last seen to start comes first.
@@ -30,7 +30,7 @@ impl Lineages {
         self.0.is_empty()
     }
 
-    /// Checks a peer's directory and those that it `told` of against the known ones and this node's `own`, then adds them.
+    /// Checks the lineage of a `peer`, and those that it passed on (`told`), against the known ones and this node's `own`; then adds them.
     pub(super) fn admit(&mut self, own: Option<&Lineage>, peer: &Lineage, told: &Self) -> Result<(), Close> {
         if let Some(known) = self.0.iter().find_map(|known| conflict(known, peer)) {
             return Err(Close::OlderCopy { node: peer.0, known });
@@ -73,7 +73,7 @@ fn is_same_directory(one: &Lineage, other: &Lineage) -> bool {
     (one.0, one.1) == (other.0, other.1)
 }
 
-/// Returns the last start of the shorter lineage if the longer one reaches back to it and does not have it.
+/// Detects diverged lineages of one directory: returns the shorter one's last start if the longer one reaches back to it but lacks it.
 fn conflict(one: &Lineage, other: &Lineage) -> Option<u64> {
     let start = *one.2.keys().next_back()?.min(other.2.keys().next_back()?);
     let differ = one.2.range(..=start).next_back()? != other.2.range(..=start).next_back()?;

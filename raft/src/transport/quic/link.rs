@@ -65,7 +65,7 @@ struct LaneStatus {
     outbound: Option<BootId>,
     inbound: Option<(u64, BootId)>,
     arrivals: u64,
-    /// Messages were taken for the outbound connection.
+    /// Whether the outbox was opened to messages for the outbound connection.
     begun: bool,
     up: bool,
     /// Arrival time of the last message; control lane only.

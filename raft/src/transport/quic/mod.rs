@@ -56,7 +56,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Newest start of each peer that was let in: its life, its data directory, and how often that was opened.
+/// Newest start of each admitted peer: its boot id, its data directory, and the number of times that directory was opened.
 pub type PeerStarts = BTreeMap<NodeId, (BootId, DirectoryId, u64)>;
 
 /// Settings of a node's QUIC network.
@@ -70,17 +70,17 @@ pub struct Options {
     pub cluster_id: Option<[u8; 16]>,
     /// The data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)): peers refuse an older copy of it.
     pub directory: Option<(DirectoryId, u64)>,
-    /// The directory's last starts, at most [`BOOTS_MAX`]. This one must be among them, and durable.
+    /// The directory's last starts, at most [`BOOTS_MAX`]. The current start must be among them, and durable.
     pub boots: Boots,
-    /// Peers' starts as an earlier life of this node saw them ([`QuicNetwork::changed_starts`]).
+    /// Peers' starts as an earlier boot of this node saw them ([`QuicNetwork::changed_starts`]).
     pub peer_starts: PeerStarts,
-    /// Lineages as an earlier life of this node knew them ([`QuicNetwork::lineages`]).
+    /// Lineages as an earlier boot of this node knew them ([`QuicNetwork::lineages`]).
     pub lineages: Lineages,
     /// Listen address for data and bulk connections.
     pub address: SocketAddr,
     /// Listen address for control connections.
     pub control_address: SocketAddr,
-    /// `host:port` of both for peers that do not know this node; `None` = the addresses above.
+    /// The data and control addresses (`host:port`) advertised to peers that do not know this node; `None` uses the listen addresses.
     pub advertised: Option<(String, String)>,
     /// Bytes that may wait per peer and lane.
     pub waiting_max: usize,
@@ -325,7 +325,7 @@ impl QuicNetwork {
         .collect()
     }
 
-    /// Says goodbye to all peers and waits, two seconds at most, until both endpoints are closed.
+    /// Closes the connections to all peers and waits, two seconds at most, until both endpoints are closed.
     pub async fn shutdown(&self) {
         self.stop.send_replace(true);
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -490,7 +490,7 @@ struct Running {
     profile: Arc<Profile>,
     control: bool,
     stop: watch::Receiver<bool>,
-    /// Dropped when the endpoint is closed.
+    /// A guard that is dropped when the endpoint is closed.
     _running: mpsc::Sender<()>,
 }
 

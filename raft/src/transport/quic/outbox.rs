@@ -40,7 +40,7 @@ struct State {
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) chunks: Vec<Bytes>,
-    /// Bytes of the messages in it.
+    /// Bytes of the messages in the batch.
     pub(super) bytes: usize,
 }
 
@@ -133,13 +133,13 @@ impl Outbox {
     }
 }
 
-/// The stream of a key: neighbours go to different ones, and so do keys that differ in high bits only.
+/// Maps a key to a stream. Consecutive keys go to different streams, and so do keys that differ in high bits only.
 fn stream_of(key: u64, streams: usize) -> usize {
     let mixed = key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
     usize::try_from(mixed).unwrap_or(0) % streams
 }
 
-/// `length u32 │ bytes` per message: small parts in one buffer, large ones as they are.
+/// Frames each message as `length u32 │ bytes`. Small parts are copied into one buffer, large ones are shared.
 fn encode(messages: &[Payload]) -> Batch {
     let bytes = messages.iter().map(Payload::len).sum::<usize>();
     let parts = || messages.iter().flat_map(Payload::parts);

@@ -62,7 +62,7 @@ pub enum IdentityError {
         /// The configured name.
         name: String,
     },
-    /// A file does not hold what it should.
+    /// A PEM file does not hold the expected content.
     #[error("the {what} is not usable PEM: {why}")]
     Pem {
         /// The kind of file.
@@ -76,7 +76,7 @@ pub enum IdentityError {
     /// The node's own certificate would be refused by its peers.
     #[error("peers will refuse this node's own certificate: {0}")]
     Own(NotTrusted),
-    /// The provider lacks what QUIC needs.
+    /// The TLS crypto provider lacks something that QUIC needs.
     #[error("TLS cannot be set up: {0}")]
     Tls(String),
 }
@@ -91,7 +91,7 @@ pub struct Credentials {
 }
 
 impl NodeIdentity {
-    /// Checks everything, the own certificate too, and builds the configs. The clock is `env`'s.
+    /// Validates the identity, including the node's own certificate, and builds the TLS configs. Uses `env`'s clock.
     pub fn credentials(&self, env: &Env) -> Result<Credentials, IdentityError> {
         if !is_cluster_name(&self.cluster_name) {
             return Err(IdentityError::ClusterName { name: self.cluster_name.clone() });
@@ -162,7 +162,7 @@ pub fn dns_name(cluster: &str, node: NodeId) -> String {
     format!("node-{node}.{cluster}.highwater")
 }
 
-/// The URI name of a node's certificate, which says who it is.
+/// The URI name in a node's certificate, which identifies the node.
 pub fn uri_name(cluster: &str, node: NodeId) -> String {
     format!("highwater://{cluster}/node/{node}")
 }

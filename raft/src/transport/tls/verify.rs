@@ -16,7 +16,7 @@ use std::{fmt, sync::Arc};
 /// Why a certificate is not trusted.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotTrusted {
-    /// Another CA signed it.
+    /// The certificate is signed by another CA.
     #[error(
         "the certificate of {whose} is signed by another CA: all nodes need the same ca.pem and certificates made with it"
     )]
@@ -63,7 +63,7 @@ pub enum NotTrusted {
     /// The certificate names no node.
     #[error("the certificate names no node of a cluster: make one with `highwater cert`")]
     NoNode,
-    /// Anything else.
+    /// Any other verification failure.
     #[error("the certificate of {whose} is not accepted: {why}")]
     Other {
         /// The owner that the certificate names.
@@ -73,7 +73,7 @@ pub enum NotTrusted {
     },
 }
 
-/// Debug is Display: it is what rustls prints of a foreign error.
+/// Formats like `Display`, because rustls prints foreign errors with `Debug`.
 impl fmt::Debug for NotTrusted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -86,7 +86,7 @@ impl From<NotTrusted> for Error {
     }
 }
 
-/// The reason of a [`NotTrusted`] within the text that rustls and QUIC wrapped around it, else the text.
+/// Extracts the reason of a [`NotTrusted`] from the error text that rustls and QUIC wrapped around it. Other text is returned as is.
 pub fn told(text: &str) -> &str {
     match text.split_once("Other(OtherError(") {
         Some((_, inner)) => inner.strip_suffix("))").unwrap_or(inner),
@@ -127,7 +127,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Whether the chain proves that it is `node`.
+    /// Checks that the certificate and its chain identify `node`.
     pub(super) fn check(
         &self,
         certificate: &CertificateDer<'_>,

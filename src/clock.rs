@@ -1,4 +1,4 @@
-//! Monotonic time. Built as a part of a node it is the node's clock, which a simulation can move.
+//! Monotonic time. With the feature `node` it comes from the node's clock, which a simulation can advance.
 
 #[cfg(feature = "node")]
 pub(crate) use highwater_raft::clock::now;

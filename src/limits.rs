@@ -16,7 +16,7 @@ pub const MIB: u32 = 1 << 20;
 /// Bytes of a batch, as stored. Large enough that the disk's and the network's per-batch costs vanish (256 KiB
 /// suffice), small enough that 64 of them fit into the smallest useful pool.
 pub const BATCH_BYTES_MAX: u32 = MIB;
-/// Bytes of a batch's records before compression. A bomb stops here; honest text compresses 16-fold at best.
+/// Bytes of a batch's records before compression. A decompression bomb stops here; ordinary text compresses 16-fold at best.
 pub const RECORDS_BYTES_MAX: u32 = 16 * MIB;
 /// Bytes of a record before compression: length, attributes, two deltas, no key, no value, no headers take one each.
 pub const RECORD_BYTES_MIN: u32 = 7;
@@ -80,9 +80,9 @@ pub const PRODUCERS_KEPT: u32 = 1_000;
 pub const PRODUCER_BATCHES_REMEMBERED: u32 = 5;
 /// Time that a group waits for a member that lost its connection, in milliseconds.
 pub const SESSION_GRACE_MS_DEFAULT: u64 = 10_000;
-/// Shortest such time that a member may ask for, in milliseconds: a shorter one is over before a missing answer is noticed.
+/// Shortest session timeout that a member may ask for, in milliseconds: a shorter one is over before a missing answer is noticed.
 pub const SESSION_GRACE_MS_MIN: u64 = 1_000;
-/// Longest such time that a member may ask for, in milliseconds: its partitions stand still meanwhile.
+/// Longest session timeout that a member may ask for, in milliseconds: its partitions stand still meanwhile.
 pub const SESSION_GRACE_MS_MAX: u64 = 30 * 60_000;
 /// Time that a group without members keeps its offsets, in milliseconds: 7 days, as Kafka's users expect.
 pub const GROUP_RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
@@ -136,7 +136,7 @@ pub const FETCH_PARTITION_BYTES_MAX: u32 = MIB;
 pub const FETCH_WAIT_MS_MAX: u32 = 120_000;
 /// Partitions that one connection fetches from or is subscribed to.
 pub const PARTITIONS_PER_SESSION_MAX: u32 = 10_000;
-/// Connections of a node when nobody says otherwise: about 50 KB each when idle.
+/// Default limit on a node's connections: about 50 KB each when idle.
 pub const CONNECTIONS_DEFAULT: u32 = 10_000;
 /// Share of all connections, one in this many, that one program (an address with a client's name) can have once half of them are taken: one
 /// that forgets to close its clients locks out nobody else.
@@ -146,16 +146,16 @@ pub const CONNECTIONS_KEPT: u32 = 100;
 /// Bytes that may be under way to and from all clients together. Each new connection gets a part of them, from
 /// [`CONNECTION_WINDOW_BYTES_MIN`] to [`CONNECTION_WINDOW_BYTES_MAX`].
 pub const CONNECTION_WINDOWS_BYTES: u32 = 256 * MIB;
-/// Bytes under way of a connection among many: still a whole batch.
+/// Smallest flow-control window of a connection, used when many are open: it still holds a whole batch.
 pub const CONNECTION_WINDOW_BYTES_MIN: u32 = MIB;
-/// Bytes under way of a connection among few: a fast line between sites is filled.
+/// Largest flow-control window of a connection, used when few are open: it fills a fast link between sites.
 pub const CONNECTION_WINDOW_BYTES_MAX: u32 = 16 * MIB;
 /// Connections of the HTTP listeners, each: monitors need a handful, and each takes an open file from the log.
 pub const HTTP_CONNECTIONS_MAX: usize = 128;
 /// Share of a byte pool, one part in this many, that one connection can have once half of the pool is taken.
 pub const POOL_SHARE: u64 = 8;
 
-/// Longest time that a client's program can set, in milliseconds: a year. More means never, and clocks end somewhere.
+/// Longest timeout that a client's program can set, in milliseconds: a year. A longer one means never, and could overflow a clock.
 pub const PATIENCE_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
 // ---- back-pressure: bytes taken at admission and held to the answer
@@ -225,17 +225,17 @@ pub const COUNTER_END: u64 = 1 << 62;
 /// Bytes of a cluster's name, and of a client's: peers accept no more, and a certificate's common name, which has 64, carries it with `CA
 /// of ` before it.
 pub const CERTIFIED_NAME_BYTES_MAX: usize = 40;
-/// End of the node ids. The first replica ids of seeds are their node ids; all later replica ids begin here.
+/// Exclusive upper bound of node ids. The first replica ids of seeds are their node ids; all later replica ids begin here.
 pub const NODE_ID_END: u32 = 1 << 16;
 /// Seeds of a cluster: the first voters of the controller group.
 pub const SEEDS_MAX: usize = 7;
 /// Raft group of the controller.
 pub const CONTROLLER_GROUP: u64 = 0;
-/// Coordinators of consumer groups: the Raft groups 1 to this.
+/// Maximum number of consumer group coordinators; they are the Raft groups from 1 to this number.
 pub const COORDINATORS_MAX: u64 = 16;
 /// First Raft group of a partition.
 pub const PARTITION_GROUP_MIN: u64 = 1_024;
-/// Bits of a producer id that count; above them are 23 bits of the cluster id, so that two clusters never give out the same.
+/// Counter bits of a producer id; above them are 23 bits of the cluster id, so that two clusters never give out the same.
 pub const PRODUCER_COUNTER_BITS: u32 = 40;
 /// Producer ids that a node takes from the controller at a time.
 pub const PRODUCER_ID_BLOCK: u64 = 1_000;

@@ -65,25 +65,25 @@ struct Inner {
 /// The metrics by name, without their prefix `highwater_`.
 #[derive(Debug)]
 pub struct Families {
-    /// Batches that were acknowledged. Written by sessions.
+    /// Batches that were acknowledged. Written by the broker.
     pub produce_batches: Counter,
-    /// Records that were acknowledged. Written by sessions.
+    /// Records that were acknowledged. Written by the broker.
     pub produce_records: Counter,
-    /// Bytes of the batches that were acknowledged. Written by sessions.
+    /// Bytes of the batches that were acknowledged. Written by the broker.
     pub produce_bytes: Counter,
-    /// Produce requests that were refused, by reason. Written by sessions.
+    /// Produce requests that were refused, by reason. Written by the broker.
     pub produce_refused: Family<Reason, Counter>,
-    /// Time from admission of a produce request to its answer. Written by sessions.
+    /// Time from admission of a produce request to its answer. Written by the broker.
     pub produce_seconds: Histogram,
     /// Fetches that were answered. Written by sessions.
     pub fetch_requests: Counter,
-    /// Bytes of batches that were sent to consumers. Written by sessions.
+    /// Bytes of batches that were sent to consumers. Written by the broker.
     pub fetch_bytes: Counter,
-    /// Records that were acknowledged, by topic. Written by sessions.
+    /// Records that were acknowledged, by topic. Written by the broker.
     pub topic_produce_records: Family<OfTopic, Counter>,
-    /// Bytes of the batches that were acknowledged, by topic. Written by sessions.
+    /// Bytes of the batches that were acknowledged, by topic. Written by the broker.
     pub topic_produce_bytes: Family<OfTopic, Counter>,
-    /// Bytes of batches that were sent to consumers, by topic. Written by sessions.
+    /// Bytes of batches that were sent to consumers, by topic. Written by the broker.
     pub topic_fetch_bytes: Family<OfTopic, Counter>,
     /// Records that a group has not committed yet. Written by the node that is the group's coordinator, now and then.
     pub group_lag_records: Family<OfGroup, Gauge>,
@@ -97,7 +97,7 @@ pub struct Families {
     pub connections: Gauge,
     /// Connections that were refused, by reason. Written by gateways.
     pub connections_refused: Family<Reason, Counter>,
-    /// When the certificate that a listener shows ends, in seconds since 1970. Written by gateways.
+    /// Expiry of the certificate that a listener presents, in seconds since 1970. Written by gateways.
     pub certificate_expiration_timestamp_seconds: Family<OfListener, Gauge>,
     /// Partitions that this node leads. Written by the node at each scrape.
     pub partitions_led: Gauge,
@@ -109,13 +109,13 @@ pub struct Families {
     pub leaderships_won: Counter,
     /// Consumer groups whose coordinator this node leads. Written by coordinators.
     pub groups: Gauge,
-    /// Members of these groups. Written by coordinators.
+    /// Members of the groups whose coordinator this node leads. Written by coordinators.
     pub group_members: Gauge,
     /// Bytes taken from a pool. Written by the node at each scrape.
     pub pool_used_bytes: Family<Pool, Gauge>,
     /// Bytes that a pool has. Written by the node at each scrape.
     pub pool_size_bytes: Family<Pool, Gauge>,
-    /// Nodes by how they look from here. Written by the node at each scrape.
+    /// Number of peers by liveness, as this node sees them. Written by the node at each scrape.
     pub peers: Family<PeerState, Gauge>,
     /// How long a flush of the write-ahead log took, `fdatasync` included. Written by the log.
     pub wal_flush_seconds: Histogram,
@@ -144,7 +144,7 @@ pub struct OfListener {
 /// A topic, or [`OTHERS`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OfTopic {
-    /// Its name.
+    /// The topic's name.
     pub topic: String,
 }
 
@@ -157,13 +157,13 @@ pub struct OfGroup {
     pub topic: String,
 }
 
-/// Stands for all topics that metrics do not name: no topic can be called so.
+/// Label value shared by all topics without a label of their own; it is not a valid topic name.
 pub const OTHERS: &str = "(others)";
 
 /// Metric label that names a byte pool.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Pool {
-    /// `produce`, `response` and `control` refuse when they are full; `tail` and `cache` drop what is oldest.
+    /// The pool's name. `produce`, `response` and `control` refuse when they are full; `tail` and `cache` evict their oldest entries.
     pub pool: &'static str,
 }
 
@@ -185,7 +185,7 @@ impl Metrics {
         Self(Arc::new(Inner { registry, families, topics: RwLock::default() }))
     }
 
-    /// The label of a topic: the first ones are named, the others share one.
+    /// Returns a topic's label: its name for the first `NAMED_IN_METRICS_MAX` topics, `OTHERS` for the rest.
     pub fn topic(&self, name: &str) -> OfTopic {
         let topics = &self.0.topics;
         let is_known = topics.read().unwrap_or_else(PoisonError::into_inner).contains(name);

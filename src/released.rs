@@ -1,4 +1,4 @@
-//! Names that programs of earlier releases use: they lead to today's.
+//! Aliases of renamed items, for programs written against earlier releases.
 
 #[cfg(feature = "node")]
 pub use crate::consumer_group as group;

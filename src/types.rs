@@ -134,16 +134,16 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// Acknowledgement level: how safe a record is when its producer hears "yes".
+/// Acknowledgement level: how durable a record is when its producer gets the acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum AckLevel {
     /// Answered when the request is admitted; the record may be lost.
     #[serde(rename = "n")]
     None,
-    /// On the leader's disk: no offset yet, and lost with the leader.
+    /// Answered when the record is on the leader's disk: it has no offset yet, and is lost with the leader.
     #[serde(rename = "l")]
     Leader,
-    /// On the disks of a majority, and applied.
+    /// Answered when the record is on the disks of a majority, and applied.
     #[default]
     #[serde(rename = "q")]
     Quorum,

@@ -11,7 +11,7 @@ use std::{rc::Rc, time::Duration};
 
 /// Partitions of the queue's topic.
 const PARTITIONS: u32 = 2;
-/// Jobs of one key wait for each other, where the mode says so.
+/// Number of distinct keys. Jobs of one key wait for each other if the queue's mode requires it.
 const KEYS: u64 = 11;
 /// Every n-th job always fails.
 const HOPELESS: u64 = 5;
@@ -23,11 +23,11 @@ const LONG: u64 = 60;
 const CREDIT: usize = 3;
 /// Process that sends jobs.
 pub(crate) const PRODUCER: u32 = 71;
-/// Processes that work.
+/// Process ids of the workers.
 pub(crate) const WORKERS: std::ops::Range<u32> = 72..75;
-/// Process that writes down how all ended.
+/// Process that records the final outcomes of the jobs.
 const AUDITOR: u32 = 98;
-/// A silent worker loses its jobs after this.
+/// Lease time, after which a silent worker loses its jobs.
 const LEASE: Duration = Duration::from_secs(5);
 
 /// Run in which the queue takes part.
@@ -161,7 +161,7 @@ async fn one(run: Rc<impl Run>, process: u32, mut job: Job) {
     }
 }
 
-/// Takes jobs until there will be none any more; now and then goes, or vanishes with what it has.
+/// Runs a worker until no more jobs will come; now and then the worker leaves, or vanishes with its leased jobs.
 pub(crate) async fn work(run: Rc<impl Run>, process: u32) {
     let mut client = run.connect(process).await;
     while !run.is_drained() {
@@ -191,7 +191,7 @@ pub(crate) async fn work(run: Rc<impl Run>, process: u32) {
     client.close();
 }
 
-/// Waits until schedule and queue have nothing left, and writes down how all of it ended.
+/// Waits until schedule and queue are empty, and records the jobs' outcomes.
 pub(crate) async fn finish(run: &impl Run) {
     let client = run.connect(AUDITOR).await;
     let scheduled = drained(run, &client, &Admin::schedule_group(), schedule()).await;

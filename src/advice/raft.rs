@@ -6,7 +6,7 @@
 use super::{Advice, Reaction};
 use highwater_raft::{NodeId, ReplicaId, group, log, machine, transport};
 
-/// How soon another attempt may find what was missing.
+/// Reaction to a transient error: retry after a short pause.
 const SOON: Reaction = Reaction::Retry { after_ms: 200 };
 
 fn ask_leader(hint: Option<(ReplicaId, NodeId)>) -> String {

@@ -41,7 +41,7 @@ pub struct Metadata {
     /// Names of the topics; all when absent.
     #[serde(rename = "t", default)]
     pub topics: Option<Vec<TopicName>>,
-    /// Time that the answer may wait for news, in milliseconds.
+    /// Time that the node may hold back its answer until the metadata or a leader changes, in milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
     /// `news` of the last answer that this node gave; when it has changed since, the node answers at once.
@@ -72,7 +72,7 @@ pub struct NodeAddress {
     /// Id of the node.
     #[serde(rename = "n", default)]
     pub node: NodeId,
-    /// Address of its native listener as advertised, `host:port`; empty when it has none.
+    /// Address of the node's native listener as advertised, `host:port`; empty when it has none.
     #[serde(rename = "a", default)]
     pub address: String,
 }
@@ -123,10 +123,10 @@ pub struct ReplicaStatus {
     /// Raft group of the replica.
     #[serde(rename = "g", default)]
     pub group: u64,
-    /// Topic of its partition; absent for a coordinator of consumer groups and for the controller.
+    /// Topic of the replica's partition; absent for a coordinator of consumer groups and for the controller.
     #[serde(rename = "t", default)]
     pub topic: Option<TopicName>,
-    /// Number of its partition; 0 when `topic` is absent.
+    /// Number of the replica's partition; 0 when `topic` is absent.
     #[serde(rename = "p", default)]
     pub partition: u32,
     /// Node that hosts the replica.
@@ -170,19 +170,19 @@ pub struct NodeStatus {
     /// Id of the node.
     #[serde(rename = "n", default)]
     pub node: NodeId,
-    /// Address of its native listener, `host:port`; empty when it has none.
+    /// Address of the node's native listener, `host:port`; empty when it has none.
     #[serde(rename = "a", default)]
     pub address: String,
-    /// Whether the answering node hears from it.
+    /// Whether the answering node hears from the described node.
     #[serde(rename = "u", default)]
     pub alive: bool,
-    /// Number of partitions that it leads.
+    /// Number of partitions that the node leads.
     #[serde(rename = "l", default)]
     pub leaders: u32,
-    /// Number of replicas of partitions that are placed on it.
+    /// Number of replicas of partitions that are placed on the node.
     #[serde(rename = "r", default)]
     pub replicas: u32,
-    /// Whether it has too little free disk space to take records.
+    /// Whether the node has too little free disk space to take records.
     #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
     pub full: bool,
 }

@@ -53,7 +53,7 @@ pub struct Fetch {
     /// Bytes at which the answer is sent before the wait is over; 0 and 1 mean any.
     #[serde(rename = "b", default)]
     pub bytes_min: u32,
-    /// Records that must be there too; 0 and 1 mean any.
+    /// Records that must be available, in addition to `bytes_min`, for an answer before the wait is over; 0 and 1 mean any.
     #[serde(rename = "r", default)]
     pub records_min: u32,
     /// Largest answer, in bytes; the first whole batch is returned even above it.
@@ -92,7 +92,7 @@ pub struct Fetched {
     pub partitions: Vec<FetchedPartition>,
 }
 
-/// Records or refusal of one partition, with its marks.
+/// Records or refusal of one partition, with its log start and high watermark.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchedPartition {
     /// Id of the topic.
@@ -192,7 +192,7 @@ pub struct Subscribe {
 /// Records for a subscription; the body holds their batches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// Partition with its marks, or a refusal. A refused partition is no longer part of the subscription.
+    /// Partition with its log start and high watermark, or a refusal. A refused partition is no longer part of the subscription.
     #[serde(rename = "p")]
     pub partition: FetchedPartition,
     /// Credit that this delivery used, in records, counted from the offset that was asked for.

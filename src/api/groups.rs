@@ -18,7 +18,7 @@ pub struct GroupFound {
     /// Node of the coordinator; absent while it elects a leader: try again.
     #[serde(rename = "n", default)]
     pub node: Option<NodeId>,
-    /// Address of that node for clients, `host:port`.
+    /// Address of the coordinator's node for clients, `host:port`.
     #[serde(rename = "a", default)]
     pub address: String,
 }
@@ -278,10 +278,10 @@ pub struct GroupSummary {
     /// Kind of the group.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
-    /// Number of its members now.
+    /// Current number of members of the group.
     #[serde(rename = "m", default)]
     pub members: u32,
-    /// Generation of its newest assignment.
+    /// Generation of the group's newest assignment.
     #[serde(rename = "e", default)]
     pub generation: Generation,
 }
@@ -300,10 +300,10 @@ pub struct GroupDescription {
     /// Kind of the group.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
-    /// Position at which it starts in partitions without a committed offset.
+    /// Position at which the group starts in partitions without a committed offset.
     #[serde(rename = "s")]
     pub start: Position,
-    /// Generation of its newest assignment.
+    /// Generation of the group's newest assignment.
     #[serde(rename = "e", default)]
     pub generation: Generation,
     /// Members with the topics that they subscribe to.

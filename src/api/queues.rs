@@ -7,7 +7,7 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Header with the time from which on queues give a record to no worker, in milliseconds since 1970.
+/// Header with a record's expiry time, in milliseconds since 1970: from then on, queues give the record to no worker.
 pub const EXPIRY_HEADER: &str = "expires-at-ms";
 
 /// Asks for records of a queue, in partitions that the asked node leads.
@@ -19,10 +19,10 @@ pub struct Acquire {
     /// Partitions that records may come from, in the order in which they are tried.
     #[serde(rename = "p", default)]
     pub partitions: Vec<(TopicId, u32)>,
-    /// Records at most, of all partitions together; 0 asks only whether there are some.
+    /// Maximum number of records, over all partitions; 0 only asks whether any are available.
     #[serde(rename = "r", default)]
     pub records_max: u32,
-    /// Bytes of the records, uncompressed; one record may go beyond it. 0: the node's limit.
+    /// Limit on the records' uncompressed size, in bytes; a single record may exceed it. 0: the node's limit.
     #[serde(rename = "m", default)]
     pub bytes_max: u32,
     /// How long to wait for the first record, milliseconds.
@@ -30,8 +30,8 @@ pub struct Acquire {
     pub wait_ms: u32,
 }
 
-/// Answer to [`Acquire`]; the body holds batches with the records of all partitions, in the order of the list. A batch may hold
-/// others beside them.
+/// Answer to [`Acquire`]; the body holds batches with the records of all partitions, in the order of the list. A batch may hold other
+/// records beside the leased ones.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Acquired {
     /// Partitions that have records, a refusal, or a notice that records are available.
@@ -54,18 +54,18 @@ pub struct AcquiredPartition {
     /// Length of the leases, in milliseconds: without a renewal or verdict the records then go to other workers.
     #[serde(rename = "w", default)]
     pub lease_ms: u64,
-    /// The records.
+    /// Leases on the acquired records.
     #[serde(rename = "l", default)]
     pub leased: Vec<Lease>,
-    /// Its bytes in the body.
+    /// Length of the partition's batches in the frame's body, in bytes.
     #[serde(rename = "n", default)]
     pub bytes: u32,
 }
 
-/// Records that one worker has: `first .. end`.
+/// A worker's lease on the records at offsets `first .. end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lease {
-    /// The first record.
+    /// The offset of the first record.
     #[serde(rename = "f", default)]
     pub first: u64,
     /// The offset after the last record.
@@ -130,7 +130,7 @@ pub enum Verdict {
     /// The record was not worked on: it goes to another worker, and the attempt does not count.
     #[serde(rename = "b")]
     Return,
-    /// Its time to live is over.
+    /// The record's time to live is over.
     #[serde(rename = "t")]
     Expire,
 }
@@ -208,7 +208,7 @@ pub struct RenewPartition {
     pub leases: Vec<Lease>,
 }
 
-/// Asks how a queue stands in partitions that the asked node leads.
+/// Asks for the state of a work queue in partitions that the receiving node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeQueue {
     /// The group that owns the queue.
@@ -237,7 +237,7 @@ pub struct PurgeQueue {
     /// The partition's number.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Records, each `first .. end`.
+    /// Offset ranges of the records to remove, each `first .. end`.
     #[serde(rename = "r", default)]
     pub records: Vec<(u64, u64)>,
     /// Whether to spare records that the queue has given up already.
@@ -248,7 +248,7 @@ pub struct PurgeQueue {
 /// Answer to [`PurgeQueue`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Purged {
-    /// Records that were in the queue until now.
+    /// Number of records that the request removed from the queue.
     #[serde(rename = "n", default)]
     pub records: u64,
 }
@@ -267,10 +267,10 @@ pub struct QueuePartition {
     /// Refusal, in place of all other fields.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
-    /// The oldest record that is not settled, or the next one to come.
+    /// Offset of the oldest unsettled record; if there is none, of the next record to be produced.
     #[serde(rename = "s", default)]
     pub start: u64,
-    /// The next record to come.
+    /// Offset of the next record to be produced.
     #[serde(rename = "e", default)]
     pub end: u64,
     /// Records that are not settled.
@@ -288,28 +288,28 @@ pub struct QueuePartition {
     /// Highest number of failures of an unsettled record.
     #[serde(rename = "a", default)]
     pub attempts: u32,
-    /// Settled so far: accepted by a worker.
+    /// Number of records that workers have accepted so far.
     #[serde(rename = "ok", default)]
     pub accepted: u64,
-    /// Settled so far: in the dead-letter topic.
+    /// Number of records settled so far by being copied to the dead-letter topic.
     #[serde(rename = "d", default)]
     pub dead: u64,
-    /// Settled so far: removed by retention.
+    /// Number of records that have expired so far: removed by retention, or past their time to live.
     #[serde(rename = "r", default)]
     pub expired: u64,
-    /// Settled so far: removed by a person.
+    /// Number of records that an operator has purged so far.
     #[serde(rename = "p", default)]
     pub purged: u64,
     /// Keys whose first record has failed and holds up others, where there are any.
     #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Blocked>,
-    /// Why dead records are not in their topic yet.
+    /// Reason why dead records are not in the dead-letter topic yet.
     #[serde(rename = "z", default)]
     pub stuck: String,
-    /// The record that was asked for.
+    /// State of the record that the request named.
     #[serde(rename = "q", default)]
     pub record: Option<RecordState>,
-    /// Settled records between others, each `first .. end`, where they were asked for.
+    /// Offset ranges of settled records after the oldest unsettled one, each `first .. end`; only if the request set `with_settled`.
     #[serde(rename = "b", default, skip_serializing_if = "Vec::is_empty")]
     pub settled: Vec<(u64, u64)>,
 }
@@ -323,7 +323,7 @@ pub struct Blocked {
     /// Number of records that wait behind the failed ones.
     #[serde(rename = "r", default)]
     pub records: u64,
-    /// Offset of the failed record that holds up most.
+    /// Offset of the failed record that blocks the most records.
     #[serde(rename = "w", default)]
     pub worst: u64,
 }
@@ -349,7 +349,7 @@ pub struct RecordState {
     /// Earliest time of the next delivery.
     #[serde(rename = "n", default)]
     pub not_before_ms: u64,
-    /// Offset of the record of its key that it waits for.
+    /// Offset of the earlier record with the same key that this record waits for.
     #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
     pub behind: Option<u64>,
 }
@@ -363,7 +363,7 @@ pub enum Stage {
     /// The record waits for its first worker.
     #[serde(rename = "f")]
     Fresh,
-    /// A worker has it.
+    /// The record is leased to a worker.
     #[serde(rename = "l")]
     Leased,
     /// The record failed, and will be delivered again.

@@ -1,4 +1,4 @@
-//! Refusals of requests: a code for programs, and words for people.
+//! Refusals of requests: an error code for programs, and a message for people.
 
 use crate::{limits::RESERVED_PREFIX, types::NodeId};
 use serde::{Deserialize, Serialize};
@@ -77,7 +77,7 @@ impl From<Code> for u16 {
 }
 
 impl From<u16> for Code {
-    /// Finds the code with this number; one of a later release is [`Code::Internal`], and the words beside it say what it means.
+    /// Finds the code with this number; one of a later release is [`Code::Internal`], and the refusal's message says what it means.
     fn from(n: u16) -> Self {
         Self::ALL.iter().copied().find(|code| *code as u16 == n).unwrap_or(Self::Internal)
     }
@@ -188,7 +188,7 @@ pub struct Refused {
     /// Leader to ask instead, where it is known.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<NodeId>,
-    /// Epoch of that leader; 0 where it is unknown.
+    /// Epoch of the node in `leader`; 0 where it is unknown.
     #[serde(rename = "e", default)]
     pub leader_epoch: u64,
 }

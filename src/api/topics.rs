@@ -35,7 +35,7 @@ pub struct PartitionMetadata {
     /// Nodes with a replica; the first is the preferred leader.
     #[serde(rename = "r", default)]
     pub replicas: Vec<NodeId>,
-    /// Whether its replicas are damaged on a majority: nobody can lead it.
+    /// Whether a majority of the partition's replicas is damaged, so that it cannot have a leader.
     #[serde(rename = "o", default)]
     pub offline: bool,
     /// Nodes whose replica is damaged or lost, and has not been replaced.

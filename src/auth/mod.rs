@@ -24,7 +24,7 @@ pub enum Admission {
     Certificate,
 }
 
-/// A listener that would let in anybody from the network without having been told to.
+/// Error of a listener that would admit anybody from the network although its config does not say so.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
     /// The listener is not on loopback, requires no certificates, and is not explicitly anonymous.

@@ -8,13 +8,13 @@ use crate::{
 /// The client at the other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// Its address, or that it lives in this process.
+    /// The client's address, or a note that the client runs in this process.
     pub address: String,
-    /// The name that it gives itself.
+    /// The name that the client gives itself.
     pub client: String,
-    /// The name in its certificate, where it showed one.
+    /// The name in the client's certificate, if it presented one.
     pub certificate: Option<String>,
-    /// Its listener takes administrative requests.
+    /// Whether the listener that the client connected to accepts administrative requests.
     pub manages: bool,
 }
 
@@ -59,7 +59,7 @@ pub fn is_administrative(request: &Message) -> bool {
     }
 }
 
-/// Whether a client may ask for this.
+/// Checks that the caller is authorised to make this request.
 pub fn allow(caller: &Caller, request: &Message) -> Result<(), Refused> {
     if is_administrative(request) && !caller.manages {
         let said = "this listener takes no administrative requests (manage = false in its config): \

@@ -23,7 +23,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// An empty batch, to be compressed like this.
+    /// Creates a builder for an empty batch that will use this compression.
     pub fn new(compression: Compression) -> Self {
         Self { compression, ..Self::default() }
     }
@@ -100,7 +100,7 @@ impl Builder {
         HEADER_LEN + self.records.len()
     }
 
-    /// How many records it has.
+    /// Number of records pushed so far.
     pub const fn count(&self) -> u32 {
         self.count
     }
@@ -110,7 +110,7 @@ impl Builder {
         self.count == 0
     }
 
-    /// Compresses and seals.
+    /// Compresses the records and completes the batch with its header and checksum.
     pub fn build(self) -> Result<Batch, BuildError> {
         if self.count == 0 {
             return Err(BuildError::Empty);

@@ -1,4 +1,4 @@
-//! The codecs of a batch. A bomb is refused at the cap, before the memory for it exists.
+//! Compression codecs of a batch. A decompression bomb is refused at the size limit, before memory is allocated for it.
 
 use super::RecordsError;
 use crate::limits;
@@ -34,7 +34,7 @@ impl Compression {
         }
     }
 
-    /// The codec with this number, if it is one of these.
+    /// Returns the codec with this number, if native producers can write it.
     pub const fn from_id(id: u8) -> Option<Self> {
         match id {
             0 => Some(Self::None),

@@ -16,33 +16,33 @@ pub enum BatchError {
         /// Bytes that are there.
         actual: u64,
     },
-    /// More bytes than one batch.
+    /// The input goes on after the end of the batch.
     #[error("{extra} bytes follow the record batch")]
     Trailing {
-        /// Bytes behind its end.
+        /// Number of bytes after the end of the batch.
         extra: u64,
     },
     /// A length field that no batch can have.
     #[error("the record batch announces a length of {length}")]
     Length {
-        /// The field's value: bytes behind it.
+        /// The length field's value: the number of bytes said to follow the field.
         length: i32,
     },
-    /// Larger than a batch may be.
+    /// The batch exceeds the size limit.
     #[error("the record batch has {bytes} bytes, at most {bytes_max} are accepted")]
     TooLarge {
-        /// Its size.
+        /// Size of the batch, in bytes.
         bytes: u64,
-        /// The limit.
+        /// Largest allowed size of a batch, in bytes.
         bytes_max: u32,
     },
-    /// A message format that is not served.
+    /// The batch has an unsupported message format.
     #[error("the record batch has format (magic) {actual}, only 2 is served")]
     Magic {
-        /// The format it has.
+        /// The batch's format version (magic byte).
         actual: i8,
     },
-    /// Damaged on the way.
+    /// The checksum does not match: the batch was damaged in transit.
     #[error("the record batch has checksum {actual:08x}, its header says {expected:08x}")]
     Checksum {
         /// CRC-32C in the header.
@@ -58,7 +58,7 @@ pub enum BatchError {
         /// Offset of the last record, relative to the first.
         last_offset_delta: i32,
     },
-    /// More records than its bytes can hold.
+    /// The header claims more records than the batch's bytes can hold.
     #[error("the record batch counts {count} records, its bytes hold {most} at most")]
     Records {
         /// Records, as the header says.
@@ -66,7 +66,7 @@ pub enum BatchError {
         /// The most records that fit, at minimum size.
         most: u32,
     },
-    /// Compressed with something that is not served.
+    /// The batch is compressed with an unsupported codec.
     #[error(
         "the record batch is compressed with codec {id}, served are none (0), gzip (1), snappy (2), lz4 (3) and zstd (4)"
     )]
@@ -74,7 +74,7 @@ pub enum BatchError {
         /// The lowest three attribute bits.
         id: u8,
     },
-    /// Only the broker writes such a batch.
+    /// The batch has attribute bits that only the broker may set.
     #[error("the record batch has attributes {attributes:#06x}, which no producer may set")]
     Attributes {
         /// All attribute bits.
@@ -143,7 +143,7 @@ pub enum RecordsError {
     /// More bytes than a batch may decompress to.
     #[error("the records decompress to more than {bytes_max} bytes")]
     TooLarge {
-        /// The cap.
+        /// Limit on the decompressed size, in bytes.
         bytes_max: u32,
     },
     /// A record is malformed.
@@ -181,23 +181,23 @@ impl Advice for RecordsError {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum BuildError {
-    /// A batch has at least one record.
+    /// The batch is empty; it needs at least one record.
     #[error("a batch without records cannot be built")]
     Empty,
     /// Compressed or not, the batch is above the limit.
     #[error("the batch would have {bytes} bytes, at most {bytes_max} are accepted")]
     TooLarge {
-        /// Its size.
+        /// Size of the batch, in bytes.
         bytes: u64,
-        /// The limit.
+        /// Largest allowed size of a batch, in bytes.
         bytes_max: u32,
     },
     /// The records are above the limit before compression.
     #[error("the records of the batch have {bytes} bytes before compression, at most {bytes_max} are accepted")]
     RecordsTooLarge {
-        /// Their size.
+        /// Size of the records before compression, in bytes.
         bytes: u64,
-        /// The limit.
+        /// Largest allowed size of the records, in bytes.
         bytes_max: u32,
     },
     /// Too many headers on one record.
@@ -205,7 +205,7 @@ pub enum BuildError {
     Headers {
         /// The record's number of headers.
         count: usize,
-        /// The limit.
+        /// Maximum number of headers of a record.
         count_max: u32,
     },
 }

@@ -11,11 +11,11 @@ use crate::types::ProducerId;
 
 /// Length of a batch's header.
 pub const HEADER_LEN: usize = 61;
-/// Length of the part in front of the header that serving sets: base offset, batch length, leader epoch.
+/// Length of the header's first fields, which are set when a batch is served: base offset, batch length, leader epoch.
 pub const PREFIX_LEN: usize = 16;
 /// Bytes of base offset and batch length, which the length field does not count.
 pub(super) const LENGTH_BASE: usize = 12;
-/// Where the bytes begin that the checksum covers.
+/// Position of the first byte that the checksum covers.
 pub(super) const CHECKED_FROM: usize = 21;
 
 const CODEC_MASK: u16 = 0b111;
@@ -26,9 +26,9 @@ const CONTROL: u16 = 1 << 5;
 /// The idempotent producer of a batch, with its epoch and sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Producer {
-    /// Its id.
+    /// The producer id.
     pub id: ProducerId,
-    /// Its epoch: a higher one fences the lower.
+    /// The producer's epoch: a higher epoch fences a lower one.
     pub epoch: u16,
     /// Number of the batch's first record in this partition; wraps from `i32::MAX` to 0.
     pub sequence: u32,
@@ -45,28 +45,28 @@ pub struct Header {
     pub partition_leader_epoch: i32,
     /// The format: 2.
     pub magic: i8,
-    /// CRC-32C of all behind it.
+    /// CRC-32C of all bytes after this field.
     pub crc: u32,
     /// Codec in bits 0–2, 3 log append time, 4 transactional, 5 control.
     pub attributes: u16,
     /// Offset of the last record, relative to the first.
     pub last_offset_delta: i32,
-    /// Timestamp that the records' are relative to, in milliseconds since 1970.
+    /// Base of the records' timestamp deltas, in milliseconds since 1970.
     pub base_timestamp: i64,
     /// Largest timestamp of a record, in milliseconds since 1970; as the producer says.
     pub max_timestamp: i64,
-    /// −1 without idempotence.
+    /// Producer id; −1 without idempotence.
     pub producer_id: i64,
-    /// −1 without idempotence.
+    /// Producer epoch; −1 without idempotence.
     pub producer_epoch: i16,
-    /// −1 without idempotence.
+    /// Sequence number of the first record; −1 without idempotence.
     pub base_sequence: i32,
-    /// How many records.
+    /// Number of records in the batch.
     pub records_count: i32,
 }
 
 impl Header {
-    /// Decodes the first [`HEADER_LEN`] bytes without judging them.
+    /// Decodes the first [`HEADER_LEN`] bytes without validating them.
     pub fn read(bytes: &[u8]) -> Result<Self, BatchError> {
         let Some((head, _)) = bytes.split_first_chunk::<HEADER_LEN>() else {
             return Err(BatchError::Truncated { needed: HEADER_LEN as u64, actual: bytes.len() as u64 });

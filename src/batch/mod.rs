@@ -103,7 +103,7 @@ impl Batch {
         self.bytes
     }
 
-    /// How many records, at least one.
+    /// Number of records in the batch; at least one.
     pub fn count(&self) -> u32 {
         self.header.records_count.unsigned_abs()
     }
@@ -118,7 +118,7 @@ impl Batch {
         self.header.producer()
     }
 
-    /// The same records under this producer: header and checksum anew, nothing recompressed.
+    /// Returns the batch with this producer. Header and checksum are rewritten; nothing is recompressed.
     pub fn with_producer(&self, producer: Producer) -> Self {
         let mut header = self.header;
         header.producer_id = producer.id.0;
@@ -139,7 +139,7 @@ impl Batch {
         records::newest(self)
     }
 
-    /// The same records, with this as their largest timestamp: header and checksum anew.
+    /// Returns the batch with this largest timestamp. Only header and checksum change.
     pub fn with_max_timestamp(&self, max_timestamp: i64) -> Self {
         self.with_header(Header { max_timestamp, ..self.header })
     }
@@ -183,7 +183,7 @@ fn measure(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
     Ok((header, len))
 }
 
-/// The batches that stand one behind the other in `bytes`, each checked by [`Batch::parse`]. Ends at the first error.
+/// Iterates over the consecutive batches in `bytes`, each checked by [`Batch::parse`]. Ends at the first error.
 pub fn split(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
     pieces(bytes).map(|piece| piece.and_then(Batch::parse))
 }

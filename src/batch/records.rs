@@ -7,9 +7,9 @@ use bytes::Bytes;
 /// A record, sharing the batch's (or its decompressed) bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its offset in the partition.
+    /// The record's offset in the partition.
     pub offset: u64,
-    /// Milliseconds since 1970.
+    /// The record's timestamp, in milliseconds since 1970.
     pub timestamp: i64,
     /// The key, which decides the partition and the order.
     pub key: Option<Bytes>,
@@ -22,9 +22,9 @@ pub struct Record {
 /// A record header: a name with an optional value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordHeader {
-    /// Its name.
+    /// The header's name.
     pub name: String,
-    /// Its value.
+    /// The header's value.
     pub value: Option<Bytes>,
 }
 
@@ -187,7 +187,7 @@ impl Cursor<'_> {
         Ok(len.is_some())
     }
 
-    /// A length (−1 is `None`) and as many bytes.
+    /// Reads a length-prefixed field; a length of −1 gives `None`.
     fn field(&mut self, what: &'static str) -> Result<Option<Bytes>, RecordsError> {
         match self.length(what)? {
             Some(len) => self.slice(len, what).map(Some),
@@ -195,7 +195,7 @@ impl Cursor<'_> {
         }
     }
 
-    /// A length that fits into what is left.
+    /// Reads a length, and checks that it fits into the remaining bytes.
     fn length(&mut self, what: &'static str) -> Result<Option<usize>, RecordsError> {
         let len = self.i32(what)?;
         if len == -1 {

@@ -3,7 +3,7 @@
 /// Why bytes are not a varint.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Malformed {
-    /// The input ends inside it.
+    /// The input ends inside the varint.
     Ends,
     /// The number has more bits than its type.
     TooLong,

@@ -1,4 +1,5 @@
-//! Look-ups for gateways: topics by name, marks of partitions that are led here, addresses for Kafka's clients, defaults of the config.
+//! Look-ups for gateways: topics by name, watermarks of partitions that are led here, addresses for Kafka's clients, defaults of the
+//! config.
 
 use super::Broker;
 use crate::{
@@ -28,7 +29,7 @@ impl Broker {
         self.controller.metadata().name_of(topic).cloned()
     }
 
-    /// Marks of a partition, if its leader is here and sure of its log.
+    /// Returns a partition's watermarks, if this node leads it and is sure that its log is up to date.
     pub fn led(&self, partition: TopicPartition) -> Result<Marks, Refused> {
         let marks = self.find(partition)?.marks();
         match marks.role {
@@ -41,8 +42,8 @@ impl Broker {
         }
     }
 
-    /// Marks of a partition, if this node leads it or follows a leader that it hears. A follower that is cut off would leave its readers
-    /// waiting for records that others have.
+    /// Returns a partition's watermarks, if this node leads it or follows a leader that it hears. A follower that is cut off would leave
+    /// its readers waiting for records that others have.
     pub fn replicated(&self, partition: TopicPartition) -> Result<Marks, Refused> {
         let marks = self.find(partition)?.marks();
         let follows =

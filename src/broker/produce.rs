@@ -1,4 +1,5 @@
-//! Produce requests: checks batches, hands them to the partition's leader, and waits for the acknowledgement. No actor stands between.
+//! Produce requests: checks batches, hands them to the partition's leader, and waits for the acknowledgement. Batches pass through no
+//! intermediate actor.
 
 use super::Broker;
 use crate::{
@@ -14,9 +15,9 @@ use futures_util::{FutureExt, future::BoxFuture};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Time that a produce waits for its answer when it names none.
+/// Timeout of a produce request that specifies none.
 const PRODUCE_WAIT_DEFAULT: Duration = Duration::from_secs(30);
-/// Longest wait that a produce can name.
+/// Longest timeout that a produce request may specify.
 const PRODUCE_WAIT_MAX: Duration = Duration::from_secs(300);
 /// Interval at which a produce without an answer checks whether its partition is offline.
 const STRANDED_LOOK: Duration = Duration::from_secs(1);
@@ -255,7 +256,7 @@ impl Broker {
     }
 }
 
-/// Gives batches the broker's time, if there is one. Refuses a batch that claims to have it already.
+/// Stamps batches with the log append time, if `time` is given. Refuses a batch that claims to be stamped already.
 fn stamp(batches: &mut [Batch], time: Option<i64>) -> Result<(), Refused> {
     for batch in batches {
         if batch.header().is_log_append_time() {

@@ -1,4 +1,4 @@
-//! Work queues: records for the workers of a connection, and what becomes of them.
+//! Work queue requests: leasing records to a connection's workers, and settling them.
 
 use super::Broker;
 use crate::{
@@ -23,7 +23,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Most rounds of learning keys or passing expired records, before a request looks at other partitions.
+/// Maximum rounds of reading keys or skipping expired records in one partition, before a request moves on to other partitions.
 const ROUNDS_MAX: usize = 32;
 
 /// Owner of a connection's leases. Its unsettled records go to other workers when the connection ends. Clones share.
@@ -41,7 +41,7 @@ impl Leaseholder {
         partitions.insert(handle.partition(), handle.clone());
     }
 
-    /// The connection has ended.
+    /// Releases all leases of the connection, which has ended.
     pub fn end(&self) {
         let partitions = std::mem::take(&mut *self.0.partitions.lock().unwrap_or_else(PoisonError::into_inner));
         partitions.values().for_each(|handle| handle.forsake(self.0.owner));
@@ -69,7 +69,7 @@ pub struct Acquired {
     pub acquired: api::Acquired,
     /// Batches with the records.
     pub body: Vec<Bytes>,
-    /// Their bytes in the response pool.
+    /// Permit for the body's bytes in the response pool.
     pub permit: Option<BytePermit>,
 }
 
@@ -101,7 +101,7 @@ impl Broker {
         self.or_offline(queue.handle.partition(), unavailable.refused())
     }
 
-    /// Gives records of a queue, and waits for the first one as long as is asked for. Dropping the future gives it up.
+    /// Leases records of a queue, waiting up to the requested time for the first one. Dropping the future cancels the request.
     pub async fn acquire(self, holder: Leaseholder, acquire: api::Acquire) -> Result<Acquired, Refused> {
         check_count(acquire.partitions.len())?;
         let wait = Duration::from_millis(acquire.wait_ms.min(limits::FETCH_WAIT_MS_MAX).into());
@@ -327,7 +327,7 @@ impl Broker {
         Ok(api::QueueDescription { partitions: told.collect() })
     }
 
-    /// Refuses records for a schedule that would never come: those that cannot be read, and those whose time makes no sense.
+    /// Refuses scheduled records that would never be delivered: those that cannot be read, and those with an invalid delivery time.
     pub(super) fn check_schedule(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let mut queues = metadata.topic(topic).into_iter().flat_map(|topic| topic.settings.queues());

@@ -1,4 +1,4 @@
-//! Requests about topics: descriptions, news of changes, creation and alteration.
+//! Requests about topics: descriptions, long polls for metadata changes, creation and alteration.
 
 use super::{Broker, COMMAND_WAIT};
 use crate::{
@@ -19,10 +19,10 @@ use std::{
     time::Duration,
 };
 
-/// Longest wait for news of the metadata.
+/// Longest time that a metadata request waits for a change.
 const NEWS_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Pause between news and their answer, so that one answer tells more of them. It grows with the number of clients that wait, as each
-/// answer is made anew.
+/// Delay between a metadata change and the answer to a long poll, so that one answer covers several changes. It grows with the number of
+/// clients that wait, as each answer is made anew.
 const NEWS_GATHER: Duration = Duration::from_millis(3);
 const NEWS_GATHER_EACH: Duration = Duration::from_micros(20);
 const NEWS_GATHER_MAX: Duration = Duration::from_millis(100);
@@ -33,7 +33,7 @@ impl Broker {
         *self.controller.leaders().changed().borrow() + *self.controller.changed().borrow()
     }
 
-    /// Waits for news that the client has not been told, as long as it wants to.
+    /// Waits for a change of metadata or leaders that the client has not seen, up to the request's `wait_ms`.
     pub(super) async fn news_after(&self, wanted: &api::Metadata) {
         // A client that has heard nothing gets an answer at once; so does any client of a node that knows nothing yet.
         if wanted.wait_ms == 0 || wanted.after == 0 || *self.controller.changed().borrow() == 0 {

@@ -49,7 +49,7 @@ pub(super) enum Command {
     },
 }
 
-/// The name in the config files that come with the program.
+/// The cluster name in the config files that come with the program.
 const CLUSTER_NAME: &str = "highwater";
 
 /// Where certificates are, and for which cluster.
@@ -126,8 +126,8 @@ fn make(command: Command) -> Result<Vec<Made>, TlsError> {
     Ok(made)
 }
 
-/// Everything that a cluster of nodes 1 to `nodes` on this machine needs; an authority that is there signs it. `host` is where
-/// clients find a node, beside this machine's own names.
+/// Creates the certificates for a local cluster of nodes 1 to `nodes`, signed by the existing CA if there is one. `host` gives the name by
+/// which clients reach a node, in addition to this machine's own names.
 ///
 /// # Errors
 /// When the folder cannot be written, or what is there is of another cluster.

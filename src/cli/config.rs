@@ -159,7 +159,7 @@ pub(super) fn dev_node(config: &Config) -> ClusterNode {
     cluster_node(config, format!("node-{}.toml", config.node.id).into())
 }
 
-/// Everything that a node listens on: UDP, then TCP.
+/// Returns all addresses that a node listens on: UDP, then TCP.
 pub(super) fn ports(config: &Config) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     let of = |tcp: bool| {
         let listeners = config.listeners.0.iter().filter(move |one| (one.kind != ListenerKind::Native) == tcp);
@@ -168,12 +168,12 @@ pub(super) fn ports(config: &Config) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
     (of(false).chain([config.node.peer_bind, config.node.control_bind]).collect(), of(true).collect())
 }
 
-/// Its config file; paths are relative to the data directory of `dev`.
+/// Renders the config file of a `dev` node; paths are relative to the data directory of `dev`.
 pub(super) fn dev_config(config: &Config) -> String {
     format!("# Written by `highwater dev`. Every key is explained in config/highwater.toml.\n{}", config.to_toml())
 }
 
-/// Node `id` of a `dev` cluster whose first port is `port`.
+/// Builds the config of node `id` in a `dev` cluster whose first port is `port`.
 pub(super) fn dev(port: u16, nodes: u16, id: u16) -> anyhow::Result<Config> {
     let last = port.checked_add(nodes * limits::PORT_STEP);
     last.with_context(|| format!("there are not enough ports above {port} for {nodes} nodes"))?;

@@ -61,14 +61,14 @@ pub(super) struct Args {
 
 /// The timeout of one poll.
 const POLL: Duration = Duration::from_millis(500);
-/// How often the group is asked how far it is: partitions may be with other members.
+/// Interval between queries of the group's committed offsets: other members may hold some of the partitions.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
 /// The time without records after which the user is told about the wait.
 const QUIET: Duration = Duration::from_secs(1);
 /// After a signal, how long the last lines may take to be printed, and the group to be told.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long a member may look at what it was given: somebody may read it page by page.
+/// Time that a group member may take to process polled records: a person may be reading them in a pager.
 const READING_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
@@ -226,7 +226,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Prints until all is read, or a signal comes, whose exit code it gives.
+    /// Prints records until all are read or a signal arrives; returns the signal's exit code, if any.
     async fn read(&mut self, signals: &mut Signals) -> anyhow::Result<Option<u8>> {
         let Self { args, admin, consumer, left, .. } = self;
         let bounded = !args.follow && args.count.is_none();

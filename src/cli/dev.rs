@@ -60,11 +60,11 @@ pub(super) struct Args {
 const READY_MAX: Duration = Duration::from_secs(60);
 /// How long nodes may take to stop before they are killed.
 const STOP_MAX: Duration = Duration::from_secs(15);
-/// A node that died is started again after this.
+/// Delay before a node that died is restarted.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
-/// How often the supervisor looks.
+/// Interval at which the supervisor checks its nodes.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How often it asks nodes that were just started.
+/// Interval between readiness checks of nodes that were just started.
 const ASK_EVERY: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
@@ -87,7 +87,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     Ok(if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Starts the nodes and looks after them; ends only with an error. Those that were started are in `nodes`.
+/// Starts the nodes and supervises them; returns only with an error. Started nodes are added to `nodes`.
 async fn keep(args: &Args, cluster: &ClusterFile, path: &Path, nodes: &mut Vec<Node>) -> anyhow::Result<()> {
     let begun = clock::now();
     for node in &cluster.nodes {
@@ -131,8 +131,8 @@ impl Trouble {
     }
 }
 
-/// Makes what is not there yet: folder, certificates, configs. Writes nothing before all ports are free, and `dev.toml` last:
-/// a folder without it is made anew.
+/// Creates the folder, certificates and configs, where missing. Writes nothing before all ports are free, and `dev.toml` last: a folder
+/// without it is made anew.
 fn prepare(args: &Args) -> anyhow::Result<ClusterFile> {
     let dir = &args.data_dir;
     let path = dir.join("dev.toml");
@@ -224,8 +224,8 @@ fn pid_of(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
-/// Checks that a process is this node, by its folder and arguments: the id of one that ended may be another program's by now.
-/// Without `/proc` no process is.
+/// Checks that a process is this node, by its folder and arguments: the id of one that ended may be another program's by now. Without
+/// `/proc` the result is always false.
 fn runs(pid: u32, node: &ClusterNode) -> bool {
     let Some(name) = node.config.file_name() else { return false };
     let Ok(config) = Path::new(&format!("/proc/{pid}/cwd")).join(name).canonicalize() else { return false };
@@ -234,7 +234,7 @@ fn runs(pid: u32, node: &ClusterNode) -> bool {
         && words.ends_with(&format!("\0{}\0--supervised\0", name.display()))
 }
 
-/// Whether nobody listens where the nodes will.
+/// Checks that all ports of the nodes are free.
 fn are_free(configs: &[Config], advice: &str) -> anyhow::Result<()> {
     for config in configs {
         let (udp, tcp) = super::config::ports(config);
@@ -359,7 +359,7 @@ pub async fn is_ready(address: &str) -> bool {
     matches!(tokio::time::timeout(Duration::from_secs(1), ask).await, Ok(Ok(true)))
 }
 
-/// Stops all at once: no leaderships are moved, since nobody stays to take them. Says whether all ended by themselves.
+/// Stops all nodes at once, without moving leaderships, since no node stays to take them. Returns whether all exited by themselves.
 async fn stop(nodes: Vec<Node>) -> bool {
     let mut children: Vec<(u32, Child)> =
         nodes.into_iter().filter_map(|n| n.child.map(|child| (n.node.id, child))).collect();

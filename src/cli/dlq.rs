@@ -90,12 +90,12 @@ impl Which {
 #[derive(Serialize)]
 pub(super) struct Letter {
     n: u64,
-    /// Where the record is, or was.
+    /// Original topic, partition and offset of the record.
     from: String,
     group: String,
     key: Option<String>,
     pub(super) attempts: u32,
-    /// When it was given up.
+    /// Time at which the queue gave the record up.
     died: String,
     pub(super) reason: String,
 }
@@ -268,9 +268,9 @@ struct Pages<'a> {
     browse: Option<Browse>,
     which: &'a Which,
     group: &'a GroupName,
-    /// Numbers that were asked for and not met so far.
+    /// Numbers of requested dead records that have not been found yet.
     unseen: Vec<u64>,
-    /// Records given so far.
+    /// Number of records returned so far.
     count: u64,
 }
 
@@ -307,7 +307,7 @@ async fn forget(client: &Client, page: &[(Letter, Delivery)]) -> anyhow::Result<
     Ok(())
 }
 
-/// The record as it was before it died.
+/// Rebuilds the original record for topic `to`, without the dead-letter headers.
 fn again(record: &Delivery, to: &TopicName) -> Record {
     let headers = record.headers.iter().filter(|header: &&RecordHeader| !header.name.starts_with(PREFIX));
     Record {

@@ -15,7 +15,7 @@ pub struct ClusterFile {
     pub name: String,
     /// The authority that signed the nodes' certificates; relative to the file.
     pub ca: PathBuf,
-    /// Its nodes.
+    /// The cluster's nodes.
     #[serde(rename = "node")]
     pub nodes: Vec<ClusterNode>,
     /// Whether this was read from a file that `dev` wrote.
@@ -26,18 +26,18 @@ pub struct ClusterFile {
 /// A node of a [`ClusterFile`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
-    /// Its id.
+    /// The node's id.
     pub id: u32,
-    /// Its native listener, `host:port`.
+    /// The node's native listener, `host:port`.
     pub native: String,
-    /// Its HTTP listener, `host:port`.
+    /// The node's HTTP listener, `host:port`.
     pub http: String,
-    /// Its listener for clients of Apache Kafka, `host:port`; empty when it has none.
+    /// The node's listener for clients of Apache Kafka, `host:port`; empty when it has none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kafka: String,
-    /// Its config file; relative to the cluster file.
+    /// The node's config file; relative to the cluster file.
     pub config: PathBuf,
-    /// Its process, while `dev` runs it.
+    /// The node's process id, while `dev` runs the node.
     #[serde(default)]
     pub pid: Option<u32>,
 }
@@ -65,7 +65,7 @@ impl ClusterFile {
         std::fs::rename(&new, path).with_context(|| format!("could not write {}", path.display()))
     }
 
-    /// `dev` wrote it and has ended.
+    /// Whether the file was written by a `highwater dev` that has stopped since.
     pub fn is_stopped(&self) -> bool {
         self.from_dev && self.nodes.iter().all(|node| node.pid.is_none())
     }
@@ -76,7 +76,7 @@ impl ClusterFile {
     }
 }
 
-/// The cluster that the user means.
+/// Finds the cluster file: the given path, else `$HIGHWATER_CLUSTER`, else the file that `dev` wrote.
 pub fn find(given: Option<&Path>) -> anyhow::Result<ClusterFile> {
     let (path, how) = match given {
         Some(path) => (path.to_owned(), "--cluster"),

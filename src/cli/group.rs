@@ -61,7 +61,7 @@ fn kind(kind: GroupKind) -> &'static str {
 struct GroupRow {
     group: String,
     kind: &'static str,
-    /// Absent for a work queue, whose workers join nothing.
+    /// Number of members; absent for a work queue, whose workers do not join a group.
     members: Option<u32>,
     generation: Option<u64>,
 }
@@ -149,7 +149,7 @@ struct QueueRow {
     dead: u64,
     expired: u64,
     purged: u64,
-    /// Keys that wait for a record that failed, the records behind those, and the failed one that holds up most.
+    /// Number of keys blocked by a failed record. The next two fields are the records waiting, and the failed record that blocks most.
     blocked_keys: u64,
     blocked_records: u64,
     blocked_most_by: Option<u64>,
@@ -261,7 +261,7 @@ impl Row for MovedRow {
     }
 }
 
-/// Takes out of a group's lag what retention removed before the group read it, and gives that, by topic and partition.
+/// Subtracts from a group's lag the records that retention removed unread, and returns their number by topic and partition.
 pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeMap<(String, u32), u64> {
     let topics: BTreeSet<_> = details.partitions.iter().filter_map(|p| p.topic.parse::<TopicName>().ok()).collect();
     let mut starts = BTreeMap::new();

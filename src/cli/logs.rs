@@ -12,10 +12,10 @@ use tracing_subscriber::EnvFilter;
 /// The bytes that a writable pipe takes without blocking: at least 512 by POSIX, a page on Linux.
 const ROOM: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
 
-/// Lines that were left out and are not accounted for yet.
+/// Number of log lines that were dropped and whose loss is not reported yet.
 static MISSING: AtomicU64 = AtomicU64::new(0);
 
-/// Logs go to stderr; `RUST_LOG` chooses which.
+/// Starts logging to stderr, filtered by `RUST_LOG`.
 pub(super) fn start(default: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
     let colour = has_colour(io::stderr().is_terminal(), std::env::var_os("NO_COLOR"));
@@ -30,7 +30,7 @@ fn has_colour(is_terminal: bool, no_color: Option<std::ffi::OsString>) -> bool {
     is_terminal && no_color.is_none_or(|no| no.is_empty())
 }
 
-/// Takes a line with each write.
+/// Non-blocking log writer that treats each write as one line.
 struct Lines<'a, W> {
     out: W,
     missing: &'a AtomicU64,

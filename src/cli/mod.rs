@@ -43,10 +43,10 @@ use clap::{Parser, Subcommand};
 use output::Output;
 use std::{os::unix::process::CommandExt as _, path::PathBuf, process::ExitCode};
 
-/// The options that every command takes stand apart from its own.
+/// Help heading that separates the global options from a command's own.
 const EVERY: &str = "Options of every command";
 
-/// Names the client's private key in a command of `highwater work`, whose `HIGHWATER_KEY` is that of the record.
+/// Environment variable for the client's private key in a job of `highwater work`, where `HIGHWATER_KEY` holds the record's key.
 const KEY_IN_JOB: &str = "HIGHWATER_CLIENT_KEY";
 
 fn key_variable() -> &'static str {
@@ -130,7 +130,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// The cluster that the user means.
+    /// Finds the cluster file that the options select.
     fn cluster(&self) -> anyhow::Result<ClusterFile> {
         find(self.cluster.as_deref())
     }
@@ -167,7 +167,7 @@ impl Context {
     }
 }
 
-/// Runs the command line; the exit code is 0 when all was done, 1 when something failed, 2 when the words make no sense.
+/// Runs the command line; the exit code is 0 when all was done, 1 when something failed, 2 for a usage error.
 pub fn main() -> ExitCode {
     let args = Args::try_parse().unwrap_or_else(|error| foreign::explained(error).exit());
     let context = Context { cluster: args.cluster, certificate: args.certificate, key: args.key, output: args.output };
@@ -198,13 +198,13 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// `NAME=VALUE`
+/// Parses an argument of the form `NAME=VALUE`.
 fn pair(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=VALUE"))?;
     Ok((name.into(), value.into()))
 }
 
-/// An error with what to do about it. Refusals of a broker say that themselves, behind a semicolon.
+/// Adds the advice to an error's message. A broker's refusals already contain theirs, after a semicolon.
 pub(crate) fn advise(error: impl Advice + std::error::Error) -> anyhow::Error {
     match (error.to_string(), error.advice()) {
         (text, _) if text.contains("; ") => anyhow::anyhow!(text),
@@ -214,7 +214,7 @@ pub(crate) fn advise(error: impl Advice + std::error::Error) -> anyhow::Error {
     }
 }
 
-/// A reader that had enough (`| head`) is no error.
+/// Whether the error is a pipe closed by its reader (`| head`), which is not a failure.
 fn is_broken_pipe(error: &anyhow::Error) -> bool {
     error
         .chain()
@@ -232,7 +232,7 @@ async fn answered<T>(command: impl Future<Output = T>) -> T {
     waiting::told(|| Some("waits for the cluster's answer".into()), command).await
 }
 
-/// Logs go to stderr; `RUST_LOG` chooses which.
+/// Starts logging to stderr, filtered by `RUST_LOG`.
 fn start_logging(default: &str) {
     logs::start(default);
 }
@@ -266,7 +266,7 @@ fn chaos(context: Context, args: &[std::ffi::OsString]) -> anyhow::Result<ExitCo
 mod tests {
     use super::*;
 
-    /// Words that are no positions.
+    /// Arguments that are not valid positions.
     const NONE: [&str; 9] = ["-1", "@-1", "@x", "@", "", "1.5", "first", "-g", "18446744073709551616"];
 
     fn refused(words: &[&str]) -> String {

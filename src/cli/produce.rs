@@ -129,7 +129,7 @@ impl From<Codec> for Compression {
     }
 }
 
-/// Records whose receipts may be open; the producer's buffer bounds their bytes.
+/// Maximum number of pending receipts; the producer's buffer bounds the bytes of their records.
 const OPEN_MAX: usize = 100_000;
 /// The wait for an acknowledgement after which the user is told.
 const SLOW: Duration = Duration::from_secs(1);
@@ -272,7 +272,7 @@ impl Load {
         Self { progress, open, lines: 0, acked: 0, failed: 0, without_key: 0, first_failure: None, scheduled }
     }
 
-    /// Sends all that is read. May be dropped while it waits: what was taken before is accounted for.
+    /// Sends all input lines. The future may be dropped while it waits: lines taken until then are accounted for.
     async fn take(
         &mut self,
         producer: &Producer,

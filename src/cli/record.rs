@@ -31,7 +31,7 @@ impl FromStr for Separator {
 }
 
 impl Separator {
-    /// Key and value of a line; nothing where the separator is not in it.
+    /// Splits a line into key and value; `None` if it lacks the separator.
     pub(super) fn split(&self, line: &Bytes) -> Option<(Bytes, Bytes)> {
         let len = self.0.len();
         let at = (len > 0).then(|| line.windows(len).position(|window| window == self.0)).flatten()?;
@@ -47,7 +47,7 @@ pub(super) struct Consumed<'a> {
     offset: u64,
     timestamp: i64,
     key: Option<String>,
-    /// The exact bytes, where they are no text: `key` shows what can be shown of them.
+    /// The key's exact bytes in base64, if they are not text; `key` then shows only an approximation.
     #[serde(skip_serializing_if = "Option::is_none")]
     key_base64: Option<String>,
     value: Option<String>,
@@ -92,7 +92,7 @@ impl<'a> From<&'a Delivery> for Consumed<'a> {
     }
 }
 
-/// Bytes as text, and in base64 where the text does not have them all.
+/// Converts bytes to text, and also to base64 if the text loses some of them.
 fn text(bytes: Option<&Bytes>) -> (Option<String>, Option<String>) {
     let Some(bytes) = bytes else { return (None, None) };
     match std::str::from_utf8(bytes) {
@@ -108,7 +108,7 @@ struct Given {
     key: Option<String>,
     #[serde(default)]
     key_base64: Option<String>,
-    /// May be null, but has to be there: a line without it means something else.
+    /// The record's value. It may be null, but the field is required: a line without it is not meant as a record.
     #[serde(deserialize_with = "Option::deserialize")]
     value: Option<String>,
     #[serde(default)]
@@ -119,7 +119,7 @@ struct Given {
     timestamp: Option<i64>,
 }
 
-/// The record that a line stands for.
+/// Parses a line of JSON into a record.
 pub(super) fn parse(topic: &TopicName, line: &[u8]) -> Result<Record, String> {
     let said = |error: &dyn std::fmt::Display| format!("no record as `consume -o json` prints it: {error}");
     let given: Given = serde_json::from_slice(line).map_err(|error| said(&error))?;

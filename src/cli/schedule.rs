@@ -1,4 +1,4 @@
-//! `highwater schedule`: records that come later.
+//! `highwater schedule`: records that are scheduled for later delivery.
 
 use super::{
     Context,
@@ -78,7 +78,7 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     done
 }
 
-/// The topic's schedule, if it has one: looking makes none.
+/// Returns the topic that holds this topic's scheduled records, if it exists; never creates it.
 async fn schedule_of(admin: &Admin, topic: &TopicName) -> anyhow::Result<Option<TopicName>> {
     admin.describe_topic(topic).await.map_err(super::advise)?;
     let Ok(name) = topic.schedule() else { return Ok(None) };

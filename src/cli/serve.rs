@@ -91,7 +91,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     })
 }
 
-/// Private keys beside the node's own: of the authority, or of other nodes.
+/// Lists private keys of the CA or of other nodes that are in the same folder as this node's key.
 fn strange_keys(config: &Config) -> Option<String> {
     let own = config.tls.key.file_name()?;
     let folder = config.tls.key.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -114,7 +114,7 @@ async fn cut(lifeline: Option<pipe::Receiver>) {
     while matches!(lifeline.read(&mut [0; 64]).await, Ok(1..)) {}
 }
 
-/// Drains, or stops at once from when `hurry` resolves.
+/// Drains the node, and switches to an immediate stop when `hurry` resolves.
 async fn shut_down(node: &Node, hurry: impl Future<Output = ()>) -> Result<(), NodeError> {
     let mut drained = pin!(node.shutdown());
     tokio::select! {

@@ -1,4 +1,4 @@
-//! Times as people write them: dates, ages, and numbers since 1970 whose size tells what they count.
+//! Parsing and formatting of times: dates, ages, and Unix times whose unit is inferred from their magnitude.
 
 use crate::types::Position;
 use highwater_raft::env::Env;
@@ -6,14 +6,14 @@ use jiff::{Span, SpanRelativeTo, Timestamp, civil, tz::TimeZone};
 
 /// The numbers read as seconds since 1970: from 2001 on. Smaller ones are milliseconds, and predate today's records either way.
 const SECONDS: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
-/// Milliseconds since 1970 in the year 5138. Larger numbers count something finer.
+/// Milliseconds since 1970 in the year 5138. Larger numbers are in a finer unit.
 const MILLISECONDS_END: i64 = 100_000_000_000_000;
 
 /// The hint that lists the accepted forms of a position.
 const POSITIONS: &str = "use earliest, latest, an offset from 0 on, a time such as 2026-01-31T10:00Z or \
                          @SECONDS since 1970, or an age such as 2h or 7d";
 
-/// A position as it is typed; for arguments that take words with a hyphen too, so that `-1` is answered here.
+/// Parses a position. Meant for arguments that allow a leading hyphen, so that `-1` gets this parser's error message.
 pub(super) fn position(text: &str) -> Result<Position, String> {
     position_at(text, now_ms())
 }
@@ -43,25 +43,25 @@ fn position_at(text: &str, now_ms: i64) -> Result<Position, String> {
     }
 }
 
-/// A day, or a time of a day; of UTC, unless it says otherwise.
+/// Parses a date with an optional time of day, in UTC unless the text gives an offset.
 fn date(text: &str) -> Option<i64> {
     let here = || TimeZone::UTC.to_timestamp(text.parse::<civil::DateTime>().ok()?).ok();
     text.parse::<Timestamp>().ok().or_else(here).map(Timestamp::as_millisecond)
 }
 
-/// `5m`, `7d` or `1h 30min`, in milliseconds. A month has no fixed length, so it is none.
+/// Parses a duration such as `5m`, `7d` or `1h 30min` into milliseconds. Months are refused: they have no fixed length.
 fn age(text: &str) -> Option<i64> {
     let span = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
     i64::try_from(span.as_millis()).ok().map(i64::abs)
 }
 
-/// A time to wait, in milliseconds.
+/// Parses a delay into milliseconds.
 pub(super) fn wait(text: &str) -> Result<u64, String> {
     let ms = age(text).filter(|_| !text.starts_with('-')).map(i64::unsigned_abs);
     ms.ok_or_else(|| "not a time to wait; use one such as 30s, 10m or 2h".into())
 }
 
-/// A time that is not past, in milliseconds since 1970.
+/// Parses a time that must not be in the past into milliseconds since 1970.
 pub(super) fn to_come(text: &str) -> Result<u64, String> {
     let at = match position(text) {
         Ok(Position::Time(ms)) if text.starts_with('@') || date(text).is_some() => ms,
@@ -100,7 +100,7 @@ pub(super) fn ahead(position: Position) -> Option<String> {
     (ms > now_ms()).then(|| format!("{} is still to come: that is the end of what is there", spelled(position)))
 }
 
-/// `7 days`, `10 min 4.8 s`: at most two units.
+/// Formats a duration with at most two units: `7 days`, `10 min 4.8 s`.
 pub(super) fn length(ms: u64) -> String {
     const UNITS: [(u64, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
     let mut left = ms;

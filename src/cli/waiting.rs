@@ -7,7 +7,7 @@ use std::{pin::pin, time::Duration};
 /// The delay before the first notice, and the interval at which the reason is checked again.
 const LONG: Duration = Duration::from_secs(1);
 
-/// Waits, and says for what as soon as that takes long, and whenever it becomes something else.
+/// Awaits `wait`. If that takes long, prints the reason that `what` gives, and again whenever the reason changes.
 pub(super) async fn told<T>(what: impl FnMut() -> Option<String>, wait: impl Future<Output = T>) -> T {
     watched(what, output::tell, wait).await
 }

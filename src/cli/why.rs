@@ -95,7 +95,7 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<Life>> {
     Ok(lives)
 }
 
-/// How a queue stands in the record's partition, and with the record.
+/// Fetches the state of a queue in the record's partition, including the state of that record.
 async fn state_of(client: &Client, record: &Place, group: &GroupName) -> anyhow::Result<QueuePartition> {
     let Place { topic, partition, offset } = record;
     let states = client.admin().describe_queue(group, std::slice::from_ref(topic), Some(*offset)).await;
@@ -138,7 +138,7 @@ async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: Queu
     })
 }
 
-/// Says how a settled record without a dead letter left. A queue only counts the ways, so all that occurred in the partition are named.
+/// Describes how a record without a dead letter was settled. A queue keeps only totals, so all outcomes seen in the partition are named.
 fn way_out(queue: &QueuePartition, offset: u64) -> String {
     let counted = queue.unsettled + queue.accepted + queue.dead + queue.expired + queue.purged;
     let began = queue.end.saturating_sub(counted);
@@ -171,7 +171,7 @@ async fn dead(client: &Client, record: &Place, group: &GroupName) -> anyhow::Res
     Ok(newest)
 }
 
-/// `3 s ago`, `in 5 min`.
+/// Formats a time relative to now: `3 s ago`, `in 5 min`.
 fn ago(ms: u64) -> String {
     let Ok(at) = Timestamp::from_millisecond(i64::try_from(ms).unwrap_or(i64::MAX)) else { return "never".into() };
     let now = Timestamp::from_millisecond(super::time::now_ms()).unwrap_or(at);

@@ -30,7 +30,7 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-/// A command that ends with this says that its record can never be done (`EX_DATAERR` of sysexits.h).
+/// Exit code by which a command says that its record can never succeed (`EX_DATAERR` of sysexits.h).
 const HOPELESS: i32 = 65;
 const TOO_LARGE: &str = "its key or headers are too large for the environment of a command";
 /// Time between SIGTERM and SIGKILL for a command that has to end.
@@ -43,7 +43,7 @@ const GIVE_BACK: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// How often a worker without `--drain` looks whether the queue is held up.
 const LOOK_SELDOM: Duration = Duration::from_secs(10);
-/// Looks in a row that find dead records waiting before that is told: a new dead-letter topic needs a moment for its election.
+/// Consecutive checks that must find dead records waiting before the user is told: a new dead-letter topic first has to elect a leader.
 const LOOKS_STUCK: u64 = 5;
 
 /// Arguments of `work`: the queue, and the command to run for each record.
@@ -101,7 +101,7 @@ enum Ended {
     Exited(ExitStatus, String),
     /// The record belongs to another worker by now.
     Lost,
-    /// The user ended it.
+    /// The user interrupted the command.
     Interrupted,
     /// The record is too large to start the command with.
     TooLarge,
@@ -111,7 +111,7 @@ enum Ended {
 struct Task<'a> {
     args: &'a Args,
     attempts_max: u32,
-    /// Files that a `highwater` within the command is to find.
+    /// Environment variables with the file paths that a `highwater` run by the command needs.
     files: Vec<(&'static str, PathBuf)>,
     bar: ProgressBar,
 }
@@ -230,7 +230,7 @@ impl Task<'_> {
         ended
     }
 
-    /// Tells what holds up the queue where no worker can help. Ends only with `--drain`, when nothing is left.
+    /// Reports stalls of the queue that no worker can resolve. Returns only with `--drain`, once the queue is empty.
     async fn drained(&self, client: &Client) -> anyhow::Result<()> {
         let (Args { group, topic, drain, .. }, admin, mut said) = (self.args, client.admin(), None::<String>);
         let mut looks_stuck = 0;
@@ -366,7 +366,7 @@ impl Task<'_> {
         command.spawn().with_context(|| format!("could not run {}", Path::new(program).display()))
     }
 
-    /// Feeds a command, prints what it says, and waits for its end.
+    /// Writes a command's input, prints its output, and waits for it to exit.
     async fn accompany(
         &self,
         child: &mut Child,
@@ -406,7 +406,7 @@ impl Task<'_> {
         Ok(Ended::Exited(status, last))
     }
 
-    /// Prints as it comes, and keeps the last line.
+    /// Prints a command's output as it arrives, and keeps the last line in `last`.
     async fn print(&self, from: Option<pipe::Receiver>, is_error: bool, last: &mut String) {
         let Some(mut from) = from else { return };
         let mut buffer = vec![0; 8 << 10];
@@ -432,7 +432,7 @@ impl Task<'_> {
     }
 }
 
-/// Ends a command with all that it started.
+/// Terminates a command and all processes that it started.
 async fn end(child: &mut Child, ends: &mut tokio::signal::unix::Signal) {
     let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) else { return };
     for signal in [Signal::TERM, Signal::KILL] {
@@ -454,7 +454,7 @@ fn reason(status: ExitStatus, last: &str) -> String {
     if last.is_empty() { how } else { format!("{how}: {last}") }
 }
 
-/// `content-type` as `HIGHWATER_HEADER_CONTENT_TYPE`.
+/// Names the environment variable for a header: `content-type` becomes `HIGHWATER_HEADER_CONTENT_TYPE`.
 fn variable(header: &str) -> String {
     let letter = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
     format!("HIGHWATER_HEADER_{}", header.chars().map(letter).collect::<String>())

@@ -81,9 +81,9 @@ pub struct GroupDetails {
     pub group: GroupName,
     /// Kind of the group.
     pub kind: GroupKind,
-    /// Position at which it starts in partitions without a committed offset.
+    /// Position at which the group starts in partitions without a committed offset.
     pub start: Position,
-    /// Generation of its newest assignment.
+    /// Generation of the group's newest assignment.
     pub generation: Generation,
     /// Members with the topics that they subscribe to.
     pub members: Vec<(MemberId, Vec<TopicName>)>,
@@ -144,7 +144,7 @@ pub enum AdminError {
         topic: String,
         /// Number of the partition.
         partition: u32,
-        /// Refusal of its leader.
+        /// Refusal of the partition's leader.
         refused: Refused,
     },
 }

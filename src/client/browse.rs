@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, time::Duration};
 /// Time that one poll for records waits.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Reader of the records that were in a topic when it was made. It belongs to no group and settles nothing, so workers still get these
-/// records.
+/// Reader of the records that were in a topic when the reader was created. It belongs to no group and settles nothing, so workers still get
+/// these records.
 #[derive(Debug)]
 pub struct Browse {
     consumer: Consumer,

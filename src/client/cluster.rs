@@ -152,7 +152,7 @@ struct State {
     interest: BTreeSet<TopicName>,
     /// Number of searches for each topic that is not known yet.
     sought: BTreeMap<TopicName, usize>,
-    /// Number of the last news that each node told (`MetadataAnswer::news`).
+    /// Last value of each node's metadata change counter (`MetadataAnswer::news`).
     heard: BTreeMap<NodeId, u64>,
     routes: BTreeMap<TopicPartition, Known>,
 }
@@ -205,9 +205,9 @@ pub(super) struct Cluster {
     pub(super) asked: AtomicU64,
     pub(super) answered: watch::Sender<(u64, Option<RequestError>)>,
     wake: mpsc::Sender<()>,
-    /// Time up to which a caller wants news of leaders or topics.
+    /// Time until which a caller wants the refresher to watch for changes of leaders or topics.
     pub(super) wanted_until: Mutex<Option<Instant>>,
-    /// Wakes the refresher for a caller that needs an answer, whether there are news or not.
+    /// Wakes the refresher for a caller that needs an answer, whether or not the metadata changed.
     pub(super) hurried: Notify,
 }
 
@@ -238,7 +238,7 @@ impl Cluster {
         (cluster, refresher)
     }
 
-    /// Ends all connections, and wakes all that wait for news, as there will be none.
+    /// Closes all connections, and wakes all callers that wait for a metadata change, as none will come.
     pub(super) fn close(&self) {
         self.pool.close();
         self.changed.send_modify(|n| *n += 1);
@@ -276,8 +276,8 @@ impl Cluster {
         (since.elapsed() < OFFLINE_FRESH).then(|| refused.clone())
     }
 
-    /// Notes that a node refused to lead the partition: no request goes there until there are news. A hint at a later leader counts as
-    /// news.
+    /// Notes that a node refused to lead the partition: no request goes there until newer leader information arrives, such as a hint in the
+    /// refusal.
     pub(super) fn refused(&self, partition: TopicPartition, by: Route, refused: &Refused) {
         let changed = {
             let mut state = lock(&self.state);
@@ -297,7 +297,7 @@ impl Cluster {
         }
     }
 
-    /// Asks the refresher to wait for news for a while. A caller that still needs some after that asks again.
+    /// Asks the refresher to watch for metadata changes for a while. A caller that is still waiting after that asks again.
     pub(super) fn ask(&self) {
         self.asked.fetch_add(1, Relaxed);
         *lock(&self.wanted_until) = Some(clock::now() + NEWS_WAIT);
@@ -520,7 +520,7 @@ impl Cluster {
         if known { bootstrap.collect() } else { nodes.into_iter().chain(bootstrap).collect() }
     }
 
-    /// Topics to ask for, and the number of the last news of each node.
+    /// Returns the topics to ask for, and the last value of each node's metadata change counter.
     pub(super) fn heard(&self) -> (Vec<TopicName>, BTreeMap<NodeId, u64>) {
         let state = lock(&self.state);
         (state.interest.iter().chain(state.sought.keys()).cloned().collect(), state.heard.clone())

@@ -325,7 +325,7 @@ pub enum ConsumeError {
     UnknownPartition {
         /// Topic that was asked for.
         topic: TopicName,
-        /// Partition that it does not have.
+        /// Number of the missing partition.
         partition: u32,
     },
     /// The consumer's position is below the log start or above the end, and its policy is to fail then.

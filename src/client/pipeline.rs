@@ -26,9 +26,10 @@ use tokio::{
 
 /// Most requests that one write sends together.
 const TOGETHER_MAX: usize = 32;
-/// Bytes per millisecond that the slowest expected line carries: half a megabit in a second.
+/// Bytes per millisecond that the slowest expected network path carries: half a megabit in a second.
 const LINE_BYTES_PER_MS: usize = 64;
-/// Longest silence that is excused by bytes under way: beyond it a record could not be repeated within the usual delivery time-out.
+/// Longest extra wait for an answer on account of bytes in flight: beyond it a record could not be repeated within the usual delivery
+/// time-out.
 const LINE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Failure of a request whose connection ended before the answer came: its outcome is unknown.
@@ -191,7 +192,7 @@ async fn read(mut receiver: Box<dyn LinkReceiver>, pending: &Mutex<Pending>, una
     }
 }
 
-/// Waits until requests have had no answer for longer than node and line may take.
+/// Waits until requests have gone unanswered for longer than the node's time limit plus the time to transmit them.
 async fn silence(pending: &Mutex<Pending>, begun: &Notify, patience: Duration, unanswered: &AtomicUsize) -> String {
     loop {
         let since = {

@@ -42,7 +42,7 @@ impl NewQueue {
         self
     }
 
-    /// The pause after a first failure; it doubles with each further one.
+    /// Sets the pause after a first failure; it doubles with each further one.
     pub fn backoff(mut self, pause: Duration) -> Self {
         self.spec.backoff_ms = ms(pause);
         self
@@ -66,7 +66,7 @@ impl NewQueue {
         self
     }
 
-    /// Where dead records go. Default: `TOPIC.GROUP.dead`.
+    /// Sets the dead-letter topic. Default: `TOPIC.GROUP.dead`.
     pub fn dead_letter(mut self, topic: TopicName) -> Self {
         self.spec.dead_letter = Some(topic);
         self
@@ -87,7 +87,7 @@ fn ms(time: Duration) -> u64 {
 pub struct QueueState {
     /// The topic.
     pub topic: TopicName,
-    /// Its partition.
+    /// Number of the partition.
     pub partition: u32,
     /// State of the queue in this partition.
     pub state: QueuePartition,
@@ -116,7 +116,7 @@ impl Admin {
         Ok(self.topics().await?.into_iter().filter_map(of).collect())
     }
 
-    /// How a work queue stands in each partition of these topics; with `record`, what happened to the record of that offset.
+    /// Describes a work queue in each partition of these topics; with `record`, also the state of the record at that offset.
     pub async fn describe_queue(
         &self,
         group: &GroupName,
@@ -126,8 +126,8 @@ impl Admin {
         self.queue_states(group, topics, record, false).await
     }
 
-    /// Removes records from a work queue by hand, each `first .. end`: no worker gets them any more. They stay in the topic. Gives
-    /// how many there were.
+    /// Removes records from a work queue by hand, each `first .. end`: no worker gets them any more. They stay in the topic. Returns the
+    /// number removed.
     pub async fn purge_queue(
         &self,
         group: &GroupName,

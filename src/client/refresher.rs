@@ -22,10 +22,10 @@ use std::{
 };
 use tokio::{sync::mpsc, time::timeout};
 
-/// Longest time that a node holds back its answer to wait for news; shorter than an answer about offline partitions is taken for true.
+/// Longest time that a node holds a metadata request while nothing changes; shorter than a report of an offline partition stays valid.
 pub(super) const NEWS_WAIT: Duration = Duration::from_millis(750);
-/// Pause between requests after more than `NEWS_MANY` answers in a row with news. While many leaders move there always are some, and each
-/// answer costs a node as much as the client follows.
+/// Number of consecutive answers with changes above which requests are paced by `NEWS_PACE`. While many leaders move every answer has
+/// changes, and its cost to the node grows with the topics that the client follows.
 const NEWS_MANY: u32 = 4;
 const NEWS_PACE: Duration = Duration::from_millis(80);
 /// Age at which metadata are refreshed without any other reason, as partitions may have been added.
@@ -36,12 +36,12 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 enum First {
     /// The present metadata, without delay.
     Answer,
-    /// News that node `of` has not told yet. Another node is asked too, as this one may lag behind or be dead.
+    /// Changes that node `of` has not reported yet. Another node is asked too, as this one may lag behind or be dead.
     News { of: NodeId },
 }
 
 impl Cluster {
-    /// Asks for metadata; returns the node that answered, and whether it had news.
+    /// Asks for metadata; returns the node that answered, and whether anything had changed.
     async fn fetch_metadata(&self, first: First) -> Result<(NodeId, bool), RequestError> {
         let (topics, heard) = self.heard();
         let (targets, wait, pause) = match first {
@@ -78,7 +78,7 @@ impl Cluster {
     }
 }
 
-/// Closes the client when its refresher ends, by a panic or with its runtime: otherwise callers would wait for news for ever.
+/// Closes the client when its refresher ends, by a panic or with its runtime: otherwise callers would wait for metadata for ever.
 struct Served(Weak<Cluster>);
 
 impl Drop for Served {

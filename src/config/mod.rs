@@ -77,9 +77,9 @@ pub struct Cluster {
 pub struct Seed {
     /// Id of the node.
     pub id: NodeId,
-    /// Address of its replication port (UDP) for other nodes.
+    /// Address of the seed's replication port (UDP) for other nodes.
     pub peer: Address,
-    /// Address of its control port (UDP) for other nodes.
+    /// Address of the seed's control port (UDP) for other nodes.
     pub control: Address,
 }
 
@@ -120,7 +120,7 @@ pub struct Listeners(pub Vec<Listener>);
 pub struct Listener {
     /// Protocol of the listener.
     pub kind: ListenerKind,
-    /// Local address that it listens on.
+    /// Local address that the listener binds.
     pub bind: SocketAddr,
     /// Address that clients are told to connect to. Default: `bind`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

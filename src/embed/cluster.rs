@@ -83,7 +83,7 @@ impl LocalCluster {
         }
     }
 
-    /// A client over channels.
+    /// Connects a client to the nodes over in-process channels.
     ///
     /// # Errors
     /// When no node answers.
@@ -261,7 +261,7 @@ mod tests {
         assert!(other.contains("a cluster of 3 nodes, not 1"), "{other}");
     }
 
-    /// The process ended, or the disk was full, while they were made.
+    /// Covers a process that ended, or a disk that filled up, while the cluster's files were being created.
     #[test]
     fn what_is_half_made_is_made_anew() {
         let folder = tempfile::tempdir().unwrap();

@@ -31,7 +31,7 @@ impl LocalDialer {
         self.reached_by(node.id(), move || here.local())
     }
 
-    /// Reaches a node by this function.
+    /// Adds a node, with the function that connects to it.
     pub fn reached_by(mut self, node: NodeId, connect: impl Fn() -> MemoryConnection + Send + Sync + 'static) -> Self {
         self.here.insert(node, Box::new(connect));
         self
@@ -43,7 +43,7 @@ impl LocalDialer {
         self
     }
 
-    /// The address by which a node of this process is found before it said who it is.
+    /// Returns the bootstrap address of a node in this process, used before a handshake has told the node's id.
     pub fn address(node: NodeId) -> String {
         format!("local:{node}")
     }
@@ -88,7 +88,7 @@ impl Client {
     }
 }
 
-/// A client of simulated nodes takes time, randomness and tasks from where they do.
+/// A client of simulated nodes takes time, randomness and tasks from the nodes' `Env`.
 impl Host for Env {
     fn now_ms(&self) -> i64 {
         i64::try_from(Env::now_ms(self)).unwrap_or(i64::MAX)

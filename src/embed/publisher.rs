@@ -27,7 +27,7 @@ pub enum PublishError {
         /// The limit on waiting bytes.
         bytes_max: usize,
     },
-    /// The producer did not take it.
+    /// The producer did not accept the record.
     #[error(transparent)]
     Send(#[from] SendError),
     /// The producer accepted the record, but it was not acknowledged.
@@ -63,12 +63,12 @@ const WAITING_BYTES_MAX: usize = 8 << 20;
 
 struct Waiting {
     record: Record,
-    /// Bounds the queue, in bytes.
+    /// Permit for the record's bytes, which bounds the queue of waiting records.
     permit: OwnedSemaphorePermit,
     answer: oneshot::Sender<Result<Receipt, SendError>>,
 }
 
-/// Publishes what it is sent, in the order of the messages.
+/// Actor that publishes the records sent to it, in the order of the messages.
 pub struct Publisher {
     // Unbounded in number: each record in it holds a permit.
     queue: mpsc::UnboundedSender<Waiting>,

@@ -93,7 +93,7 @@ impl Gateway {
         self.0.broker.metrics().certificate_expiration_timestamp_seconds.get_or_create(&of).set(shown);
     }
 
-    /// Warns of the certificate's end, and takes the listener's files anew when they have changed, until the node drains.
+    /// Warns of the certificate's expiry, and reloads the listener's files when they change, until the node drains.
     pub(super) fn renew(
         self,
         certificates: Certificates,

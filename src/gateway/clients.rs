@@ -38,9 +38,9 @@ struct Shared {
 /// A client's address and self-given name, which tell a program that leaks connections from others at the same address.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Program {
-    /// Absent for clients in this process.
+    /// The client's IP address; absent for clients in this process.
     ip: Option<IpAddr>,
-    /// Empty before the Hello.
+    /// The client's name; empty before its `Hello`.
     client: String,
 }
 
@@ -78,7 +78,7 @@ impl Clients {
         Self(Arc::new(Shared { max, metrics, table: Mutex::default() }))
     }
 
-    /// Connections now.
+    /// Returns the number of open connections.
     pub(super) fn count(&self) -> u32 {
         self.table().connections
     }
@@ -105,7 +105,7 @@ impl Clients {
         Ok(Seat { clients: self.clone(), program })
     }
 
-    /// Counts a connection that was refused, and now and then says so.
+    /// Counts a refused connection, and logs it at a limited rate.
     pub(super) fn refused(&self, reason: &'static str, from: &str, why: &str) {
         self.0.metrics.connections_refused.get_or_create(&Reason { reason }).inc();
         let now = clock::now();
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
     use crate::types::NodeId;
 
-    /// Places that were given until the first refusal.
+    /// Admits connections until one is refused; returns their slots and the reason for the refusal.
     fn fill(clients: &Clients, ip: [u8; 4], client: &str) -> (Vec<Seat>, String) {
         let mut seats = Vec::new();
         loop {

@@ -30,7 +30,7 @@ use tokio::net::TcpListener;
 pub trait Health: Send + Sync + 'static {
     /// Whether the process can go on; the error says why not.
     fn live(&self) -> Result<(), String>;
-    /// Whether it serves. The error says why not.
+    /// Whether the node serves clients; the error says why not.
     fn ready(&self) -> Result<(), String>;
     /// Metrics as [`metrics::CONTENT_TYPE`] says.
     fn metrics(&self) -> String;
@@ -64,7 +64,7 @@ impl Admin {
         Ok(Self { address })
     }
 
-    /// Where it listens.
+    /// Returns the address that the listener is bound to.
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }

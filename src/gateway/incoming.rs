@@ -27,7 +27,7 @@ const IDLE_MAX: Duration = Duration::from_secs(75);
 /// Accepts connections for axum.
 pub(super) struct Incoming {
     socket: TcpListener,
-    /// Resolved to close a connection; the oldest first.
+    /// Close signals of the open connections, oldest first.
     open: VecDeque<oneshot::Sender<()>>,
 }
 
@@ -63,7 +63,7 @@ impl axum::serve::Listener for Incoming {
 pub(super) struct Timed<S> {
     stream: S,
     closed: Option<oneshot::Receiver<()>>,
-    /// A request has begun and is not answered.
+    /// Whether a request has begun and is not answered yet.
     is_asking: bool,
     until: Pin<Box<Sleep>>,
 }

@@ -50,7 +50,7 @@ pub enum ListenError {
     /// The listener would let in anybody.
     #[error(transparent)]
     Admission(#[from] AdmissionError),
-    /// Its certificate or key is unusable.
+    /// The listener's certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The listener cannot ask for certificates.
@@ -112,14 +112,14 @@ struct Shared {
 }
 
 impl Gateway {
-    /// A gateway whose connections live on `arbiters` until the node's phases end them.
+    /// Creates a gateway whose connections run on `arbiters` until the node's shutdown phases close them.
     pub fn new(env: Env, arbiters: Arbiters, phases: Phases, pools: Pools, broker: Broker) -> Self {
         let clients = Clients::new(pools.connections, broker.metrics().clone());
         let (certificate_ends_s, next) = (AtomicU64::new(0), AtomicU64::new(0));
         Self(Arc::new(Shared { env, arbiters, phases, pools, broker, clients, certificate_ends_s, next }))
     }
 
-    /// Connections now.
+    /// Returns the number of open connections.
     pub fn connections(&self) -> u32 {
         self.0.clients.count()
     }

@@ -18,19 +18,19 @@ use crate::{
     runtime::{BytePermit, BytePool, PoolFull},
 };
 
-/// A list of names takes this many times its bytes on the wire once it is decoded.
+/// Factor by which a decoded list of names is larger than its bytes on the wire.
 const DECODED_LARGER: u64 = 4;
-/// Longer heads count as they are, so that the longest fits into the smallest pool.
+/// Longest head that `DECODED_LARGER` applies to. Longer ones count at their wire size, so that the longest fits into the smallest pool.
 const DECODED_LARGER_MAX: u32 = limits::FRAME_HEAD_BYTES_MAX / 8;
 
 /// The pools of one node. Clones share.
 #[derive(Clone)]
 pub struct Pools {
-    /// Batches on their way into the log.
+    /// Pool for batches on their way into the log.
     pub produce: BytePool,
-    /// Answers on their way to clients.
+    /// Pool for answers on their way to clients.
     pub response: BytePool,
-    /// All other requests.
+    /// Pool for all requests other than produce.
     pub control: BytePool,
     /// How many clients may be connected.
     pub connections: u32,
@@ -61,7 +61,7 @@ impl Pools {
         }
     }
 
-    /// Admits `bytes` more of a request that has `whole` of them, before they are kept; they are held to its answer.
+    /// Admits `bytes` more of a request of `whole` bytes, before they are buffered. The permit is held until the request is answered.
     pub fn admit(&self, kind: Kind, bytes: usize, whole: usize) -> Result<BytePermit, Refused> {
         let bytes = bytes as u64;
         match kind {

@@ -139,7 +139,7 @@ struct Inner {
 
 struct Place {
     server: Server,
-    /// A start goes on for as long as this is there.
+    /// Guard of a node's start in progress; dropping it cancels the start.
     starting: Option<oneshot::Sender<()>>,
     /// The reason, if the node last stopped by itself.
     stopped: Option<String>,

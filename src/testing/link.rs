@@ -26,7 +26,7 @@ const UNDER_WAY_MAX: usize = 1_024;
 pub type Door = Box<dyn Fn() -> Result<MemoryConnection, LinkClosed>>;
 
 thread_local! {
-    /// Doors of the world that runs on this thread: dialers must be `Send`, nodes are not.
+    /// Connect functions of the simulated nodes on this thread, by node id: dialers must be `Send`, nodes are not.
     static DOORS: RefCell<BTreeMap<u32, Door>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -257,7 +257,7 @@ struct LateReceiver {
     lags_until: Arc<Mutex<Option<Instant>>>,
     /// Frames in flight, in order, with the arrival times of their first and last bytes.
     under_way: VecDeque<(Range<Instant>, Frame)>,
-    /// The reason why the link closed, reported after those frames.
+    /// The reason why the link closed, reported after the frames in flight.
     ended: Option<LinkClosed>,
 }
 
@@ -396,7 +396,7 @@ mod tests {
         );
     }
 
-    /// Otherwise a client that waits for a large frame gives up, asks again, and never gets it.
+    /// A large frame must count as arriving, or a client that waits for it gives up, asks again, and never gets it.
     #[tokio::test(start_paused = true)]
     async fn a_frame_that_a_slow_line_brings_is_arriving_from_its_first_bytes_on() {
         let (inner, node) = memory_connection();
@@ -415,7 +415,7 @@ mod tests {
         assert!(!link.receiver.is_arriving());
     }
 
-    /// Else a member that reads what it has missed would be taken for gone.
+    /// Small frames must not queue behind large ones, or a member that is catching up would lose its session.
     #[tokio::test(start_paused = true)]
     async fn a_small_frame_does_not_wait_for_the_large_one_of_another_link() {
         let direction = Direction { rate: NonZeroU64::new(1_000), ..Direction::default() };

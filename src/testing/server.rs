@@ -1,4 +1,5 @@
-//! Simulated server: a disk, and the lives of one node on it. Every simulated cluster starts, crashes and restarts its nodes here.
+//! Simulated server: a disk, and the successive boots of one node on it. Every simulated cluster starts, crashes and restarts its nodes
+//! here.
 
 use super::link;
 use crate::{
@@ -27,15 +28,15 @@ pub enum Outage {
 
 /// Simulated server of one node.
 pub struct Server {
-    /// Config of the next life.
+    /// Config for the node's next boot.
     pub config: Config,
-    /// Disk, which outlives all lives. It may be replaced while the node is down.
+    /// Disk, which survives restarts. It may be replaced while the node is down.
     pub disk: Arc<SimDisk>,
-    /// Clock and randomness of the present or the last life.
+    /// Clock and randomness of the node's current or last boot.
     pub env: Env,
-    /// Tasks of the present or the last life.
+    /// Tasks of the node's current or last boot.
     pub tasks: TaskSet,
-    /// Node of the present life, once it has started.
+    /// Running node, once it has started.
     pub node: Option<Rc<Node>>,
     /// Network of whole frames; without one the node speaks QUIC over the sockets of its `env`.
     hub: Option<Hub>,
@@ -49,7 +50,7 @@ impl Server {
         Self { config, disk, env, tasks: TaskSet::default(), node: None, hub, last_outage: Outage::Killed }
     }
 
-    /// Begins a life with what the disk kept. The caller starts the builder within `tasks`, and hands the node to [`Self::serve`].
+    /// Prepares a boot from what the disk kept. The caller starts the builder within `tasks`, and hands the node to [`Self::serve`].
     pub fn boot(&mut self, env: Env, tasks: TaskSet) -> node::Builder {
         self.disk = match self.last_outage {
             Outage::Killed => self.disk.restart_keeping_unsynced(env.clone()),
@@ -73,7 +74,7 @@ impl Server {
         self.node.insert(node).clone()
     }
 
-    /// Ends the life: links first, then the disk, then its tasks, so that nothing that it does afterwards arrives anywhere.
+    /// Takes the node down: links first, then the disk, then its tasks, so that nothing that it does afterwards arrives anywhere.
     pub fn end(&mut self, outage: Outage) {
         let id = self.config.node.id;
         if let Some(hub) = &self.hub {

@@ -59,7 +59,7 @@ pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result
     server_config_with(identity, verifier.transpose()?)
 }
 
-/// The name in a client's or node's certificate, without the scheme: `orders/client/shop`. Others are told by their serial number.
+/// The name in a client's or node's certificate, without the scheme: `orders/client/shop`. For other certificates, the serial number.
 pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let ours = certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(SCHEME));
@@ -99,7 +99,7 @@ struct Named {
 #[error("{0}")]
 struct NotLetIn(String);
 
-/// Debug is Display: it is what rustls prints of a foreign error.
+/// Prints the plain message, because rustls formats foreign errors with `Debug`.
 impl std::fmt::Debug for NotLetIn {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)

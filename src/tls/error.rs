@@ -13,7 +13,7 @@ pub enum TlsError {
     /// A file cannot be read.
     #[error("cannot read {file}: {why}")]
     Read {
-        /// Its path.
+        /// The file's path.
         file: String,
         /// The operating system's error message.
         why: String,
@@ -21,7 +21,7 @@ pub enum TlsError {
     /// A file cannot be written.
     #[error("cannot write {file}: {why}")]
     Write {
-        /// Its path.
+        /// The file's path.
         file: String,
         /// The operating system's error message.
         why: String,

@@ -24,7 +24,7 @@ pub const FOR_DAYS_DEFAULT: u32 = 3_650;
 pub const CLIENT_FOR_DAYS_DEFAULT: u32 = 365;
 const DAY_S: u64 = 24 * 3_600;
 
-/// Clocks of two machines may be apart by this much when a certificate is used for the first time.
+/// Clock skew between two machines that a new certificate allows for, in seconds.
 const SKEW_S: u64 = 3_600;
 
 /// A certificate and its private key, as PEM.
@@ -67,12 +67,12 @@ impl Names {
         format!("node-{node}.{cluster}.highwater")
     }
 
-    /// The URI that says which node it is.
+    /// The URI that identifies a node in its certificate.
     pub fn node_uri(cluster: &str, node: NodeId) -> String {
         format!("highwater://{cluster}/node/{node}")
     }
 
-    /// The URI that says which client it is.
+    /// The URI that identifies a client in its certificate.
     pub fn client_uri(cluster: &str, client: &str) -> String {
         format!("highwater://{cluster}/client/{client}")
     }
@@ -91,7 +91,7 @@ pub struct Authority {
 enum Keys {
     /// The system's entropy.
     Random,
-    /// A seed and how many were made: the same keys, and so the same certificates, in each run of a simulation.
+    /// A seed and the number of keys made: the same keys, and so the same certificates, in each run of a simulation.
     #[cfg(any(test, feature = "testing"))]
     Seeded(u64, std::sync::atomic::AtomicU64),
 }

@@ -49,7 +49,7 @@ pub const ALPN_NATIVE: &[u8] = b"highwater/1";
 /// Whether a gateway asks its clients for certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// Does not ask.
+    /// The gateway does not ask clients for certificates.
     Ignored,
     /// Refuses clients without a certificate of the cluster's CA.
     Required,
@@ -62,7 +62,7 @@ pub struct Pem {
     pub ca: String,
     /// The node's certificate.
     pub certificate: String,
-    /// Its private key.
+    /// The node's private key.
     pub key: String,
 }
 
@@ -98,7 +98,7 @@ impl Identity {
         Ok(Self { chain: certificates(certificate, certificate_name)?, key })
     }
 
-    /// A key for something else than TLS: the same after each restart, and known to nobody without the private key.
+    /// Derives a key for a purpose other than TLS: the same after each restart, and known to nobody without the private key.
     pub fn derived_key(&self, purpose: &str) -> hmac::Key {
         let of = hmac::Key::new(hmac::HMAC_SHA256, self.key.secret_der());
         hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&of, purpose.as_bytes()).as_ref())

@@ -13,7 +13,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Reads the files at once: what changes before a task first runs would else pass for the contents in use.
+    /// Reads the files at once; otherwise a change made before the watching task first runs would be mistaken for the contents in use.
     pub(crate) fn new(files: Vec<PathBuf>) -> Self {
         let used = files.iter().map(|file| std::fs::read(file).unwrap_or_default()).collect();
         Self { files, used }

@@ -34,7 +34,7 @@ pub enum QueueMode {
     /// silent for the lease, or leaves a record waiting for as long.
     #[serde(rename = "f")]
     Failover,
-    /// None: each record is moved to another topic at the time that its header [`SCHEDULE_HEADER`] says.
+    /// No records go to workers: each is moved to another topic at the time that its header [`SCHEDULE_HEADER`] says.
     #[serde(rename = "s")]
     Schedule,
 }

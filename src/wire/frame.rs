@@ -40,7 +40,7 @@ pub struct Frame {
 /// A malformed frame. The connection that sent it is closed with this text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// Another header version.
+    /// The header has an unsupported version.
     #[error("frame version {found}, this side speaks {VERSION}")]
     Version {
         /// The version received.
@@ -55,11 +55,11 @@ pub enum FrameError {
     /// Head or body over the limit.
     #[error("{what} of {len} bytes, at most {max} are allowed")]
     TooLong {
-        /// Head or body.
+        /// The part that is too long: head or body.
         what: &'static str,
         /// The length that the header announces.
         len: u32,
-        /// The limit.
+        /// The limit on that part's length, in bytes.
         max: u32,
     },
     /// Fewer bytes than the header says.
@@ -70,10 +70,10 @@ pub enum FrameError {
         /// Bytes expected.
         expected: usize,
     },
-    /// The head is not what its kind says.
+    /// The head does not decode as a message of its kind.
     #[error("head of {kind:?} does not decode: {why}")]
     Head {
-        /// The kind.
+        /// The message kind that the header announces.
         kind: Kind,
         /// The decoder's error message.
         why: String,
@@ -100,7 +100,7 @@ impl Header {
         Self::decode_up_to(HEAD_BYTES_MAX, bytes)
     }
 
-    /// Reads a header whose head has so many bytes at most.
+    /// Reads a header, refusing a head longer than `head_bytes_max`.
     pub fn decode_up_to(head_bytes_max: u32, mut bytes: &[u8]) -> Result<Self, FrameError> {
         if bytes.len() < HEADER_LEN {
             return Err(FrameError::CutOff { found: bytes.len(), expected: HEADER_LEN });

@@ -34,7 +34,7 @@ pub trait Connection: Send + Sync + 'static {
 
 /// Two directions of one ordered stream of frames.
 pub struct Link {
-    /// Towards the other side.
+    /// Sender of frames to the other side.
     pub sender: Box<dyn LinkSender>,
     /// Receiver of the other side's frames.
     pub receiver: Box<dyn LinkReceiver>,
@@ -54,7 +54,7 @@ pub trait LinkSender: Send + 'static {
 pub trait LinkReceiver: Send + 'static {
     /// The next frame. A frame that does not decode closes the connection.
     fn receive(&mut self) -> BoxFuture<'_, Result<Frame, LinkClosed>>;
-    /// Whether a part of the next frame has come: it is on its way, however long the rest takes. Never where frames arrive whole.
+    /// Whether part of the next frame has arrived, however long the rest takes. Always false on transports that deliver whole frames.
     fn is_arriving(&self) -> bool {
         false
     }

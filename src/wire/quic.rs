@@ -30,9 +30,9 @@ use std::{
 };
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// A connection on which nothing arrives for this long is dead.
+/// Idle timeout: a connection on which nothing arrives for this long is dead.
 pub const IDLE_MAX: Duration = Duration::from_secs(10);
-/// How often a client shows that it lives.
+/// Interval between a client's keep-alive packets.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(3);
 /// The time after which a partly received frame is abandoned if no more of it arrives.
 pub const FRAME_STALL_MAX: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ pub const LINKS_MAX: u32 = 256;
 const LINK_WINDOW: u32 = 2 << 20;
 /// The receive window for all links of a connection together.
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// Pieces below this are copied together before they are written.
+/// Size below which buffers are copied together before they are written.
 const PIECE_BYTES_MIN: usize = 16 << 10;
 /// Bytes read at a time.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -61,9 +61,9 @@ const PACKETS_PER_ACK: u32 = 8;
 /// The longest delay of an acknowledgement.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// Closed on purpose.
+/// QUIC error code for a deliberate close.
 const CLOSED: VarInt = VarInt::from_u32(0);
-/// Closed because of bytes that are no frame.
+/// QUIC error code for a close because of a malformed frame.
 const MALFORMED: VarInt = VarInt::from_u32(1);
 
 /// The kind of network path between the two sides.
@@ -71,7 +71,7 @@ const MALFORMED: VarInt = VarInt::from_u32(1);
 pub enum Way {
     /// The same machine: packets of [`LOOPBACK_MTU`].
     Loopback,
-    /// Networks: 1,200 B, and what discovery finds to pass.
+    /// A network: packets of 1,200 B, or as large as path MTU discovery allows.
     Network,
 }
 
@@ -176,12 +176,12 @@ impl QuicConnection {
         &self.connection
     }
 
-    /// Where the other side is.
+    /// Returns the address of the other side.
     pub fn remote_address(&self) -> SocketAddr {
         self.connection.remote_address()
     }
 
-    /// Resolves when the connection is closed, by whomever.
+    /// Resolves when the connection is closed, by either side.
     pub async fn closed(&self) -> LinkClosed {
         closed_by(self.connection.closed().await)
     }
@@ -228,7 +228,7 @@ impl Connection for QuicConnection {
 
 /// The error message when a listener with `client_certificates` was shown none.
 pub const NEEDS_CERTIFICATE: &str = "the node lets in only who shows a certificate of the cluster's CA";
-/// RFC 9001, section 4.8, with the alert `certificate_required` of RFC 8446.
+/// Number of the TLS alert `certificate_required` (RFC 8446), which QUIC carries as in RFC 9001, section 4.8.
 const CERTIFICATE_REQUIRED: u8 = 116;
 
 fn closed_by(error: ConnectionError) -> LinkClosed {
@@ -259,7 +259,7 @@ struct QuicSender {
     stream: quinn::SendStream,
     /// Whether a write is in progress, or was abandoned midway.
     writes: bool,
-    /// How long the other side may take nothing.
+    /// Longest time for which the other side may read nothing.
     stall: Duration,
 }
 
@@ -342,11 +342,11 @@ struct QuicReceiver {
     coming: Option<(Header, bool)>,
     /// The bytes of the current frame kept so far.
     buffer: Vec<u8>,
-    /// The number of its bytes that were discarded.
+    /// The number of the current frame's bytes that were discarded.
     skipped: usize,
-    /// When the last bytes came.
+    /// Time at which bytes last arrived.
     heard: Instant,
-    /// How long a frame may stand still.
+    /// Longest wait for more bytes of a partly received frame.
     stall: Duration,
 }
 

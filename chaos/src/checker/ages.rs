@@ -8,9 +8,9 @@ use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, Partition, Value, What};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Longest wait of a reader for something new, once it is acknowledged.
+/// Longest wait of a reader for a record that is already acknowledged.
 const READ_US: u64 = 5_000_000;
-/// Longest such wait of a consumer group, whose members come and go.
+/// Longest wait of a consumer group, whose members come and go, for a record that is already acknowledged.
 const GROUP_US: u64 = 30_000_000;
 /// Longest time without an acknowledgement while a producer's records wait for one.
 const WRITE_US: u64 = 10_000_000;
@@ -18,7 +18,7 @@ const WRITE_US: u64 = 10_000_000;
 const BEHIND_US: u64 = 2_000_000;
 /// Slack for a record's outcome beyond its producer's delivery timeout.
 const OUTCOME_US: u64 = 1_000_000;
-/// Failures so close together are those of one batch, whose time counts from its first record.
+/// Interval within which failures count as those of one batch, whose timeout runs from its first record.
 const TOGETHER_US: u64 = 10_000;
 /// Time after a fault during which sends may fail.
 const FAULT_US: u64 = 5_000_000;
@@ -62,16 +62,16 @@ struct Ages {
 struct Producer {
     /// Records without an outcome, and when they were handed over.
     open: BTreeMap<Value, u64>,
-    /// Time of its last acknowledgement.
+    /// Time of the producer's last acknowledgement.
     last: u64,
     /// Time of the last failure, and when the oldest record that failed with it was handed over.
     failed: (u64, u64),
 }
 
 struct Reader {
-    /// The next offset that it should receive, once known.
+    /// The next offset that the reader should receive, once known.
     next: Option<u64>,
-    /// Time of its last delivery, or of its start.
+    /// Time of the reader's last delivery, or of its start.
     last: u64,
 }
 

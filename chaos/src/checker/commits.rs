@@ -83,7 +83,7 @@ fn told<'h>(events: &'h [Event], found: &mut Vec<Anomaly>) {
 #[derive(Default)]
 struct Newest {
     index: u64,
-    /// A member committed since a reset was asked for last.
+    /// Whether a member has committed since the last reset was requested.
     moved: bool,
 }
 

@@ -40,9 +40,9 @@ pub(super) struct Facts {
     pub(super) known: BTreeMap<Value, Known>,
     /// Groups that have members.
     pub(super) groups: BTreeSet<u32>,
-    /// The epochs that deliveries told.
+    /// The leader epochs that deliveries reported, by partition and offset.
     pub(super) epochs: BTreeMap<(Partition, u64), BTreeSet<u64>>,
-    /// The epoch that each acknowledgement told.
+    /// The leader epoch that each acknowledgement reported.
     pub(super) acked_in: BTreeMap<(Partition, u64), u64>,
     /// Whether retention may delete records during the run.
     pub(super) retention: bool,

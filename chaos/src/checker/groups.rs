@@ -47,7 +47,7 @@ struct Ownership<'h> {
     told: BTreeMap<&'h str, u64>,
     /// Departures already seen: every replica reports each one.
     gone: BTreeSet<(u64, &'h str)>,
-    /// Partitions that were looked at.
+    /// Number of partitions examined.
     looked: u64,
 }
 

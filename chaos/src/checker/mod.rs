@@ -87,7 +87,7 @@ use facts::Facts;
 /// A violation found in a history, with the shortest evidence.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub struct Anomaly {
-    /// Its name.
+    /// The anomaly's name.
     pub kind: &'static str,
     /// The partition, or the Raft group if no partition of the run's topic is concerned.
     pub partition: Partition,
@@ -108,7 +108,7 @@ pub struct Verdict {
     pub late: u64,
     /// Values in the final read.
     pub read: u64,
-    /// Deliveries to groups that said that they are repeated.
+    /// Deliveries to groups that were marked as redelivered.
     pub redelivered: u64,
     /// The anomalies, by kind; the shortest evidence of each kind first.
     pub anomalies: Vec<Anomaly>,

@@ -1,4 +1,4 @@
-//! Work queues: each job is done or a dead letter, once; those of a key one by one and in order.
+//! Checks of work queues: each job ends exactly once, as done or as a dead letter; jobs of one key run one at a time and in order.
 
 use super::{Anomaly, anomaly};
 use crate::history::{Event, Partition, What};
@@ -26,9 +26,9 @@ struct Seen {
     failures: BTreeMap<Place, u32>,
     letters: BTreeMap<Place, u64>,
     credit: usize,
-    /// Number of jobs that each worker is at.
+    /// Number of jobs that each worker is processing.
     working: BTreeMap<u32, usize>,
-    /// Numbers of the scheduled jobs that came.
+    /// Numbers of the scheduled jobs that arrived in the queue's topic.
     released: BTreeSet<u64>,
 }
 

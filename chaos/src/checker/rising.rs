@@ -1,6 +1,6 @@
 //! A number that only rises, as answers in real-time order show it.
 
-/// Lower bounds, rising in time and height: what was known to be reached, and since when.
+/// Lower bounds of the number, each with the time since which it is known; both ascend.
 #[derive(Default)]
 pub(super) struct Rising(Vec<(u64, u64)>);
 

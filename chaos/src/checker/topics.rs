@@ -40,9 +40,9 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
 /// A requested change to a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wish {
-    /// Create it with this many partitions.
+    /// Create the topic with this many partitions.
     Create(u32),
-    /// Grow it to at least this many partitions.
+    /// Grow the topic to at least this many partitions.
     Alter(u32),
     Delete,
 }
@@ -58,7 +58,7 @@ fn wish(operation: &Operation) -> Option<(&str, Wish)> {
 
 /// The possible states of a topic.
 struct Topic {
-    /// Whether it may exist; `absent` may be true at the same time.
+    /// Whether the topic may exist; `absent` may be true at the same time.
     present: bool,
     absent: bool,
     /// Unanswered requests by process, with the value of `answers` when each was made.
@@ -67,7 +67,7 @@ struct Topic {
     creations: u64,
     deletions: u64,
     answers: u64,
-    /// Partitions that it has at least when it is there.
+    /// Lower bound on the topic's number of partitions, if it exists.
     least: u32,
     /// Numbers of partitions that anybody asked for.
     asked: BTreeSet<u32>,

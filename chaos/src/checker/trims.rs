@@ -12,14 +12,14 @@ use std::{
 
 /// Bound on the skew between clocks of producers and nodes that do not jump.
 const SLACK_US: u64 = 1_000_000;
-/// Nodes do not believe a clock that is further than this from theirs.
+/// Clock difference above which a node distrusts another clock, in milliseconds.
 const BELIEVED_MS: i64 = 61_000;
 
 /// The errors that wall clocks have had so far, in milliseconds.
 #[derive(Default)]
 struct Clocks {
     behind: i64,
-    /// Node and error.
+    /// Clock errors seen so far, as node id and milliseconds ahead.
     ahead: BTreeSet<(u32, i64)>,
 }
 

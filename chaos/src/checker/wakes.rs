@@ -17,7 +17,7 @@ struct Replica {
     places: BTreeMap<u64, Waiter>,
     /// Waiters whose mark is reached and who were not woken yet, the first to be due first.
     due: BTreeSet<(Due, u64)>,
-    /// Number of times that it reported its marks.
+    /// Number of times that the replica reported its marks.
     turns: u64,
 }
 

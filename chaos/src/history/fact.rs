@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 pub enum Fact {
     /// A replica of a partition published its marks.
     Marks {
-        /// Its Raft group.
+        /// The partition's Raft group.
         group: u64,
-        /// Its number within the topic.
+        /// The partition's number within the topic.
         partition: u32,
         /// The replica.
         replica: u64,
@@ -33,7 +33,7 @@ pub enum Fact {
         token: u64,
         /// Whether the waiter waits for bytes rather than for an offset.
         by_bytes: bool,
-        /// The mark at which it wants to be woken.
+        /// The mark at which the waiter wants to be woken.
         mark: u64,
     },
     /// A waiter left without being woken.
@@ -49,7 +49,7 @@ pub enum Fact {
         group: u64,
         /// The waiter's token.
         token: u64,
-        /// Because its mark was reached.
+        /// Whether the waiter was woken because its mark was reached.
         ready: bool,
     },
     /// A replica leads from now on.
@@ -94,9 +94,9 @@ pub enum Fact {
         group: u64,
         /// The replica.
         replica: u64,
-        /// Its log ends before this.
+        /// Index after the last entry of the replica's log.
         end: u64,
-        /// Its state holds the entries below this.
+        /// Index after the last entry that the replica's state includes.
         state: u64,
     },
     /// A replica's files seem damaged to its node.
@@ -114,11 +114,11 @@ pub enum Fact {
         group: u64,
         /// The replica.
         replica: u64,
-        /// The entry's index …
+        /// The entry's index.
         index: u64,
-        /// … and term.
+        /// The entry's term.
         term: u64,
-        /// A hash over its bytes.
+        /// A hash over the entry's bytes.
         digest: u64,
     },
     /// A replica's machine at a boundary of segments.
@@ -127,7 +127,7 @@ pub enum Fact {
         group: u64,
         /// The replica.
         replica: u64,
-        /// Index of the last entry in it.
+        /// Index of the last entry that the checkpoint includes.
         index: u64,
         /// A hash over the checkpoint.
         digest: u64,
@@ -140,18 +140,18 @@ pub enum Fact {
         member: String,
         /// The generation of this assignment.
         generation: u64,
-        /// `topic/partition`, separated by spaces.
+        /// The assigned partitions, each as `topic/partition`, separated by spaces.
         partitions: String,
     },
-    /// A member said what it consumes.
+    /// A member reported the partitions that it consumes.
     Said {
         /// The group.
         of: String,
         /// The member.
         member: String,
-        /// The newest generation that it knows.
+        /// The newest generation that the member knows.
         generation: u64,
-        /// `topic/partition`, separated by spaces.
+        /// The consumed partitions, each as `topic/partition`, separated by spaces.
         partitions: String,
     },
     /// A member left or expired.
@@ -160,18 +160,18 @@ pub enum Fact {
         of: String,
         /// The member.
         member: String,
-        /// The group's generation after it.
+        /// The group's generation after the member's removal.
         generation: u64,
-        /// Index of the entry that did it.
+        /// Index of the log entry that removed the member.
         index: u64,
     },
     /// An offset was committed.
     Committed {
         /// The group.
         of: String,
-        /// Index of the entry that did it.
+        /// Index of the log entry that committed the offset.
         index: u64,
-        /// `topic/partition`.
+        /// The partition, as `topic/partition`.
         place: String,
         /// The offset.
         offset: u64,
@@ -199,7 +199,7 @@ pub enum Fact {
         link: u64,
         /// Number of records.
         records: u64,
-        /// Their batches' bytes.
+        /// Size of the delivered batches, in bytes.
         bytes: u64,
     },
     /// A state was reached that a set of runs must reach.

@@ -23,7 +23,7 @@ pub const GARBAGE: Value = 0;
 /// An event of a history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// When it was written down, microseconds.
+    /// Time at which the event was recorded, in microseconds.
     pub at: u64,
     /// The client process or node that acted.
     pub process: u32,
@@ -98,7 +98,7 @@ pub enum What {
         /// The high watermark in the answer.
         offset: u64,
     },
-    /// A member of a group began: the group is to get everything.
+    /// A member of a group started: the group must receive every record.
     Joined {
         /// The group.
         group: u32,
@@ -127,7 +127,7 @@ pub enum What {
     },
     /// A client listed the topics.
     Topics {
-        /// How many partitions each has, by name.
+        /// Number of partitions of each topic, by name.
         topics: BTreeMap<String, u32>,
         /// Whether this is the final listing, from an up-to-date node after healing; others may be stale.
         last: bool,
@@ -149,7 +149,7 @@ pub enum What {
         group: u32,
         /// The partition.
         partition: Partition,
-        /// When the member asked for it, microseconds.
+        /// Time at which the member requested the commit, in microseconds.
         asked: u64,
         /// The offset.
         offset: u64,
@@ -178,9 +178,9 @@ pub enum What {
         offset: u64,
         /// The record's value.
         value: Value,
-        /// Epoch of the leader that appended it.
+        /// Epoch of the leader that appended the record.
         epoch: u64,
-        /// The delivery said that it may have been given before.
+        /// Whether the delivery was marked as a possible redelivery.
         redelivered: bool,
     },
     /// At the end, healed and quiet: one replica's whole partition.
@@ -217,7 +217,7 @@ pub enum What {
         partition: Partition,
         /// The log start: records below it were removed on purpose.
         start: u64,
-        /// `(offset, value)`.
+        /// The records read, as `(offset, value)`.
         records: Vec<(u64, Value)>,
     },
     /// The run is in real time: a node's single turn may take arbitrarily long.
@@ -236,7 +236,7 @@ pub enum What {
     },
     /// Raft groups of the run's partitions, in their order.
     Groups {
-        /// Their numbers.
+        /// The ids of the Raft groups.
         groups: Vec<u64>,
     },
     /// Health and reachability from here on. Healthy, connected nodes and clients must make progress; before the first of these events no
@@ -267,7 +267,7 @@ pub enum What {
         is_keyed: bool,
         /// Jobs that a worker may have at a time.
         credit: usize,
-        /// A silent worker loses its jobs after so many milliseconds.
+        /// Lease time in milliseconds, after which a silent worker loses its jobs.
         lease_ms: u64,
     },
     /// A worker began a job.
@@ -278,7 +278,7 @@ pub enum What {
         offset: u64,
         /// The key.
         key: u64,
-        /// How often it was given, this time included.
+        /// Number of deliveries of the job, this one included.
         attempt: u32,
     },
     /// A worker stopped working on a job, with any outcome.
@@ -311,7 +311,7 @@ pub enum What {
     },
     /// At the end: the schedule's own count.
     ScheduleLeft {
-        /// Jobs that it released.
+        /// Number of jobs that the schedule released.
         released: u64,
     },
     /// At the end: a job is a dead letter.
@@ -327,7 +327,7 @@ pub enum What {
         partition: Partition,
         /// Total number of jobs.
         end: u64,
-        /// Accepted, dead, expired, purged.
+        /// Numbers of jobs that were accepted, dead, expired and purged.
         settled: [u64; 4],
     },
     /// A reader reads no more until it seeks again.
@@ -345,14 +345,14 @@ pub enum What {
     },
     /// A node's wall clock is wrong from now on. `process` is the node.
     Clock {
-        /// Its distance from the true time; negative when it is behind.
+        /// The clock's offset from the true time; negative when it is behind.
         ahead_ms: i64,
     },
     /// A node ended without being told to. `process` is the node.
     Stopped {
-        /// The reason that it gave.
+        /// The reason that the node gave.
         why: String,
-        /// Its disk had failed or been full before.
+        /// Whether the node's disk had failed or been full before.
         disk_failed: bool,
     },
     /// A fault was made (for reports; the checker does not look).

@@ -9,21 +9,21 @@ use serde::{Deserialize, Serialize};
 pub enum Operation {
     /// Create a topic.
     Create {
-        /// Its name.
+        /// The topic's name.
         topic: String,
-        /// How many partitions it is to have.
+        /// The requested number of partitions.
         partitions: u32,
     },
     /// Add partitions to a topic, or change its settings.
     Alter {
-        /// Its name.
+        /// The topic's name.
         topic: String,
-        /// How many partitions it is to have; 0: as many as it has.
+        /// The requested number of partitions; 0: unchanged.
         partitions: u32,
     },
     /// Delete a topic.
     Delete {
-        /// Its name.
+        /// The topic's name.
         topic: String,
     },
     /// Reset a group's committed offset.

@@ -107,7 +107,7 @@ mod tests {
 
     const LED: &str = "{\"at\":1005,\"fact\":\"leads\",\"group\":7,\"replica\":2,\"term\":3}\n";
 
-    /// Lives of nodes 1, 2 and again 1, with what each wrote.
+    /// Creates fact files with these contents for three boots: of nodes 1, 2 and again 1.
     fn run(lives: [&str; 3]) -> (tempfile::TempDir, Facts) {
         let dir = tempfile::tempdir().unwrap();
         let facts = Facts::make(dir.path()).unwrap();

@@ -85,7 +85,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Every 10 ms.
+    /// Builds an acknowledgement for every 10 ms of `times`.
     fn acks(partition: u32, begun: Instant, times: std::ops::Range<u64>) -> impl Iterator<Item = Ack> {
         times.step_by(10).map(move |at| Ack { partition, sent: begun + ms(at), at: begun + ms(at + 5) })
     }

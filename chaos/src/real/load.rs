@@ -45,7 +45,7 @@ pub(super) struct Load {
     got: RefCell<Got>,
     /// The next offset of the partition that is followed.
     followed: Cell<u64>,
-    /// Readers may end.
+    /// Whether the readers have caught up and may stop.
     caught_up: Cell<bool>,
 }
 

@@ -467,7 +467,7 @@ mod tests {
         assert_eq!(times, [500, 90_000, 90_000, 120_000, 3_600_000]);
     }
 
-    /// A scenario without rights, and first ports of nodes that are free around it.
+    /// Returns a scenario that needs no privileges, and a free first port for its nodes.
     fn kills() -> (String, String) {
         let scenario = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios/kills.toml");
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

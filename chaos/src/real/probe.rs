@@ -130,7 +130,7 @@ mod tests {
         }
     }
 
-    /// Needs root; says so where it is not.
+    /// Needs root; without it the test reports that it was skipped.
     #[tokio::test]
     async fn a_disk_fails_by_its_syncs_alone() {
         let dir = tempfile::tempdir().unwrap();

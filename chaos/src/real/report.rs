@@ -42,7 +42,7 @@ pub struct Report {
     pub failovers: u64,
     /// Median over failovers of the longest time without an acknowledgement in a partition that the node led, milliseconds.
     pub gap_p50_ms: u64,
-    /// The longest of those gaps.
+    /// Longest write gap of any failover, in milliseconds.
     pub gap_max_ms: u64,
     /// Evidence, at most ten.
     pub evidence: Vec<Anomaly>,

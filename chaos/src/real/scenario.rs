@@ -88,7 +88,7 @@ pub enum Fault {
     Kill {
         /// The target of the fault.
         who: Who,
-        /// Seconds until it is started again.
+        /// Seconds until the node is started again.
         #[serde(default = "second")]
         down_s: f64,
     },
@@ -96,7 +96,7 @@ pub enum Fault {
     Pause {
         /// The target of the fault.
         who: Who,
-        /// Seconds in between.
+        /// Seconds between SIGSTOP and SIGCONT.
         for_s: f64,
     },
     /// No datagram goes from the node to the others, or from them to it.
@@ -142,10 +142,10 @@ pub enum Fault {
         /// Maximum random extra delay, milliseconds.
         #[serde(default)]
         jitter_ms: u64,
-        /// Percent that are lost.
+        /// Percentage of datagrams that are lost.
         #[serde(default)]
         loss: u32,
-        /// Percent that come twice.
+        /// Percentage of datagrams that are duplicated.
         #[serde(default)]
         twice: u32,
         /// Duration in seconds.
@@ -155,7 +155,7 @@ pub enum Fault {
     PowerLoss {
         /// The target of the fault.
         who: Who,
-        /// Seconds until it is started again.
+        /// Seconds until the node is started again.
         #[serde(default = "second")]
         down_s: f64,
     },
@@ -203,7 +203,7 @@ pub enum Ability {
 }
 
 impl Ability {
-    /// Whether it needs a file system per node.
+    /// Whether the ability needs a file system per node.
     pub fn is_of_disks(self) -> bool {
         matches!(self, Self::PowerLoss | Self::FsyncError | Self::DiskFull)
     }

@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(counted("a counter packets 3 bytes 84 drop\nb counter packets 4 bytes 9 drop\n"), 7);
     }
 
-    /// Needs root; says so where it is not.
+    /// Needs root; without it the test reports that it was skipped.
     #[test]
     fn each_direction_has_its_own_rule() {
         let spaces = match Spaces::make(2) {

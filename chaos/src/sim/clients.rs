@@ -15,7 +15,7 @@ use highwater::{
 };
 use std::{cell::RefCell, rc::Rc, sync::Arc, time::Duration};
 
-/// The one topic.
+/// Returns the name of the run's topic.
 pub(super) fn topic() -> TopicName {
     "storm".parse().expect("a good name")
 }

@@ -28,7 +28,7 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
-    /// Its process dies: nothing that it wrote is lost.
+    /// The node's process dies: nothing that it wrote is lost.
     Process,
     /// A power loss: unsynced writes are lost.
     Power,
@@ -72,16 +72,16 @@ pub enum Fault {
     Alone {
         /// The target node.
         node: u32,
-        /// Whether it is cut off from clients too.
+        /// Whether the node is cut off from clients too.
         clients: bool,
         /// Duration of the fault.
         ms: u64,
     },
     /// Nothing goes from one node to another; the way back is open.
     OneWay {
-        /// From here …
+        /// The sending node.
         from: u32,
-        /// … to there.
+        /// The receiving node.
         to: u32,
         /// Duration of the fault.
         ms: u64,
@@ -254,7 +254,7 @@ pub enum Fault {
     Choose {
         /// The partition.
         partition: u32,
-        /// Odd: the followers' roles the other way round.
+        /// Random number; an odd one swaps the followers' roles.
         draw: u64,
     },
     /// Waits until the partition's lead changed hands, or was won again by a node that had been down. Its new leader and its old
@@ -267,7 +267,7 @@ pub enum Fault {
     Cut {
         /// The target node.
         node: Who,
-        /// Whether it is cut off from clients too.
+        /// Whether the node is cut off from clients too.
         clients: bool,
     },
     /// A node that was cut off is reconnected.
@@ -383,7 +383,7 @@ impl Fault {
 /// A fault with the pause before it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// Virtual milliseconds before it.
+    /// Pause before the fault, in virtual milliseconds.
     pub pause_ms: u64,
     /// The fault.
     #[serde(flatten)]

@@ -63,7 +63,7 @@ pub struct Tally {
     pub mild: Vec<u64>,
     /// Hash over the histories' hashes, in seed order.
     pub hash: u64,
-    /// Their combined coverage.
+    /// The combined coverage of the runs.
     #[serde(flatten)]
     pub sums: Sums,
 }

@@ -92,8 +92,8 @@ pub enum Course {
 pub const FULL_EVERY: u64 = 7;
 
 impl Options {
-    /// 60 virtual seconds. Every fourth seed has five nodes, every third one retention that takes records away, every seventh is
-    /// in full mode; those and every fifth have a wide storm.
+    /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third one retention that takes records
+    /// away, every seventh is in full mode; those and every fifth have a wide storm.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,

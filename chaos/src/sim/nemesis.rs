@@ -132,7 +132,7 @@ fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     [Step { pause_ms: 0, fault }].into_iter().chain(follow).collect()
 }
 
-/// A disk goes back to a backup of an earlier life. Later it is emptied, as the refusal of its peers advises.
+/// Draws steps that restore a disk from a backup of an earlier boot, and later wipe it, as the peers' refusal advises.
 fn old_disk(world: &World) -> Vec<Step> {
     let node = Who::Node(any(world));
     let restart = |(pause_ms, loses)| {

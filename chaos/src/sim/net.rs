@@ -43,7 +43,7 @@ pub(super) enum Net {
     Full(Lan),
 }
 
-/// Hosts on a wire, each with an address.
+/// A simulated LAN of hosts, each with an IP address.
 pub(super) struct Lan {
     wire: Wire,
     certificates: Certificates,
@@ -57,7 +57,7 @@ pub(super) struct Lan {
 pub(super) enum ClientPath {
     /// Links in memory.
     Frames(SimDialer),
-    /// A host of its own.
+    /// QUIC from the client's own simulated host.
     Full(Arc<QuicDialer>, IpAddr),
 }
 

@@ -12,7 +12,7 @@ use highwater::{
 };
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-/// Batches on one link before it takes another.
+/// Batches that the producer sends on one link before it opens another.
 const FRAMES: u64 = 400;
 
 /// Sends until the storm is over; each link is a process of its own, from `process` on.

@@ -13,11 +13,11 @@ use tokio::time::Instant;
 /// Time after a bit flip during which no other node's files are damaged.
 const HEALS: Duration = Duration::from_secs(20);
 
-/// The last damage to anybody's files.
+/// The most recent damage to any node's files.
 #[derive(Clone, Copy)]
 pub(super) struct Damage {
     pub(super) node: u32,
-    /// When it is taken to have begun.
+    /// Time at which the damage is assumed to have begun.
     pub(super) at: Instant,
     /// Whether the whole disk was lost, which shows at the next start; a flipped bit may be found late.
     pub(super) disk: bool,

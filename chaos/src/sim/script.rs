@@ -77,7 +77,7 @@ impl Script {
         Ok(format!("{head}[\n    {}\n  ]\n}}\n", faults.join(",\n    ")))
     }
 
-    /// Runs it under one seed after the other until a run reaches all that it is kept for, and tells. Each run must be good.
+    /// Runs the script with successive seeds until a run reaches all states in `reaches`, and reports the result. Each run must pass.
     ///
     /// # Errors
     /// When this build cannot replay.

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     impl Sums {
-        /// Each state once.
+        /// Returns counters in which each state was reached once.
         pub(in crate::sim) fn of_everything() -> Self {
             let once = |what: &str| (what.to_owned(), 1);
             let reached = INTERESTING.into_iter().filter(|what| *what != LOSSY).map(once).collect();

@@ -54,7 +54,7 @@ pub enum Card {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Storm {
-    /// A deck: it is drawn from until it is empty, and then filled again.
+    /// Number of cards for each kind of fault. Cards are drawn until the deck is empty; then it is refilled.
     pub deck: BTreeMap<Card, usize>,
     /// Faults that belong together and are drawn as one.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -30,7 +30,7 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Set-up and healing each come to an end within this, or the run is stuck.
+/// Time limit for set-up, and for healing; beyond it the run counts as stuck.
 const BOUND: Duration = Duration::from_secs(90);
 /// Polls of all tasks of all nodes per virtual second: a hundred times what a storm needs.
 const POLLS_MAX: u64 = 20_000_000;
@@ -416,7 +416,7 @@ fn node_of(label: u64) -> u32 {
 /// The host of a client. It is outside the nodes, so a crash does not affect it.
 pub(super) struct WorldHost {
     env: Env,
-    /// Error of its wall clock, milliseconds.
+    /// Error of the client's wall clock, milliseconds.
     wrong_by: i64,
 }
 

@@ -1,5 +1,5 @@
-//! Reads that come from the disk: the system is asked to forget what it keeps in memory of the nodes' files. Only for
-//! clusters of `dev`, whose data directories are known and here.
+//! Cold reads: evicts the nodes' files from the page cache, so that reads come from the disk. Only for clusters of `dev`, whose data
+//! directories are known and local.
 
 use crate::cli::ClusterFile;
 use anyhow::Context as _;

@@ -1,4 +1,4 @@
-//! Benchmarks of reading: megabytes per second from memory or from disk, and the time from a send to the consumer's hand.
+//! Benchmarks of reading: megabytes per second from memory or from disk, and the time from a send to its delivery.
 
 use super::{Bed, cold, on_bed, probe::Probe};
 use crate::{
@@ -47,10 +47,10 @@ pub(in crate::cli) struct LatencyArgs {
 #[derive(Serialize)]
 struct Read {
     megabytes: f64,
-    /// Absent where nothing was written.
+    /// Write throughput in megabytes per second; absent if nothing was written.
     #[serde(skip_serializing_if = "Option::is_none")]
     write_mb_per_s: Option<f64>,
-    /// The system had forgotten the nodes' files before the first read.
+    /// Whether the nodes' files were evicted from the page cache before the first read.
     cold: bool,
     first_read_mb_per_s: f64,
     second_read_mb_per_s: f64,
@@ -65,7 +65,7 @@ struct Latency {
     to_hand: Quantiles,
     /// Latency from the send to the acknowledgement.
     to_ack: Quantiles,
-    /// The wake-up of a parked fetch: from the producer's acknowledgement to the consumer's hand; 0 where the record was there
+    /// The wake-up of a parked fetch: from the producer's acknowledgement to the delivery to the consumer; 0 where the record was there
     /// before the acknowledgement.
     wake_up: Quantiles,
     /// The number of records that arrived before their acknowledgement.
@@ -96,13 +96,13 @@ impl Quantiles {
     }
 }
 
-/// Most that may be asked for: a terabyte.
+/// Largest volume that may be asked for, in megabytes: a terabyte.
 const MEGABYTES_MAX: u64 = 1 << 20;
 /// The time allowed for the consumer to find its partitions and park its first fetch.
 const TO_PARK: Duration = Duration::from_millis(200);
 /// Longest wait for a record that was acknowledged.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Records whose acknowledgement is not waited for yet; the producer's buffer bounds their bytes.
+/// Maximum number of sent records whose acknowledgement has not been awaited; the producer's buffer bounds their bytes.
 const OPEN_MAX: usize = 100_000;
 
 pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
@@ -123,7 +123,7 @@ pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<
     measured
 }
 
-/// Reads the topic, which took so long to write, and prints the figures.
+/// Reads the topic twice and prints the figures. `written` is the time that filling the topic took.
 async fn read_twice(
     context: &Context,
     args: &Args,
@@ -159,7 +159,7 @@ async fn read_twice(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fills the topic, and gives the time that it took. All of it is acknowledged.
+/// Fills the topic, and returns the time until all records were acknowledged.
 async fn write(client: &Client, topic: &TopicName, args: &Args) -> anyhow::Result<Duration> {
     let start = clock::now();
     let producer = client.producer().linger(Duration::from_millis(2)).batch_bytes(256 << 10).build();

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::{cell::RefCell, future::Future, rc::Rc, time::Duration};
 use tokio::time::Instant;
 
-/// Figures of one load: the keys that peers print too.
+/// Figures of one load, under the same JSON keys that the benchmarks of other brokers print.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Figures {
     pub(super) peer: String,
@@ -74,8 +74,8 @@ impl Tally {
 /// A sender's pause after a failure, so that immediate refusals starve neither other senders nor signal handling.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 
-/// Runs `send(task)` from `shape.inflight` tasks for `warm + measure`; what ends in the warm-up or later is not counted, but for
-/// errors. `flush` then sends what still waits for a full batch.
+/// Runs `send(task)` from `shape.inflight` tasks for `warm + measure`; sends that end outside the measured time are not counted, but their
+/// errors are. `flush` then sends what still waits for a full batch.
 pub(super) async fn run<F>(
     shape: Shape,
     warm: Duration,
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(figures.first_error.as_deref(), Some("it is full"));
     }
 
-    /// On the real clock: the virtual one stands still while there is anything to do.
+    /// Runs on the real clock, because virtual time does not advance while a task is runnable.
     #[tokio::test]
     async fn what_is_refused_at_once_does_not_keep_it_from_being_stopped() {
         let shape = Shape { peer: "highwater".into(), inflight: 64, size: 100, partitions: 1, replicas: 1 };

@@ -122,13 +122,13 @@ fn up_to(most: u64) -> clap::builder::RangedU64ValueParser<usize> {
 
 /// Largest batch when none is asked for.
 const BATCH_BYTES: usize = 256 << 10;
-/// Longer than any batch takes to fill.
+/// Linger time for sending only full batches: longer than any batch takes to fill.
 const UNTIL_FULL: Duration = Duration::from_secs(30);
 /// An upper bound on a record's overhead in the producer's buffer.
 const RECORD_BOOKKEEPING: usize = 256;
 
 impl ProduceArgs {
-    /// Records that must be in flight for full batches everywhere: while one of a partition is under way, the next fills.
+    /// Raises the number of records in flight to what full batches need: per partition, one batch in flight and one filling.
     fn inflight(&self, asked: usize) -> usize {
         let Some(batch) = self.batch_bytes else { return asked };
         asked.max(2 * self.bed.partitions as usize * batch.div_ceil(self.bed.size.max(1)))
@@ -149,7 +149,7 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     }
 }
 
-/// Makes the topic, measures on it, and removes it whatever came of that. A signal ends the measurement, a second one the removal.
+/// Creates the topic, measures on it, and deletes it whatever the result. A signal aborts the measurement, a second one the deletion.
 async fn on_bed(
     client: &Client,
     bed: &Bed,
@@ -228,7 +228,7 @@ async fn produce(context: Context, args: ProduceArgs) -> anyhow::Result<ExitCode
     measured
 }
 
-/// Runs one load: so many records in flight for some seconds.
+/// Runs one load, with a fixed number of records in flight for a fixed time.
 async fn load_once(
     context: &Context,
     args: &ProduceArgs,

@@ -11,7 +11,7 @@ use std::{
 /// The raw disk's append latency.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Probe {
-    /// Where it was measured; unknown in lines of other brokers.
+    /// Directory in which the probe ran; absent in the results of other brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) directory: Option<PathBuf>,
     /// Median of one append and its `fdatasync`, milliseconds.

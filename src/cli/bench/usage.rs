@@ -43,7 +43,7 @@ fn cpu_s(process: &Path) -> Option<f64> {
     parse_cpu_s(&fs::read_to_string(process.join("stat")).ok()?)
 }
 
-/// User and system time: fields 14 and 15 of proc_pid_stat(5). The second may hold spaces and parentheses.
+/// Parses user and system time, fields 14 and 15 of proc_pid_stat(5). Field 2 may hold spaces and parentheses.
 fn parse_cpu_s(stat: &str) -> Option<f64> {
     let (_, behind_name) = stat.rsplit_once(") ")?;
     let mut times = behind_name.split(' ').skip(11).map(str::parse::<f64>);
@@ -58,7 +58,7 @@ fn rss_mb(process: &Path) -> Option<f64> {
     Some(kib * 1024.0 / 1e6)
 }
 
-/// Size of the file that runs.
+/// Size of the running executable, in megabytes.
 pub(super) fn binary_mb() -> Option<f64> {
     let file = fs::metadata(std::env::current_exe().ok()?).ok()?;
     #[allow(clippy::cast_precision_loss, reason = "figures for people")]

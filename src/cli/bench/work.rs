@@ -16,7 +16,7 @@ use hdrhistogram::Histogram;
 use std::{cell::RefCell, collections::BTreeMap, process::ExitCode, rc::Rc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// Most workers, and most readers.
+/// Upper limit on the number of workers, and on the number of readers.
 const CLIENTS_MAX: u64 = 256;
 /// Key whose records always fail.
 const BLOCKED: &str = "blocked";
@@ -108,7 +108,7 @@ pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<
     measured
 }
 
-/// Runs one load. Each of its `unsettled` places has a key of its own.
+/// Runs one load with `unsettled` concurrent senders, each with its own record key.
 async fn load_once(
     context: &Context,
     args: &Args,
@@ -246,7 +246,7 @@ fn note(micros: &mut Histogram<u64>, time: Duration) {
     micros.saturating_record(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
 }
 
-/// Returns the 50th and the 99th, in milliseconds.
+/// Returns the 50th and the 99th percentile, in milliseconds.
 fn percentiles(micros: &Histogram<u64>) -> [f64; 2] {
     [0.5, 0.99].map(|quantile| Duration::from_micros(micros.value_at_quantile(quantile)).as_secs_f64() * 1e3)
 }

@@ -8,7 +8,8 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Joins the group; takes out of `left` what it has read already. Also returns the numbers of removed records that it reported.
+/// Joins the group; removes from `left` the partitions that the group has read already. Also returns the numbers of removed records that it
+/// reported.
 pub(super) async fn join(
     client: &Client,
     args: &Args,
@@ -46,7 +47,7 @@ pub(super) async fn join(
     Ok((builder.subscribe(group.clone(), [args.topic.clone()]).await.map_err(advise)?, removed))
 }
 
-/// The group, if it is there.
+/// Describes the group; `None` if it does not exist.
 async fn known(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<GroupDetails>> {
     match admin.describe_group(group).await {
         Ok(details) => Ok(Some(details)),

@@ -44,7 +44,7 @@ impl Printer {
         Ok(Self { jobs })
     }
 
-    /// Resolves when all of them are where stdout goes. They are printed also when nobody waits for it any more.
+    /// Prints the records, and resolves when all are written to stdout. They are printed even if the future is dropped.
     pub(super) async fn print(&self, records: Arc<[Delivery]>) -> anyhow::Result<()> {
         let (done, printed) = oneshot::channel();
         let _ = self.jobs.send((records, done)).await;

@@ -3,7 +3,7 @@
 use crate::{cli::output::Output, client::Delivery};
 use std::{collections::VecDeque, sync::Arc};
 
-/// Bytes that a pipe holds, as Linux makes it.
+/// Default capacity of a pipe on Linux, in bytes.
 const PIPE_BYTES: usize = 64 << 10;
 /// Bytes of a line of JSON beside key and value, at least.
 const JSON_BYTES: usize = 100;

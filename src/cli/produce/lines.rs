@@ -8,7 +8,7 @@ use std::io::{self, BufRead as _, BufReader, Cursor, Read};
 const LINES_AT_ONCE: usize = 1_000;
 /// Maximum size of one read of the input.
 const READ_BYTES: usize = 1 << 20;
-/// Longest line that is read: far longer than any record may be, and a bound on what is held of input without lines.
+/// Longest line that is read: far longer than any record may be, and a bound on the memory for input without line breaks.
 pub(super) const LINE_BYTES_MAX: usize = 64 << 20;
 const _: () = assert!(LINE_BYTES_MAX > crate::limits::BATCH_BYTES_MAX as usize && LINE_BYTES_MAX > READ_BYTES);
 /// The number of bytes inspected in a file that begins with a UTF-16 byte order mark.
@@ -17,7 +17,7 @@ const LOOK_BYTES: usize = 4_096;
 /// An item read from the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Input {
-    /// A line without its end.
+    /// A line without its line ending.
     Line(Bytes),
     /// A line that is longer than [`LINE_BYTES_MAX`]; it is passed over.
     TooLong,
@@ -43,7 +43,7 @@ pub(super) struct Lines<R> {
 }
 
 impl Lines<Box<dyn Read + Send>> {
-    /// Lines of text, whatever saved it; or, `raw`, of bytes that end with a line feed.
+    /// Opens the input as lines of text, detecting its encoding; with `raw`, as bytes split at line feeds.
     pub(super) fn open(mut input: Box<dyn Read + Send>, raw: bool) -> io::Result<Self> {
         if raw {
             return Ok(Self::new(input, Ends::Unix, None));
@@ -100,7 +100,7 @@ impl<R: Read> Lines<R> {
         Ok(lines)
     }
 
-    /// The first line tells whether a carriage return belongs to the ends of this file or to its content.
+    /// Strips a line ending's carriage return. The first line decides whether carriage returns are line endings or content.
     fn take_end(&mut self, line: &mut Vec<u8>, lines: &mut Vec<Input>) {
         let is_windows = line.last() == Some(&b'\r');
         if self.ends == Ends::Unknown {
@@ -121,7 +121,7 @@ impl<R: Read> Lines<R> {
     }
 }
 
-/// Plain letters with a zero byte behind (or in front of) each.
+/// Whether a line looks like UTF-16 without a byte order mark: every second byte is zero.
 fn is_unmarked_utf16(line: &[u8]) -> bool {
     let all = |from: usize, zero: bool| line.iter().skip(from).step_by(2).all(|byte| (*byte == 0) == zero);
     line.len() >= 4 && ((all(0, false) && all(1, true)) || (all(0, true) && all(1, false)))
@@ -139,7 +139,7 @@ const MARKS: [(&[u8], Mark); 3] = [
     (b"\xfe\xff", Mark::Utf16 { little: false }),
 ];
 
-/// Reads as far as a byte order mark may go; gives it, and what was read behind it.
+/// Reads just enough to detect a byte order mark; returns the mark, if any, and the other bytes read.
 fn begin(input: &mut impl Read) -> io::Result<(Option<Mark>, Vec<u8>)> {
     let mut start = Vec::new();
     // Never further than to where it is no mark: somebody may type.
@@ -188,7 +188,7 @@ fn is_text(bytes: &[u8], little: bool) -> bool {
     true
 }
 
-/// UTF-16 as UTF-8.
+/// Reader that converts UTF-16 input to UTF-8.
 struct Utf16<R> {
     input: R,
     little: bool,
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
     use std::collections::VecDeque;
 
-    /// All that is read, notes left out.
+    /// Reads all lines of the input, leaving out notices.
     fn read(bytes: &[u8], raw: bool) -> io::Result<Vec<String>> {
         let mut lines = Lines::open(Box::new(Cursor::new(bytes.to_vec())), raw)?;
         let mut all = Vec::new();
@@ -320,7 +320,7 @@ mod tests {
         assert_eq!(lines.next().unwrap(), []);
     }
 
-    /// Gives what was typed so far, one piece a read. A read more would wait.
+    /// Fake terminal input that returns one typed piece per read. A further read would block.
     struct Typed(VecDeque<&'static str>);
 
     impl Read for Typed {

@@ -1,4 +1,4 @@
-//! What `produce --delay` and `--at` report: the ids that `schedule cancel` takes, and where records wait.
+//! Output of `produce --delay` and `--at`: the ids that `schedule cancel` takes, and where records wait.
 
 use crate::{
     cli::output::Output,
@@ -55,8 +55,8 @@ impl Scheduled {
         }
     }
 
-    /// Returns a function that adds what the schedule is to a message that names it. The name stays, since leaders and settings
-    /// are the schedule's own.
+    /// Returns a function that appends an explanation to messages that name the schedule's topic. The name stays, since leaders and
+    /// settings are the schedule's own.
     pub(super) fn explainer(of: Option<&Self>) -> impl Fn(String) -> String + use<> {
         let names = of.map(|it| (it.schedule.clone(), it.topic.clone()));
         move |said| match names.as_ref().filter(|(schedule, _)| said.contains(schedule.as_str())) {

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// Lateness of an answer at which other nodes are asked whether the coordinator has moved.
 const LATE: Duration = Duration::from_millis(250);
-/// Interval at which they are asked again while the answer does not come.
+/// Interval at which other nodes are asked again for the coordinator while its answer is overdue.
 const COORDINATOR_CHECK: Duration = Duration::from_secs(1);
 /// Shortest and longest pause before the coordinator is looked for again.
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);

@@ -37,7 +37,7 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Pause of a partition after a refusal that passes.
+/// Pause of a partition after a transient refusal.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
 /// Pause of a node that is not reachable, overloaded, or does not answer.
 const NODE_PAUSE: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ const FLIGHTS_MAX: usize = 2;
 /// Most subscriptions at one node. Each takes a link and a share of the credit, and partitions that are added one by one get one each: when
 /// one more is needed, a single one replaces them all.
 const SUBSCRIPTIONS_MAX: usize = 4;
-/// Lateness of an answer about positions at which news of the partition's leader are asked for.
+/// Delay of an offset look-up after which the client checks whether the partition's leader has changed.
 const POSITIONS_LATE: Duration = Duration::from_millis(250);
 /// Interval at which followed topics are checked for added partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);

@@ -70,9 +70,9 @@ pub(super) struct Membership {
     state: Mutex<State>,
     /// Number of commits so far; locked while one is under way, so that others wait for their turn.
     commits: Arc<tokio::sync::Mutex<u64>>,
-    /// Whether the group does without this member, because its program hangs.
+    /// Whether this member has left the group because its program stopped polling.
     away: AtomicBool,
-    /// Wakes the member's task when a partition may leave.
+    /// Wakes the member's task when a revoked partition can be released.
     pub(super) wake: Notify,
     /// Wakes the member's task when positions may have been found.
     pub(super) starts: Notify,
@@ -87,7 +87,7 @@ struct State {
     heard_at: Instant,
 }
 
-/// Time for which a program has asked for nothing although there are records for it.
+/// Time for which the program has not polled although records are available.
 struct Silence {
     words: u64,
     since: Instant,
@@ -98,7 +98,7 @@ impl Silence {
         Self { words: shared.words.load(Relaxed), since: clock::now() }
     }
 
-    /// Looks again whether the program asked for something; returns how long it has not.
+    /// Checks for activity of the program; returns how long there has been none.
     fn lasts(&mut self, shared: &Shared) -> Duration {
         // A program that never began to ask holds its partitions in vain too.
         let awaited = match shared.mode() {
@@ -163,7 +163,7 @@ impl Membership {
         &self.group
     }
 
-    /// Whether the group does without this member until its program asks for something.
+    /// Whether this member has left the group until its program becomes active again.
     pub(super) fn is_away(&self) -> bool {
         self.away.load(Relaxed)
     }
@@ -210,7 +210,7 @@ impl Membership {
         }
     }
 
-    /// Lives as a member until the consumer is closed; then leaves the group, and sends the result to `left`.
+    /// Maintains the membership until the consumer is closed; then leaves the group, and sends the result to `left`.
     pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>, left: oneshot::Sender<Result<(), ConsumeError>>) {
         let _vital = Vital(shared.clone());
         let mut closed = shared.closed.subscribe();
@@ -365,7 +365,7 @@ impl Membership {
         }
     }
 
-    /// Sends a heartbeat; `None` when it was cut short because a partition may leave.
+    /// Sends a heartbeat; `None` when it was cut short because a revoked partition can be released.
     async fn heartbeat(&self, shared: &Shared, park: Duration) -> Result<Option<HeartbeatAnswer>, RequestError> {
         let heartbeat = self.news(shared, park);
         let sent_at = clock::now();
@@ -404,7 +404,7 @@ impl Membership {
         shared.waker.wake();
     }
 
-    /// Lets go of partitions that may leave, after they are committed.
+    /// Releases revoked partitions that are ready for it, after committing their offsets.
     async fn release(self: &Arc<Self>, shared: &Arc<Shared>) {
         let late = clock::now().checked_sub(self.process_time_max);
         let leaving = lock(&shared.cursors).releasable(late);

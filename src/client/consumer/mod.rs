@@ -78,7 +78,7 @@ struct Shared {
     /// Counter that rises whenever the program asks for something; it stands still while the program hangs.
     words: AtomicU64,
     ledgers: Mutex<Option<Ledgers>>,
-    /// Way in which records come, absent before the first poll. A listener takes over from polls. Changes are made while `cursors` is
+    /// Delivery mode (polling or push), absent before the first poll. A listener takes over from polls. Changes are made while `cursors` is
     /// locked.
     mode: Mutex<Option<Mode>>,
     /// Leader that last refused a partition, and the version of its cursor then, until the partition is served; for counters.
@@ -87,7 +87,7 @@ struct Shared {
     work: Notify,
     /// Wakes the program's poll that waits for records.
     waker: AtomicWaker,
-    /// Set when the consumer is closed, to the extent of a member's last commit.
+    /// Close signal of the consumer; its value says how far a member's final commit goes.
     closed: watch::Sender<Option<Upto>>,
     membership: Option<Arc<Membership>>,
 }
@@ -166,7 +166,7 @@ impl Shared {
         self.words.fetch_add(1, Relaxed);
     }
 
-    /// Marks all records that were given as done.
+    /// Marks all delivered records as processed.
     fn settle(&self) {
         self.heard();
         let leaves = lock(&self.cursors).settle();
@@ -176,7 +176,7 @@ impl Shared {
         }
     }
 
-    /// Gives up all partitions: the group did without this member, and others may have them.
+    /// Gives up all partitions: this member was out of the group, and others may own them.
     fn lose_all(&self) {
         let notices = lock(&self.cursors).lose_all();
         self.notice(notices);
@@ -307,7 +307,7 @@ impl Consumer {
         self.shared.membership.as_ref().map(|membership| membership.generation())
     }
 
-    /// Next offset that will be given; absent while it is looked up.
+    /// Offset of the next record to deliver; absent while it is looked up.
     pub fn position(&self, topic: &TopicName, partition: u32) -> Option<u64> {
         let cursors = lock(&self.shared.cursors);
         cursors.position(cursors.find(topic, partition)?)

@@ -317,7 +317,8 @@ impl Shared {
         Ok(lot.clone())
     }
 
-    /// Ends the workers of deleted topics. Lots are handed out under this lock, so that no record goes to one that ends.
+    /// Ends the workers of deleted topics. Partitions' windows (`Lot`) are handed out under this lock, so that no record goes to one that
+    /// ends.
     fn end_gone(&self, lots: &mut BTreeMap<TopicPartition, Arc<Lot>>) {
         lots.retain(|_, lot| {
             let Place { topic, .. } = &*lot.place;
@@ -391,9 +392,9 @@ async fn init(inner: &Inner) -> Result<ProducerIdentity, RequestError> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{failures} batches are not acknowledged; the first: {first}")]
 pub struct FlushError {
-    /// Number of these batches.
+    /// Number of batches that were not acknowledged.
     pub failures: u64,
-    /// Error of the first of them.
+    /// Error of the first failed batch.
     pub first: ProduceError,
 }
 

@@ -53,7 +53,7 @@ pub(super) struct ProducerIdentity {
     pub(super) epoch: u16,
 }
 
-/// Reason why nothing is sent; of two the later one in this list counts.
+/// Reason why sending is suspended; when two apply, the later variant takes precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hold {
     /// A batch is too large, and has to be split.
@@ -64,7 +64,7 @@ pub(super) enum Hold {
     Reconnect,
     /// Another node leads the partition.
     Reroute,
-    /// The partition does not know the producer, or its numbers have a gap: a new producer id is needed.
+    /// The partition does not know the producer, or its sequence numbers have a gap: a new producer id is needed.
     Renew,
 }
 
@@ -137,7 +137,7 @@ pub(super) struct Window {
     next_id: u64,
     identity: Option<ProducerIdentity>,
     next_sequence: u32,
-    /// Whether an identity was given up, so that the next one must be new.
+    /// Whether the producer id was given up, so that a fresh one is needed.
     renewed: bool,
     hold: Option<Hold>,
     misordered: u32,
@@ -265,7 +265,7 @@ impl Window {
         self.settings.idempotent && self.identity.is_none()
     }
 
-    /// Whether an identity was given up, so that the next one must be new.
+    /// Whether the producer id was given up, so that a fresh one is needed.
     pub(super) fn renewed(&self) -> bool {
         self.renewed
     }
@@ -458,7 +458,7 @@ impl Window {
         Some((hold, self.setbacks))
     }
 
-    /// Splits a batch in two, which share its numbers if it has some. Nothing may be in flight.
+    /// Splits a batch in two, which share its sequence numbers if it has any. Nothing may be in flight.
     fn split(&mut self, at: usize) {
         let entry = &mut self.entries[at];
         entry.too_large = false;
@@ -554,8 +554,8 @@ impl Window {
         })
     }
 
-    /// Fails batches whose delivery time-out is over. With a numbered one go all others of unknown outcome: sent again under new numbers
-    /// they could be in the log twice.
+    /// Fails batches whose delivery time-out is over. If such a batch has a sequence number, all others of unknown outcome fail too: sent
+    /// again under new numbers they could be in the log twice.
     pub(super) fn expire(&mut self, now: Instant) {
         let over = |entry: &Entry| now >= entry.born + self.settings.delivery_timeout;
         let expired = self.entries.iter().take_while(|entry| over(entry)).count();
@@ -614,7 +614,7 @@ impl Window {
     }
 }
 
-/// Time at which a batch may go.
+/// Time at which the next batch may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
     Now,

@@ -36,7 +36,7 @@ impl Line {
     }
 }
 
-/// A connection over two such lines.
+/// A connection with limited bandwidth: a `Line` for each direction.
 pub(super) struct Slow {
     pub(super) inner: Arc<dyn Connection>,
     pub(super) up: Arc<Line>,

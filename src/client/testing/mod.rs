@@ -39,7 +39,7 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Nodes 1 to `nodes`, no topics.
+    /// Creates a cluster of nodes 1 to `nodes`, without topics.
     pub(super) fn new(nodes: u32) -> Self {
         Self {
             state: Arc::new(Mutex::new(State::new(nodes))),
@@ -74,7 +74,7 @@ impl World {
         self.with(|state| state.silent.insert(NodeId(node)));
     }
 
-    /// The node answers again, on new connections.
+    /// Makes a silenced node answer again, on new connections.
     pub(super) fn restore(&self, node: u32) {
         self.with(|state| state.silent.remove(&NodeId(node)));
         self.cut(node);

@@ -261,7 +261,7 @@ async fn fetched(world: &World, node: NodeId, fetch: Fetch) -> (Fetched, Vec<Byt
     }
 }
 
-/// Counts as a subscription until it is over.
+/// Guard that counts a subscription as open until it is dropped.
 struct Subscribed(World);
 
 impl Drop for Subscribed {

@@ -284,7 +284,7 @@ impl Part {
         out
     }
 
-    /// The offset, or the nearest one that is there.
+    /// Resolves a position to an offset; if that is out of range, the error holds the nearest valid offset.
     pub(super) fn offset_at(&mut self, at: Position) -> Result<u64, u64> {
         self.known = None;
         match at {

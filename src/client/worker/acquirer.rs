@@ -21,15 +21,15 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Records that one request takes.
+/// Maximum number of records that one request acquires.
 const RECORDS_MAX: usize = 1_000;
-/// How long a leader may wait before it says that there is nothing.
+/// Timeout of the long poll at a leader that has no records.
 const WATCH_WAIT: Duration = Duration::from_secs(30);
 /// The time that an answer may take beyond the requested wait.
 const ANSWER_SLACK: Duration = Duration::from_secs(5);
 /// Pause before a node that refused or did not answer is asked again.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often it is asked whether a topic has more partitions.
+/// Interval at which topics are checked for added partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 /// The minimum time for which sending a verdict is retried.
 const PATIENCE_MIN: Duration = Duration::from_secs(30);
@@ -48,7 +48,7 @@ pub(super) struct Acquirer {
     pauses: BTreeMap<NodeId, Instant>,
     /// Partition that is asked first, until it has filled the worker's credit once or has no more.
     turn: Option<TopicPartition>,
-    /// Records that it may still give in this turn.
+    /// Number of records that may still be acquired from the partition in `turn`.
     turn_left: usize,
 }
 
@@ -281,7 +281,7 @@ impl Acquirer {
         Ok(())
     }
 
-    /// Makes jobs of the answer to a request that was `sent` then.
+    /// Turns a partition's acquired records into jobs. `sent` is the time at which the request was sent.
     fn give(&self, said: &AcquiredPartition, part: Bytes, sent: Instant) {
         let partition = TopicPartition { topic: said.topic, partition: said.partition };
         let Some(topic) = self.shared.topics.iter().find(|topic| topic.id == said.topic) else { return };

@@ -35,7 +35,7 @@ impl Credit {
         Room { records: records - used.records, bytes: bytes - used.bytes }
     }
 
-    /// Takes the share of a record that has come.
+    /// Takes credit for a record that has arrived.
     pub(super) fn take(&self, bytes: usize) -> Share {
         let room = Room { records: usize::from(!sabotage::on(Bug::JobsTakeNoCredit)), bytes };
         self.used.send_modify(|used| *used = Room { records: used.records + room.records, bytes: used.bytes + bytes });

@@ -11,7 +11,7 @@ use crate::{
 };
 use std::{any::Any, error::Error, fmt, time::Duration};
 
-/// Why a worker ends, or a record's outcome was not taken.
+/// Error that ends a worker, or that kept a verdict on a record from being applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkError {
@@ -32,7 +32,7 @@ pub enum WorkError {
         /// The topic that was named.
         topic: Option<TopicName>,
     },
-    /// The partition refuses.
+    /// The partition's leader refused the request.
     #[error("{topic}/{partition}: {}", refused.message)]
     Refused {
         /// The topic.
@@ -109,7 +109,7 @@ impl Advice for WorkError {
     }
 }
 
-/// Why a record was not done, and what is to become of it. Any error becomes one by `?`: then the record is given again.
+/// Failure of a job: the reason, and how to treat the record. Any error converts to it by `?`; the record is then redelivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub(super) reason: String,
@@ -118,17 +118,17 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The record can never be done: it goes to the dead letters at once.
+    /// Creates a permanent failure: the record goes to the dead-letter topic at once.
     pub fn dead(reason: impl fmt::Display) -> Self {
         Self { is_dead: true, ..Self::again(reason) }
     }
 
-    /// The record is given again after the queue's pause.
+    /// Creates a retriable failure: the record is redelivered after the queue's back-off.
     pub fn again(reason: impl fmt::Display) -> Self {
         Self { reason: reason.to_string(), is_dead: false, delay: None }
     }
 
-    /// The record is given again after this time, whatever the queue's pause.
+    /// Sets the delay before the record is redelivered, in place of the queue's back-off.
     pub fn after(self, delay: Duration) -> Self {
         Self { delay: Some(delay), ..self }
     }

@@ -32,7 +32,8 @@ impl fmt::Debug for Job {
 }
 
 impl Job {
-    /// The record is done. Resolves when a majority knows; dropped before that, it is done all the same.
+    /// Settles the record as done. Resolves when a majority of replicas has the verdict. Once polled, the future may be dropped: the
+    /// verdict still applies.
     pub async fn done(self) -> Result<(), WorkError> {
         self.hold.done().await
     }
@@ -44,7 +45,8 @@ impl Job {
         futures_util::future::join_all(answers).await.into_iter().collect()
     }
 
-    /// The record is not done. Resolves when a majority knows; dropped before that, it has failed all the same.
+    /// Reports a failed attempt. Resolves when a majority of replicas has the verdict. Once polled, the future may be dropped: the verdict
+    /// still applies.
     pub async fn fail(self, failure: impl Into<Failure>) -> Result<(), WorkError> {
         self.hold.fail(failure.into()).await
     }
@@ -130,13 +132,13 @@ impl Drop for Hold {
     }
 }
 
-/// Records to be worked on, within the worker's concurrency. Dropped, the worker takes no more; jobs that are out go on.
+/// Stream of a worker's jobs, bounded by its concurrency. Dropping it stops acquiring records; jobs already handed out go on.
 #[must_use = "a worker without somebody who takes its jobs does nothing"]
 pub struct Jobs {
     pub(super) taken: mpsc::UnboundedReceiver<Result<Job, WorkError>>,
-    /// Error that came behind the jobs of a batch.
+    /// Error that arrived after the jobs of a batch, kept for the next call.
     pub(super) failed: Option<WorkError>,
-    /// Ends with the worker's last task.
+    /// Channel that closes when the worker's last task ends.
     pub(super) end: watch::Receiver<()>,
 }
 

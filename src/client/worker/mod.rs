@@ -40,7 +40,7 @@ use tokio::{
 
 /// Length of a lease that is assumed until an answer gives it, in milliseconds.
 const LEASE_MS_DEFAULT: u64 = 30_000;
-/// Bytes of records that a worker holds unless it says otherwise.
+/// Default limit on the bytes of records that a worker holds.
 const BYTES_DEFAULT: usize = 64 << 20;
 /// Silence of a node after which others are asked who leads.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
@@ -73,7 +73,7 @@ struct Shared {
     group: GroupName,
     topics: Vec<Arc<Topic>>,
     credit: Credit,
-    /// Records that jobs have, and whom to tell when a lease is lost.
+    /// Records held by jobs, each with the channel that tells its job of a lost lease.
     held: Mutex<BTreeMap<(TopicPartition, u64), Held>>,
     /// How long the shortest lease lasts, milliseconds: each queue has its own.
     lease_ms: watch::Sender<u64>,
@@ -92,7 +92,7 @@ impl Worker {
         Self { inner, group, topics: Vec::new(), concurrency: 1, bytes_max: BYTES_DEFAULT }
     }
 
-    /// Only records of these topics. Default: all that have a queue for the group.
+    /// Restricts the worker to these topics. Default: all that have a queue for the group.
     pub fn topics(mut self, topics: impl IntoIterator<Item = TopicName>) -> Self {
         self.topics.extend(topics);
         self
@@ -197,7 +197,7 @@ fn is_queue_of(setting: &str, group: &GroupName) -> bool {
 }
 
 impl Shared {
-    /// Waits for a node's answer, until other nodes lead all these partitions. News of leaders are asked for here: nothing else does so
+    /// Waits for a node's answer, until other nodes lead all these partitions. Leader changes are watched for here: nothing else does so
     /// while the worker's credit is taken.
     async fn while_leading<T>(
         &self,

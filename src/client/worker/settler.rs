@@ -28,7 +28,7 @@ use tokio::{
     time::Instant,
 };
 
-/// Records of one request: with the longest reasons they fit into the head of a frame.
+/// Maximum records per request: even with the longest failure reasons they fit into the head of a frame.
 const RECORDS_MAX: usize = 1_000;
 /// Pause before a verdict is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -45,7 +45,7 @@ pub(super) struct Settling {
     /// Deadline for retries, by which the lease has ended anyway.
     pub(super) until: Instant,
     pub(super) answer: Option<oneshot::Sender<Result<(), WorkError>>>,
-    /// Whether it was sent before, and may have been applied then.
+    /// Whether the verdict was sent before, and may have been applied then.
     pub(super) is_repeated: bool,
     /// The job's credit, freed once the broker has the verdict.
     pub(super) _credit: Option<Share>,
@@ -56,7 +56,7 @@ type Open = BTreeMap<TopicPartition, Vec<Settling>>;
 
 enum Landed {
     Settled(NodeId, Routes, Open, Result<Settled, RequestError>),
-    /// Time at which it was sent, leases, answer.
+    /// Result of a renewal: the time at which it was sent, its leases, and the answer.
     Renewed(Instant, Vec<(TopicPartition, Vec<Lease>)>, Result<Settled, RequestError>),
 }
 

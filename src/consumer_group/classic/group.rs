@@ -39,13 +39,13 @@ struct Member {
     rebalance: Duration,
     protocols: Vec<(String, Bytes)>,
     assignment: Bytes,
-    /// The pending reply to its join, sent with the next generation.
+    /// The pending reply to the member's join, sent with the next generation.
     joining: Option<Reply<Joined>>,
-    /// The pending reply to its sync, sent with its assignment.
+    /// The pending reply to the member's sync, sent with its assignment.
     syncing: Option<Reply<Synced>>,
-    /// The deadline of its session.
+    /// The deadline of the member's session.
     expires: Instant,
-    /// Whether it is known only from a roster, and has not been heard by this leader.
+    /// Whether the member was restored from the group's stored roster, and has not contacted this leader yet.
     is_restored: bool,
 }
 
@@ -82,7 +82,7 @@ pub(super) struct Group {
     pending: BTreeMap<String, Instant>,
     instances: BTreeMap<String, String>,
     begun: Instant,
-    /// Whether the log has all that it will get of the members and their assignments.
+    /// Whether no write of the members and their assignments to the log is outstanding.
     is_stored: bool,
 }
 
@@ -296,7 +296,7 @@ impl Group {
         }
     }
 
-    /// Begins the next generation when nobody is to be waited for any more.
+    /// Begins the next generation once the rebalance has no more members to wait for.
     pub(super) fn go_on(&mut self, now: Instant) {
         let State::Preparing { until, is_gathering } = self.state else { return };
         let have_all_joined = self.pending.is_empty() && self.members.values().all(|member| member.joining.is_some());
@@ -473,7 +473,7 @@ impl Group {
         }
     }
 
-    /// Whether a member subscribes to one of the topics, or has metadata that do not tell.
+    /// Whether a member subscribes to one of the topics, or has metadata from which its subscription cannot be read.
     pub(super) fn may_read(&self, topics: &BTreeSet<&str>) -> bool {
         self.members.values().flat_map(|member| &member.protocols).any(|(_, metadata)| {
             let read = subscribed(metadata).filter(|_| self.kind == "consumer");

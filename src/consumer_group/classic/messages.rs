@@ -56,11 +56,11 @@ pub enum Wrong {
     Rebalancing,
     /// The members have no protocol in common, or some of them are native.
     InconsistentProtocol,
-    /// Another member has taken over the instance's name.
+    /// Another member has taken over this static member's instance id.
     FencedInstance,
-    /// A session that is too short or too long.
+    /// The session timeout is too short or too long.
     SessionTimeout,
-    /// No more members fit in.
+    /// The group or its coordinator has no room for more members or assignments.
     Full,
 }
 
@@ -128,11 +128,11 @@ pub struct Who {
     pub member: String,
     /// The instance id of a static member.
     pub instance: Option<String>,
-    /// The generation that it knows; −1 is none.
+    /// The generation that the member knows; −1 is none.
     pub generation: i32,
 }
 
-/// A member asks for its assignment; the leader brings all of them.
+/// A member's request for its assignment; the group leader's request carries the assignments of all members.
 #[derive(Clone, Debug)]
 pub struct Sync {
     /// The requesting member.
@@ -145,7 +145,7 @@ pub struct Sync {
     pub assignments: Vec<(String, Bytes)>,
 }
 
-/// An assignment.
+/// The reply to a sync: the member's assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Synced {
     /// The protocol type.
@@ -165,14 +165,14 @@ pub struct Description {
     pub kind: String,
     /// The assignment protocol.
     pub protocol: String,
-    /// Its members.
+    /// The group's members.
     pub members: Vec<Member>,
 }
 
 /// A member of a [`Description`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// The member's id.
     pub id: String,
     /// The instance id of a static member.
     pub instance: Option<String>,
@@ -186,7 +186,7 @@ pub struct Member {
     pub assignment: Bytes,
 }
 
-/// A line of a list of groups.
+/// An entry in a listing of groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overview {
     /// The consumer group.

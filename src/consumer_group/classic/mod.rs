@@ -186,5 +186,5 @@ impl Classic {
     }
 }
 
-/// How long the first members of a group wait for others, after each that comes.
+/// Initial rebalance delay: the time that a group's first members wait for more, counted from each arrival.
 const GATHER: Duration = Duration::from_millis(500);

@@ -11,13 +11,13 @@ use crate::{
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
-/// Bytes of one roster: those of the largest command that a log carries otherwise.
+/// Size limit of a roster, in bytes: that of the largest other command in a log.
 const ROSTER_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
 
 #[derive(Default)]
 pub(super) struct Store {
     is_restored: bool,
-    /// The feature level at the last look.
+    /// The cluster's feature level when rosters were last checked.
     level: u32,
     /// Groups that may differ from their rosters.
     pub(super) changed: BTreeSet<GroupName>,

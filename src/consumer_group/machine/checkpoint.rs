@@ -29,7 +29,7 @@ struct Stored<'a> {
     next_session: u64,
     #[serde(rename = "f", default)]
     generation_floor: Generation,
-    /// Absent when empty, so that all releases write the same bytes during an upgrade.
+    /// Rosters of classic groups; omitted when empty, so that all releases write the same bytes during an upgrade.
     #[serde(rename = "r", default, skip_serializing_if = "BTreeMap::is_empty")]
     rosters: Cow<'a, BTreeMap<GroupName, Roster>>,
 }

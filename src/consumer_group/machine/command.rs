@@ -40,13 +40,13 @@ pub struct Join {
     /// which makes a repeated join harmless.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
-    /// Topics wanted, known or not.
+    /// Topics to subscribe to, whether or not the coordinator knows them.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicName>,
-    /// How long the member may be silent, milliseconds; the default when 0.
+    /// The member's session timeout in milliseconds; the default when 0.
     #[serde(rename = "w", default)]
     pub session_ms: u32,
-    /// How the group consumes; read when it is made.
+    /// The kind of group; used only if this join creates the group.
     #[serde(rename = "k", default)]
     pub kind: Kind,
     /// Where a partition without a committed offset starts; `latest` when absent; read when the group is made.
@@ -91,7 +91,7 @@ pub struct Reconciled {
     /// The newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// The partitions that it consumes, each with the next offset that was not yet given to it.
+    /// The partitions that the member consumes, each with the next offset that was not yet given to it.
     #[serde(rename = "o", default)]
     pub owned: Vec<(TopicPartition, u64)>,
 }
@@ -195,10 +195,10 @@ pub struct StoreRoster {
 /// A topic as a coordinator knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicFacts {
-    /// Its name.
+    /// The topic's name.
     #[serde(rename = "n")]
     pub name: TopicName,
-    /// How many partitions it has.
+    /// The topic's number of partitions.
     #[serde(rename = "p", default)]
     pub partitions: u32,
 }

@@ -107,7 +107,7 @@ impl CoordinatorMachine {
         }
     }
 
-    /// Shares the group's partitions out anew.
+    /// Reassigns the group's partitions among its members.
     pub(super) fn reassign(&mut self, name: &GroupName, effects: &mut Vec<Effect>) {
         if let Some(group) = self.groups.get_mut(name) {
             let told = group.reassign(&self.topics, &self.names);
@@ -156,7 +156,7 @@ fn push_assigned(name: &GroupName, group: &Group, told: BTreeSet<MemberId>, effe
 }
 
 impl Group {
-    /// Gives each partition a target; revokes what goes elsewhere, grants what is free. Returns whose assignment changed.
+    /// Picks each partition's intended owner, revokes those that move, and grants free ones. Returns the members whose assignment changed.
     fn reassign(
         &mut self,
         topics: &BTreeMap<TopicId, TopicFacts>,

@@ -56,7 +56,7 @@ pub fn coordinator_of(group: &GroupName, coordinators: u64) -> u64 {
 pub struct CoordinatorMachine {
     groups: BTreeMap<GroupName, Group>,
     topics: BTreeMap<TopicId, TopicFacts>,
-    /// Derived from `topics`.
+    /// Topic ids by name; derived from `topics`.
     names: BTreeMap<TopicName, TopicId>,
     topics_version: u64,
     next_group: u64,
@@ -64,15 +64,15 @@ pub struct CoordinatorMachine {
     next_session: u64,
     /// A bound above the generations of all deleted groups, so that a recreated group accepts nothing meant for the old one.
     generation_floor: Generation,
-    /// Derived from `groups`.
+    /// Total size of the client metadata stored with committed offsets; derived from `groups`.
     metadata_bytes: u64,
     rosters: BTreeMap<GroupName, Roster>,
-    /// Derived from `rosters`.
+    /// Total size of the rosters; derived from `rosters`.
     roster_bytes: usize,
 }
 
 impl CoordinatorMachine {
-    /// Its groups.
+    /// Returns the coordinator's groups by name.
     pub fn groups(&self) -> &BTreeMap<GroupName, Group> {
         &self.groups
     }

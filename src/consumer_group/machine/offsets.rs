@@ -1,4 +1,4 @@
-//! Commit, start, reset, delete: everything that changes where a group stands.
+//! Commit, start, reset, delete: the commands that change a group's offsets.
 
 use super::{
     Commit, CommitOffset, Committed, CoordinatorMachine, Delete, DeleteOffsets, Group, Refusal, Reply, Reset, Start,

@@ -12,17 +12,17 @@ use thiserror::Error;
 pub enum Reply {
     /// The member joined.
     Joined {
-        /// Its name.
+        /// The member's id.
         member: MemberId,
         /// The session that begins with this join.
         session: u64,
-        /// How long it may be silent, milliseconds.
+        /// The member's session timeout, in milliseconds.
         session_ms: u32,
         /// The group's generation.
         generation: Generation,
         /// Whether this join made the group.
         created: bool,
-        /// Where the group starts.
+        /// Position at which the group starts in partitions without a committed offset.
         start: Position,
     },
     /// The member left.
@@ -57,7 +57,7 @@ pub enum Reply {
         /// The newest version applied.
         version: u64,
     },
-    /// Nothing was changed.
+    /// The command was refused and changed nothing.
     Refused(Refusal),
 }
 
@@ -83,7 +83,7 @@ pub enum Refusal {
     StaleGeneration {
         /// The topic and partition.
         partition: TopicPartition,
-        /// The generation in which the member got it.
+        /// The generation in which the member got the partition.
         granted: Generation,
         /// The generation that the member named.
         found: Generation,
@@ -115,28 +115,28 @@ pub enum Refusal {
     NotEmpty {
         /// The consumer group.
         group: GroupName,
-        /// How many members.
+        /// The group's number of members.
         members: u32,
     },
-    /// A work queue has no members.
+    /// The join asked for a work queue, which has no members and cannot be joined.
     #[error("group {group} asks for leases: a work queue has no members")]
     LeasesUnsupported {
         /// The consumer group.
         group: GroupName,
     },
-    /// A group is full.
+    /// The group has reached its limit of members.
     #[error("group {group} has {} members, no more are accepted", limits::MEMBERS_PER_GROUP_MAX)]
     TooManyMembers {
         /// The consumer group.
         group: GroupName,
     },
-    /// A coordinator is full.
+    /// The coordinator has reached its limit of groups.
     #[error("the group's coordinator has {groups} groups, no more are accepted")]
     TooManyGroups {
-        /// How many it has.
+        /// The coordinator's number of groups.
         groups: u32,
     },
-    /// A subscription is too long.
+    /// The subscription names too many topics.
     #[error("the member subscribes to {topics} topics, at most {} are accepted", limits::TOPICS_PER_MEMBER_MAX)]
     TooManyTopics {
         /// The number of topics.
@@ -145,10 +145,10 @@ pub enum Refusal {
     /// The client metadata of an offset is too long.
     #[error("the metadata has {bytes} bytes, at most {} are accepted", limits::COMMIT_METADATA_BYTES_MAX)]
     MetadataTooLong {
-        /// Its length in bytes.
+        /// The metadata's length in bytes.
         bytes: usize,
     },
-    /// Offsets end at 2^63.
+    /// The offset is too large: offsets end at 2^63.
     #[error("{offset} is not an offset")]
     BadOffset {
         /// The requested offset.
@@ -157,15 +157,15 @@ pub enum Refusal {
     /// The bytes of a command do not decode.
     #[error("command {kind} does not decode: {why}")]
     Malformed {
-        /// Its kind.
+        /// The command's kind.
         kind: u8,
         /// A description of the problem.
         why: String,
     },
-    /// A kind that this version does not have.
+    /// The command is of a kind that this version does not know.
     #[error("command {kind} is not known to this version")]
     UnknownCommand {
-        /// Its kind.
+        /// The command's kind.
         kind: u8,
     },
 }
@@ -208,7 +208,7 @@ pub enum Effect {
     Assigned {
         /// The consumer group.
         group: GroupName,
-        /// Its generation now.
+        /// The group's current generation.
         generation: Generation,
         /// The affected members.
         members: Vec<MemberId>,

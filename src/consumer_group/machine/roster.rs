@@ -57,7 +57,7 @@ pub struct RosterMember {
 impl Roster {
     /// Returns an upper bound of the encoded size.
     pub fn bytes(&self) -> usize {
-        /// Keys, lengths and numbers of one struct or pair.
+        /// Upper bound on the encoding overhead of one struct or pair: its keys, lengths and numbers.
         const FRAMING: usize = 64;
         let member = |(id, member): (&String, &RosterMember)| {
             let names =

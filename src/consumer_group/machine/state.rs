@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A member of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Topics that it wants.
+    /// Topics that the member subscribes to.
     #[serde(rename = "t", default)]
     pub topics: BTreeSet<TopicName>,
-    /// How long it may be silent, milliseconds.
+    /// The member's session timeout, in milliseconds.
     #[serde(rename = "w", default)]
     pub session_ms: u32,
-    /// Its session: differs for each join.
+    /// The id of the member's session; each join gets a new one.
     #[serde(rename = "i", default)]
     pub session: u64,
-    /// The generation in which its assignment changed last.
+    /// The generation in which the member's assignment changed last.
     #[serde(rename = "e", default)]
     pub changed: Generation,
-    /// The last of its commits, by its own count.
+    /// The number of the member's last commit, by the member's own count.
     #[serde(rename = "n", default)]
     pub commits: u64,
 }
@@ -69,10 +69,10 @@ pub(super) struct Cursor {
 pub(super) struct Owner {
     #[serde(rename = "m")]
     pub(super) member: MemberId,
-    /// The generation in which it got the partition.
+    /// The generation in which the member got the partition.
     #[serde(rename = "e", default)]
     pub(super) granted: Generation,
-    /// The generation in which it was told to give it up.
+    /// The generation in which the member was told to give the partition up.
     #[serde(rename = "r", default)]
     pub(super) revoked: Option<Generation>,
 }
@@ -84,8 +84,8 @@ pub struct Assigned {
     pub partition: TopicPartition,
     /// The committed offset; absent when the group's start applies.
     pub committed: Option<u64>,
-    /// Records below this were given to an earlier owner; 0 when none was that is not committed, [`DELIVERED_UNKNOWN`]
-    /// when that owner expired and nobody knows how far it came.
+    /// End of the records delivered to earlier owners; 0 if all of those are committed, [`DELIVERED_UNKNOWN`] if an owner expired without
+    /// reporting its progress.
     pub delivered: u64,
     /// How many earlier owners were given the records from `committed` to `delivered`.
     pub attempts: u32,
@@ -110,8 +110,8 @@ pub struct Group {
     pub(super) owners: BTreeMap<TopicPartition, Owner>,
     #[serde(rename = "c", default)]
     pub(super) cursors: BTreeMap<TopicPartition, Cursor>,
-    /// The time it last had a member or an outside commit or reset, in milliseconds since 1970; 0 if no entry recorded one.
-    /// Only the leader reads it, to remove unused groups.
+    /// The time the group last had a member or an outside commit or reset, in milliseconds since 1970; 0 if no entry recorded one. Only the
+    /// leader reads it, to remove unused groups.
     #[serde(rename = "u", default, skip_serializing_if = "is_never")]
     pub(super) used_ms: u64,
 }
@@ -134,7 +134,7 @@ impl Group {
         }
     }
 
-    /// When it was last used, milliseconds since 1970, if it has no members; `Some(0)` when nothing says so.
+    /// Returns when a group without members was last used, in milliseconds since 1970; `Some(0)` if no time was recorded.
     pub fn idle_since_ms(&self) -> Option<u64> {
         self.members.is_empty().then_some(self.used_ms)
     }
@@ -149,7 +149,7 @@ impl Group {
         self.generation
     }
 
-    /// Its members.
+    /// Returns the group's members by id.
     pub fn members(&self) -> &BTreeMap<MemberId, Member> {
         &self.members
     }

@@ -90,7 +90,7 @@ async fn alter(client: &Client, kind: i8, name: &str, edits: Vec<Edit<'_>>, only
     altered.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))
 }
 
-/// Translates edits of a topic that has set `current`.
+/// Translates Kafka's edits into changes of a topic whose present settings are `current`.
 fn changes(current: &[(String, String)], edits: Vec<Edit<'_>>) -> Result<Changes, Refusal> {
     if !repeated(edits.iter().map(|(name, ..)| *name)).is_empty() {
         return Err(Refusal(ErrorCode::InvalidRequest, "the request has a setting twice".into()));

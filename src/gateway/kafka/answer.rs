@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 /// Size up to which an answer takes nothing of the response pool.
 const SMALL_REPLY_BYTES: usize = 64 << 10;
-/// How long a larger one waits for room there.
+/// Longest wait of an answer above `SMALL_REPLY_BYTES` for room in the response pool.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Why a connection ends.
@@ -24,14 +24,14 @@ impl<T: Into<String>> From<T> for Ended {
     }
 }
 
-/// A frame whose first fields are known.
+/// A request frame of which only API key, version and correlation id are decoded.
 pub(super) struct Call {
     pub(super) key: i16,
     pub(super) version: i16,
     pub(super) correlation: i32,
     /// The whole frame after its length prefix.
     pub(super) frame: Bytes,
-    /// Its bytes of a pool.
+    /// Permit for the frame's bytes in a memory pool.
     pub(super) permit: BytePermit,
 }
 
@@ -98,7 +98,7 @@ pub(super) fn reply<R: RequestResponsePair>(
     Ok(Some(Reply { pieces: vec![bytes], _permit: None }))
 }
 
-/// Ends the connection when all that was asked before is answered.
+/// Returns a reply that closes the connection once all earlier requests are answered.
 pub(super) fn failed(why: impl Into<Ended>) -> PendingReply {
     std::future::ready(Err(why.into())).boxed_local()
 }

@@ -92,7 +92,7 @@ const API_VERSIONS: i16 = 18;
 const SASL_AUTHENTICATE: i16 = 36;
 /// The oldest accepted version of Produce. Version 0 is advertised, because clients infer from it that they may compress.
 const PRODUCE_OLDEST: i16 = 3;
-/// Bytes of a request that opens a conversation or is not understood. A client id alone may have 32 KiB.
+/// Size limit of handshake requests and unknown requests, in bytes. A client id alone may have 32 KiB.
 const SMALL_FRAME_BYTES_MAX: u32 = 64 << 10;
 
 fn is_answered(key: i16, version: i16) -> bool {

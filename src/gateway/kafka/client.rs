@@ -48,7 +48,7 @@ impl Client {
         Self { broker, env, sequences: RefCell::default(), listener, session: OnceCell::new() }
     }
 
-    /// The session of its fetches.
+    /// Returns the connection's consumer session, starting it on first use.
     pub(super) fn session(&self) -> &Session {
         self.session.get_or_init(|| Session::start(self.broker.clone()))
     }
@@ -79,7 +79,7 @@ impl Client {
         uuid::Builder::from_random_bytes(self.env.random_bytes()).into_uuid()
     }
 
-    /// Topics by name, or all: without those that are not there.
+    /// Returns the metadata of the named topics, or of all; topics that do not exist are left out.
     pub(super) async fn topics(
         &self,
         names: Option<Vec<crate::types::TopicName>>,

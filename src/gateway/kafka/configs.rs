@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 /// The way a Kafka setting maps to this broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// It maps to the topic setting of this name.
+    /// The Kafka setting maps to Highwater's topic setting of this name.
     Ours(&'static str),
     /// Only the default is supported; other values are refused.
     Only,
@@ -36,7 +36,7 @@ impl From<Type> for i8 {
 pub(super) struct Setting {
     pub(super) name: &'static str,
     pub(super) kind: Type,
-    /// The value for a topic that does not set it.
+    /// The value for a topic that does not have this setting.
     pub(super) default: &'static str,
     pub(super) effect: Effect,
 }
@@ -85,12 +85,12 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting("unclean.leader.election.enable", Type::Boolean, "false", Effect::Kept),
 ];
 
-/// The word of [`Effect::Ours`] settings for no limit, which Kafka writes as −1.
+/// The value of [`Effect::Ours`] settings for no limit, which Kafka writes as −1.
 const UNLIMITED: &str = "unlimited";
 /// Kafka's default for `max.message.bytes`, which tools send along: this broker's limit plus Kafka's room for a header.
 const MESSAGE_BYTES_OF_KAFKA: &str = "1048588";
 
-/// The one kept setting that has an effect: Produce reads it.
+/// The only `Effect::Kept` setting that has an effect: Produce reads it.
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "kafka.message.timestamp.before.max.ms";
 
 /// Changes of a topic's settings by the broker's names; `None` goes back to the default.

@@ -22,15 +22,15 @@ use tokio::{
     time::timeout,
 };
 
-/// Requests of a connection that may wait for their answers; then it is not read.
+/// Maximum unanswered requests of a connection; at the limit the connection is not read.
 const REQUESTS_MAX: usize = 128;
-/// How long a client may take no byte of its answers.
+/// Longest time for which a client may read no byte of its answers.
 const TAKES_NOTHING_MAX: Duration = Duration::from_secs(30);
-/// How long answers are sent when no more requests come.
+/// Time allowed for sending the remaining answers once no more requests come.
 const GOODBYE_WAIT: Duration = Duration::from_secs(2);
-/// How long a client waits for a node that has just started: names of topics mean nothing to it yet.
+/// Longest wait of a client for a node that has just started and does not know the cluster's topics yet.
 const INFORMED_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Pieces of one write: Linux's `IOV_MAX`. A fetched batch is two.
+/// Maximum buffers in one vectored write: Linux's `IOV_MAX`. A fetched batch takes two.
 const PIECES_MAX: usize = 1_024;
 
 impl Gateway {
@@ -190,7 +190,7 @@ mod tests {
         task::{Context, Poll},
     };
 
-    /// Takes bytes into its memory, as TLS does, and gets none of them out.
+    /// Writer that buffers bytes, as TLS does, and never manages to flush them.
     struct Stuck;
 
     impl AsyncWrite for Stuck {

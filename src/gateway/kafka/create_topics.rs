@@ -18,7 +18,7 @@ use crate::{
     limits,
 };
 
-/// Topics of one request: the answer for each lists all settings.
+/// Maximum topics in one request, since the answer lists all settings of each.
 const TOPICS_MAX: usize = 2_000;
 
 /// Settings of a topic by the broker's names.

@@ -1,4 +1,4 @@
-//! DeleteGroups: those without members.
+//! DeleteGroups: deletes groups that have no members.
 
 use super::{
     answer::Serve,

@@ -1,4 +1,4 @@
-//! DeleteRecords: moves the start of partitions up.
+//! DeleteRecords: advances the log start of partitions.
 
 use super::{
     answer::Serve,
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{api, types::TopicPartition};
 
-/// Stands for the high watermark: all that is there.
+/// Offset that stands for the high watermark, and so deletes all records.
 const ALL: i64 = -1;
 
 impl Serve for DeleteRecordsRequest {

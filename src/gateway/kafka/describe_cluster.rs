@@ -1,4 +1,4 @@
-//! DescribeCluster: the nodes, and where to send what changes the cluster.
+//! DescribeCluster: the nodes, and the node to send administrative requests to.
 
 use super::{
     answer::Serve,

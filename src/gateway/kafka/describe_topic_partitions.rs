@@ -1,4 +1,4 @@
-//! DescribeTopicPartitions: topics by pages.
+//! DescribeTopicPartitions: paginated descriptions of topics.
 
 use super::{
     answer::Serve,
@@ -20,7 +20,7 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// Partitions of an answer, as in Kafka.
+/// Maximum partitions in one answer, as in Kafka.
 const PARTITIONS_MAX: usize = 2_000;
 
 impl Serve for DescribeTopicPartitionsRequest {

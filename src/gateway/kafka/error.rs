@@ -111,7 +111,7 @@ impl ErrorCode {
     }
 }
 
-/// Why something is refused: the code for programs, the words for people.
+/// A refusal: Kafka's error code and a message for people.
 pub(super) struct Refusal(pub(super) ErrorCode, pub(super) String);
 
 impl Refusal {

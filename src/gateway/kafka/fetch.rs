@@ -21,7 +21,7 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 /// The first version that names topics by their ids.
 const BY_ID: i16 = 13;
-/// The connection's only link.
+/// Link id under which fetches enter the session: a Kafka connection has only one stream of requests.
 const LINK: u64 = 1;
 /// The back-off for a client that could not be served for lack of memory or of a ready leader.
 const REST_MS: u16 = 100;
@@ -104,12 +104,12 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
 enum Unread {
     Refused {
         code: ErrorCode,
-        /// A request that is repeated at once gets the same answer, and Java's clients repeat at once.
+        /// Whether an immediate retry would get the same refusal. The fetch may then wait briefly, since Java clients retry at once.
         lasts: bool,
     },
     /// The client has read beyond the offset at which its last epoch ended in this log (KIP-595).
     Diverged { epoch: i32, end: i64 },
-    /// A follower in the client's rack serves it (KIP-392).
+    /// A follower in the client's rack serves the partition (KIP-392).
     Nearer(NodeId),
 }
 
@@ -126,7 +126,7 @@ impl From<Refused> for Unread {
     }
 }
 
-/// Decides where to read, and notes the partition's marks in its part of the answer.
+/// Decides where to read, and notes the partition's watermarks in its part of the answer.
 async fn want(
     client: &Client,
     version: i16,

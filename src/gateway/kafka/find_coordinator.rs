@@ -1,4 +1,4 @@
-//! FindCoordinator: where a consumer group lives.
+//! FindCoordinator: the node that coordinates a consumer group.
 
 use super::{
     answer::Serve,
@@ -11,10 +11,10 @@ use super::{
 };
 use crate::api::{FindGroup, Message};
 
-/// Kinds of keys.
+/// Kafka's codes for the type of a coordinator key.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
-/// The first version that asks for many at a time.
+/// The first version that asks for several coordinators at a time.
 const MANY: i16 = 4;
 
 impl Serve for FindCoordinatorRequest {

@@ -16,14 +16,14 @@ use tokio::{
     time::timeout,
 };
 
-/// Key, version and correlation id.
+/// Size of a request's first fields: API key, version and correlation id.
 const HEAD_BYTES: usize = 8;
 /// Bytes that are read at a time: memory grows with what came.
 const STEP_BYTES: usize = 256 << 10;
 /// Bytes taken from a pool at a time, enough for nearly any frame. A connection that holds a part while waiting for the rest
 /// blocks others that do the same.
 const ROOM_BYTES: usize = limits::BATCH_BYTES_MAX as usize + (64 << 10);
-/// Bytes of a frame that must come before room is taken for more: a length alone holds next to nothing of a pool.
+/// Bytes of a frame that must arrive before more pool memory is reserved, so that a length prefix alone holds almost none.
 const FIRST_BYTES: usize = 4 << 10;
 /// Interval at which a connection that has used up its share of a pool tries again.
 const SHARE_AGAIN: Duration = Duration::from_millis(5);
@@ -33,10 +33,10 @@ const FIRST_WAIT_MAX: Duration = Duration::from_secs(10);
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// How long a client may take for the next bytes of a frame.
 const BYTES_WAIT_MAX: Duration = Duration::from_secs(30);
-/// How long a frame waits for room in its pool. Meanwhile the client's line fills up, which slows it.
+/// How long a frame waits for room in its pool. Meanwhile the socket's buffers fill up, which slows the client.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The requests of a connection.
+/// Reader of a connection's request frames.
 pub(super) struct Frames<R> {
     from: BufReader<R>,
     pools: Pools,
@@ -104,7 +104,7 @@ fn gone(error: &io::Error) -> Ended {
     format!("the client went away: {error}").into()
 }
 
-/// Takes room for a frame that has `held` bytes of it already.
+/// Reserves `bytes` of the pool for a frame that holds `held` bytes of the pool already.
 async fn room(pool: &BytePool, bytes: usize, held: u64) -> Result<BytePermit, Ended> {
     let taken = async {
         loop {

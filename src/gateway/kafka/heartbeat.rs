@@ -1,4 +1,4 @@
-//! Heartbeat: a member is there, and learns whether it is to join again.
+//! Heartbeat: keeps a member's session alive, and tells the member whether it must rejoin.
 
 use super::{
     answer::Serve,

@@ -1,4 +1,4 @@
-//! InitProducerId: idempotent producers. Each gets an id that nobody had.
+//! InitProducerId: gives each idempotent producer an id that was never used before.
 
 use super::{
     answer::Serve,

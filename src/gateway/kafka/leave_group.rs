@@ -1,4 +1,4 @@
-//! LeaveGroup: one member, or, from an administrator, many.
+//! LeaveGroup: removes one member from its group, or several at an administrator's request.
 
 use super::{
     answer::Serve,

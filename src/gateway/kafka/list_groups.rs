@@ -1,4 +1,4 @@
-//! ListGroups: those whose coordinator this node is. Clients ask every node.
+//! ListGroups: lists the groups that this node coordinates. Clients ask every node.
 
 use super::{
     answer::Serve,

@@ -1,4 +1,4 @@
-//! ListOffsets: resolves positions and times to offsets, each after a round of its partition's quorum.
+//! ListOffsets: resolves positions and times to offsets, each after a quorum has confirmed the partition's leader.
 
 use super::{
     answer::Serve,
@@ -33,7 +33,7 @@ const ELSEWHERE: std::ops::RangeInclusive<i64> = -6..=-5;
 /// Offset, its record's timestamp, and the leader's epoch.
 struct Found(i64, i64, i32);
 
-/// No record is that late.
+/// Result for a timestamp that is later than every record.
 const NONE: Found = Found(-1, -1, -1);
 
 impl Serve for ListOffsetsRequest {

@@ -1,5 +1,5 @@
-//! Kafka's protocol off the network. A client that begins with TLS is answered with TLS, on the same port: the first byte of a
-//! frame is never that of a handshake.
+//! TCP listener for Kafka's protocol. A client that begins with TLS is answered with TLS, on the same port: the first byte of a frame is
+//! never that of a handshake.
 
 use crate::{
     auth::{Admission, Caller, admission},
@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 
 /// The first byte of a TLS handshake. A frame that begins so would have 369 MB.
 const HANDSHAKE: u8 = 22;
-/// How long a client may take to say something, and to shake hands.
+/// Timeout for a client's first byte, and for its TLS handshake.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause after a failed accept, for example when file descriptors run out.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -27,7 +27,7 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// State shared by a listener's connections.
 #[derive(Clone)]
 struct Shared {
-    /// Absent on a node without certificates.
+    /// The listener's TLS config; absent on a node without certificates.
     tls: Arc<ArcSwapOption<ServerConfig>>,
     needs_tls: bool,
     manages: bool,

@@ -66,7 +66,7 @@ enum Wanted {
     Id(TopicId),
 }
 
-/// Each topic in the order of the request, with what is wrong with it.
+/// Describes the requested topics in the order of the request, each with its error, if any.
 async fn some(client: &Client, nodes: &Nodes, wanted: Vec<Wanted>, creates: bool) -> Vec<MetadataResponseTopic> {
     let name_of = |wanted: &Wanted| match wanted {
         Wanted::Named(name) => name.parse::<TopicName>().ok(),
@@ -150,7 +150,7 @@ fn of_partition(partition_index: i32, partition: &PartitionMetadata, nodes: &Nod
     })
 }
 
-/// A partition's nodes, by what Kafka's clients want to know of them.
+/// A partition's leader and its lists of all, healthy and offline replicas, as Kafka node ids.
 pub(super) struct Replicas {
     pub(super) leader: Option<i32>,
     pub(super) all: Vec<i32>,

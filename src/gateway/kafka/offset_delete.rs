@@ -1,4 +1,4 @@
-//! OffsetDelete: a group begins again in partitions as if it had never been there.
+//! OffsetDelete: deletes committed offsets, so that a group starts in those partitions as if it had never read them.
 
 use super::{
     answer::Serve,

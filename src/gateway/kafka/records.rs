@@ -86,7 +86,7 @@ mod tests {
         builder.build().unwrap().into_bytes()
     }
 
-    /// With another header and its right checksum.
+    /// Builds a batch with a changed header and a matching checksum.
     fn with(change: impl Fn(&mut Header)) -> Bytes {
         let batch = Batch::parse(batch()).unwrap();
         let mut header = *batch.header();

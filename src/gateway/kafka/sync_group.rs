@@ -1,4 +1,4 @@
-//! SyncGroup: the leader's assignments, to each member its own.
+//! SyncGroup: hands each member the assignment that the group's leader made for it.
 
 use super::{
     answer::Serve,

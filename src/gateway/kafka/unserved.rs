@@ -14,7 +14,7 @@ const NO_LOGINS: &str = "SASL is not served: set security.protocol to PLAINTEXT 
 const NO_QUOTAS: &str = "client quotas are not served";
 const NO_SHARE_GROUPS: &str = "share groups are not served";
 
-/// Refuses requests whose answers have one code for the whole.
+/// Refuses requests whose answers have a single top-level error code.
 macro_rules! refuse {
     ($($request:ident $code:ident $($said:ident)?,)*) => {$(
         impl Serve for wire::$request {

@@ -7,7 +7,7 @@ use crate::types::TopicId;
 use bytes::{BufMut, Bytes, BytesMut};
 pub(in crate::gateway) use kafka_wire_core::{KafkaDecode, KafkaEncode};
 
-/// Entries of one list of a request. The smallest takes 2 bytes in a frame and 100 in memory.
+/// Maximum entries in one list of a request. The smallest entry takes 2 bytes in a frame and 100 in memory.
 const ENTRIES_MAX: usize = 50_000;
 
 /// Builds a codec message, whose types allow no struct literals: `Type { field, other: value }`.
@@ -50,7 +50,7 @@ pub(super) fn client_id(frame: Bytes) -> Result<Option<StrBytes>, DecodeError> {
     Ok(RequestHeader::decode(&mut decoder, ApiVersion::new(request_header_version(false)))?.client_id)
 }
 
-/// An answer with its length and header.
+/// Encodes an answer with its length prefix and header.
 pub(super) fn encode<R: RequestResponsePair>(
     correlation: i32,
     version: i16,

@@ -23,14 +23,14 @@ use tokio::{
 
 /// The oldest protocol version that this node speaks.
 const VERSION_MIN: u16 = 1;
-/// The newest one: its clients take long lists ([`limits::ANSWER_HEAD_BYTES_MAX`]).
+/// The newest protocol version that this node speaks; its clients accept long lists ([`limits::ANSWER_HEAD_BYTES_MAX`]).
 const VERSION_MAX: u16 = 2;
 
-/// Bytes of a Hello: before it nothing is known of a client, and little is kept for it.
+/// Size limit of a `Hello`, in bytes: a client that has not introduced itself gets little memory.
 const HELLO_BYTES_MAX: usize = 4096;
 /// How long a client may take from its connection to its Hello.
 const HELLO_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long a refused client has to read why.
+/// Time that a refused client has to read the refusal before its connection is closed.
 const GOODBYE_WAIT: Duration = Duration::from_secs(1);
 /// Requests of a connection, over all links, that may wait for their answers.
 const REQUESTS_PER_CONNECTION_MAX: u32 = 4096;

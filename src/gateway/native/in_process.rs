@@ -8,7 +8,7 @@ use crate::{
 use std::sync::Arc;
 
 impl Gateway {
-    /// A connection to this node.
+    /// Opens an in-process connection to this node.
     pub fn connect(&self) -> MemoryConnection {
         let (here, there) = memory_connection();
         let gateway = self.clone();

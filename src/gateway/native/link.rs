@@ -1,4 +1,4 @@
-//! A link: requests in, answers out in their order, deliveries between them.
+//! Serving of one link (an ordered stream of frames): reads requests, and writes their answers in order, with push deliveries in between.
 
 use crate::{
     api::{Message, Refused},
@@ -16,7 +16,7 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
-/// Requests of a link that may wait for their answers; then it is not read.
+/// Maximum unanswered requests of a link; at the limit the link is not read.
 pub(super) const REQUESTS_PER_LINK_MAX: usize = 256;
 
 /// A reply to a request; `permit` is held until it is sent.
@@ -38,7 +38,7 @@ impl From<Refused> for Reply {
     }
 }
 
-/// An answer, or the wait for it. A wait is polled when it is the link's oldest.
+/// An answer that is ready, or a future of one. The future is polled once its request is the link's oldest.
 pub(super) enum PendingAnswer {
     Now(Reply),
     Later(LocalBoxFuture<'static, Reply>),
@@ -76,7 +76,7 @@ impl Judged {
     }
 }
 
-/// A request whose answer has not left.
+/// A request whose answer has not been sent yet.
 pub(super) struct Pending {
     correlation: u32,
     answer: PendingAnswer,
@@ -84,7 +84,7 @@ pub(super) struct Pending {
     _counted: [OwnedSemaphorePermit; 2],
 }
 
-/// Reads requests until the link ends or the connection is over. `take` gives no answer for what is not answered.
+/// Reads requests until the link ends or the connection is over. `take` returns `None` for frames that need no answer.
 pub(super) async fn read(
     mut receiver: Box<dyn LinkReceiver>,
     judged: Judged,
@@ -119,7 +119,7 @@ struct Outgoing {
     permits: Vec<BytePermit>,
     counted: Vec<[OwnedSemaphorePermit; 2]>,
     bytes: usize,
-    /// Bytes of deliveries in it.
+    /// Bytes of push deliveries among these frames.
     pushed: u64,
 }
 
@@ -140,7 +140,7 @@ impl Outgoing {
     }
 }
 
-/// The oldest request, once its answer is there.
+/// Waits for the answer to the oldest request, and returns both.
 async fn oldest(waiting: &mut VecDeque<Pending>) -> (Pending, Reply) {
     let reply = match waiting.front_mut() {
         None => std::future::pending().await,

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 /// How long a handshake may take.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// A listener.
+/// A QUIC listener for the native protocol.
 pub struct Native {
     endpoint: Endpoint,
 }
@@ -124,7 +124,7 @@ impl Gateway {
     }
 }
 
-/// Computes the flow-control window of a new connection, in each direction, when so many are open.
+/// Computes the flow-control window of a new connection, in each direction, from the number of open connections.
 fn window_bytes(connections: u32) -> u32 {
     let share = limits::CONNECTION_WINDOWS_BYTES / connections.max(1);
     share.clamp(limits::CONNECTION_WINDOW_BYTES_MIN, limits::CONNECTION_WINDOW_BYTES_MAX)
@@ -176,7 +176,7 @@ async fn handshake(incoming: Incoming, config: Option<Arc<ServerConfig>>) -> Res
 }
 
 impl Native {
-    /// Where it listens.
+    /// Returns the address that the listener is bound to.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.endpoint.local_addr()
     }

@@ -32,7 +32,7 @@ pub(super) struct Requests {
     pub(super) link: u64,
     pub(super) pushes: mpsc::UnboundedSender<Push>,
     pub(super) to_close: Arc<dyn Connection>,
-    /// A subscription was begun, and nothing ended since.
+    /// Whether a subscription was started on this link, with no `Unsubscribe` since.
     pub(super) is_subscribed: bool,
 }
 
@@ -131,7 +131,7 @@ impl Requests {
     }
 }
 
-/// An answer with a deadline. A request that has a permit keeps its bytes of the control pool.
+/// Puts a timeout on an answer. `permit` holds the request's bytes of the control pool until the answer is ready.
 fn within(
     wait: Duration,
     permit: Option<BytePermit>,
@@ -148,7 +148,7 @@ fn within(
 
 /// The number of entries from which a metadata answer's size is checked.
 const ENTRIES_MANY: usize = 500;
-/// Answers with longer heads hold bytes of the response pool until they have left.
+/// Head size above which an answer holds bytes of the response pool until it is sent.
 const HEAD_BYTES_SMALL: usize = 64 << 10;
 
 /// Checks the size of an answer that may be a long list: a frame too large for the client would end its whole connection.

@@ -61,7 +61,7 @@ pub(super) const TARGETS: &[Target] = &[
     },
 ];
 
-/// Commands of one program at most: a log is long because it has many entries, not because one is.
+/// Maximum commands in one fuzz input: a log is long because it has many entries, not because one entry is long.
 const COMMANDS_MAX: usize = 20;
 
 trait Fuzzed: Machine<Reply: PartialEq + Debug, Effect: PartialEq + Debug> + Default + Clone + PartialEq + Debug {

@@ -50,7 +50,7 @@ pub(super) const TARGET: Target = Target {
 
 const HERE: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);
-/// The first entry that a page is asked for, and the offset before it.
+/// Index and first offset of the first entry requested in a segment repair page.
 const FIRST: (u64, u64) = (5, 40);
 
 fn peer_service(data: &[u8]) {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Time for which a leader may fail to read its log before the program is told. A node that copies a whole replica takes some seconds for a
 /// segment.
 const UNREADABLE_MAX: Duration = Duration::from_secs(10);
-/// Largest gap between two such refusals that count as one failure.
+/// Largest gap between two refusals for an unreadable log that still count as one failure.
 const UNREADABLE_GAP: Duration = Duration::from_secs(2);
 
 impl Cursors {
@@ -55,7 +55,7 @@ impl Cursors {
         self.all.get_mut(&partition).filter(|cursor| cursor.version == version)
     }
 
-    /// Takes the offset that was looked up for a partition.
+    /// Applies the offset that was looked up for a partition.
     pub(in crate::client::consumer) fn resolved(&mut self, partition: TopicPartition, version: u64, offset: u64) {
         let Some(cursor) = self.current(partition, version) else { return };
         cursor.offline = false;
@@ -88,14 +88,14 @@ impl Cursors {
         }
     }
 
-    /// Leaves the partition alone until this time.
+    /// Postpones requests for the partition until this time.
     pub(in crate::client::consumer) fn postpone(&mut self, partition: TopicPartition, version: u64, until: Instant) {
         if let Some(cursor) = self.current(partition, version) {
             cursor.not_before = Some(until);
         }
     }
 
-    /// Leaves an offline partition alone until this time; returns its topic when it was not offline before.
+    /// Postpones requests for an offline partition until this time; returns its topic when it was not offline before.
     pub(in crate::client::consumer) fn offline(
         &mut self,
         partition: TopicPartition,
@@ -250,7 +250,7 @@ impl Cursors {
         Ok(())
     }
 
-    /// Bytes of fetched records that are not given yet.
+    /// Bytes of fetched records that are not delivered to the program yet.
     pub(in crate::client::consumer) fn buffered(&self) -> usize {
         self.buffered
     }

@@ -1,4 +1,4 @@
-//! Outgoing side of the cursors: gives records of all partitions in turn, and frees their credit when they are done.
+//! Outgoing side of the cursors: delivers records of all partitions in turn, and frees their credit once they are processed.
 
 use super::{Cursors, Freed, Stand, free};
 use crate::{
@@ -79,7 +79,7 @@ impl Cursors {
         std::mem::take(&mut self.freed)
     }
 
-    /// Marks all records that were given as done; returns whether a partition may leave now.
+    /// Marks all delivered records as processed; returns whether a revoked partition can be released now.
     pub(in crate::client::consumer) fn settle(&mut self) -> bool {
         for (source, credit) in std::mem::take(&mut self.given) {
             free(&mut self.freed, source, credit);

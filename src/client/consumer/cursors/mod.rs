@@ -53,9 +53,9 @@ pub(super) struct Want {
 /// Extent of a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Upto {
-    /// Up to the records that are done.
+    /// Commit the records that the program has processed.
     Done,
-    /// Up to the records that were given.
+    /// Commit all records that were delivered to the program.
     Given,
 }
 
@@ -97,7 +97,7 @@ enum Stand {
     /// The group starts at this offset, unless the coordinator knows another one: it has to be asked.
     Found(u64),
     Known,
-    /// Like `Known`, but a leader did not have the offset: one that has confirmed that it leads has to be asked for it.
+    /// The position is known, but a leader did not have the offset: it must be looked up at a leader that has confirmed its leadership.
     Doubted,
     /// The partition stands still until the program seeks.
     Failed,
@@ -144,7 +144,7 @@ impl Cursor {
         self.stands() || self.stand == Stand::Failed && self.stood
     }
 
-    /// Offset up to which records were given, here or to earlier members, if that is known.
+    /// Offset up to which records were delivered, to this consumer or to earlier members, if that is known.
     fn given(&self) -> Option<u64> {
         match self.stand {
             Stand::Unsure(_) => None,
@@ -175,9 +175,9 @@ pub(super) struct Cursors {
     next_version: u64,
     policy: OutOfRange,
     freed: Freed,
-    /// Credit of records that were given; it becomes free when they are done.
+    /// Credit held by records delivered to the program; freed when they are processed.
     given: Freed,
-    /// Offsets up to which records were given of partitions that this consumer does not have any more.
+    /// End offsets of the delivered records, for partitions that this consumer no longer has.
     given_before: BTreeMap<TopicPartition, u64>,
 }
 
@@ -243,7 +243,7 @@ impl Cursors {
         self.partitions().into_iter().filter_map(|partition| self.lose(partition)).collect()
     }
 
-    /// Whether the program has something to do: records in hand, or buffered for it.
+    /// Whether the program has work: delivered records that are not processed yet, or buffered ones.
     pub(super) fn is_awaited(&self) -> bool {
         self.buffered > 0 || !self.unsettled.is_empty()
     }
@@ -317,7 +317,7 @@ impl Cursors {
         }
     }
 
-    /// Next offset that will be given; absent while it is looked up.
+    /// Offset of the next record to deliver; absent while it is looked up.
     pub(super) fn position(&self, partition: TopicPartition) -> Option<u64> {
         self.all.get(&partition).filter(|cursor| cursor.stands()).map(|cursor| cursor.position)
     }

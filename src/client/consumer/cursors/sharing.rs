@@ -26,7 +26,7 @@ impl Begin {
 }
 
 impl Cursors {
-    /// Takes an assignment: new partitions begin, missing ones leave, and the others go on unchanged.
+    /// Applies an assignment: starts new partitions, revokes those that it lacks, and leaves the others unchanged.
     pub(in crate::client::consumer) fn assign(
         &mut self,
         assigned: &[AssignedPartition],
@@ -156,8 +156,8 @@ impl Cursors {
 
     // ---- leaving
 
-    /// Partitions that leave and may go: all records that were given are done, or they have been leaving since `leaving_since_max` or
-    /// longer.
+    /// Revoked partitions that can be released: all their delivered records are processed, or they were revoked at `leaving_since_max` or
+    /// earlier.
     pub(in crate::client::consumer) fn releasable(&self, leaving_since_max: Option<Instant>) -> Vec<TopicPartition> {
         let late = |since: Instant| leaving_since_max.is_some_and(|max| since <= max);
         let may =
@@ -165,7 +165,7 @@ impl Cursors {
         self.all.iter().filter(|(_, cursor)| may(cursor)).map(|(partition, _)| *partition).collect()
     }
 
-    /// Whether any partition waits for the program before it can leave.
+    /// Whether a revoked partition is waiting for the program to finish its records.
     pub(in crate::client::consumer) fn is_leaving(&self) -> bool {
         self.all.values().any(|cursor| cursor.leaving.is_some())
     }

@@ -1,4 +1,4 @@
-//! A group's way into a roster and back.
+//! Conversion of a classic group to and from its roster: the stable generation that is stored in the coordinator's log.
 
 use super::{Group, Member, State, Wrong};
 use crate::consumer_group::machine::{Opaque, Roster, RosterMember};

@@ -22,7 +22,7 @@ pub(super) struct Topic {
 /// A partition of the answer.
 pub(super) struct Part {
     pub(super) partition: i32,
-    /// Absent where it was refused before anything was read.
+    /// Partition and offset to read; absent if the partition was refused before anything was read.
     pub(super) of: Option<FetchPartition>,
     pub(super) error: ErrorCode,
     pub(super) high_watermark: i64,
@@ -68,7 +68,7 @@ impl Writer {
         self.head.put_u8((n & 0x7f) as u8);
     }
 
-    /// The length of a list or of bytes; compact ones count from 1.
+    /// Writes the length of a list or of bytes; the compact encoding stores the length plus 1.
     fn len(&mut self, len: usize) -> Result<(), &'static str> {
         let len = i32::try_from(len).ok().filter(|len| *len < i32::MAX).ok_or("an answer is too long")?;
         match self.is_flexible() {
@@ -126,7 +126,7 @@ impl Writer {
     }
 }
 
-/// The whole answer, with its length and header in front. Takes the records.
+/// Encodes the whole answer, with its length and header in front, moving the records into it.
 pub(super) fn answer(
     correlation: i32,
     version: i16,

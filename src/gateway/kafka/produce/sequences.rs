@@ -12,7 +12,7 @@ use crate::{
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// Entries of a connection. Dropping them costs their producers one more retry.
+/// Maximum entries kept per connection. Dropping entries costs their producers one more retry.
 const ENTRIES_MAX: usize = limits::PARTITIONS_PER_SESSION_MAX as usize;
 /// Time after which a batch that was not sent again holds up no later one: another leader has taken it, or its client gave up.
 const RETRIED_WITHIN: Duration = Duration::from_secs(300);
@@ -24,9 +24,9 @@ pub(in crate::gateway::kafka) struct Sequences(BTreeMap<(TopicPartition, Produce
 #[derive(Clone, Copy)]
 struct Lowest {
     sequence: u32,
-    /// Whether its batch was refused because the producer is unknown.
+    /// Whether the batch with this sequence was refused because the producer is unknown.
     was_unknown: bool,
-    /// When its batch last came.
+    /// Time at which the batch with this sequence last arrived.
     came: Instant,
 }
 

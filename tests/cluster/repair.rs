@@ -184,6 +184,17 @@ fn files(cluster: &Cluster, end: &str) -> Vec<PathBuf> {
     found
 }
 
+/// The first record of node 3's oldest replica: its segment, and where it is. Other bytes of a segment may be padding, which nobody
+/// reads, and newer records may still be read from the write-ahead log.
+fn oldest_record(cluster: &Cluster) -> (PathBuf, u64) {
+    let first = b"before 00000";
+    let found = files(cluster, ".seg").into_iter().filter_map(|path| {
+        let at = fs::read(&path).ok()?.windows(first.len()).position(|window| window == first)?;
+        Some((fs::metadata(&path).ok()?.modified().ok()?, path, at as u64))
+    });
+    found.min().map(|(_, path, at)| (path, at)).expect("the first records are in segments")
+}
+
 #[test]
 fn flipped_bits_of_checkpoints_and_segments_are_said_and_repaired() {
     let _turn = support::turn();
@@ -198,8 +209,8 @@ fn flipped_bits_of_checkpoints_and_segments_are_said_and_repaired() {
     ledger.whole_without_node_1();
 
     // A sealed segment, while the node runs: whoever reads it finds the damage, and nobody is given it.
-    let path = files(&ledger.cluster, ".seg").remove(0);
-    flip(&path, fs::metadata(&path).unwrap().len() / 2);
+    let (path, at) = oldest_record(&ledger.cluster);
+    flip(&path, at);
     // A life that has nothing of it in memory, and leads.
     ledger.cluster.kill(3);
     ledger.cluster.start(3);

@@ -3,18 +3,12 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use highwater_chaos::sim::{self, Options, Step};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    process::Command,
-    rc::Rc,
-};
+use std::{collections::BTreeMap, process::Command, rc::Rc};
 
 /// The hash that a process of its own prints for a seed.
-fn hash_of(seed: u64, nodes: u32, world: Option<&str>) -> String {
-    let (seed, nodes) = (seed.to_string(), nodes.to_string());
+fn hash_of(seed: &str) -> String {
     let ran = Command::new(env!("CARGO_BIN_EXE_highwater-chaos"))
-        .args(["sim", "--seed", &seed, "--nodes", &nodes, "--seconds", "4"])
-        .args(world)
+        .args(["sim", "--uneven", "--seed", seed, "--nodes", "3", "--seconds", "4"])
         .output()
         .unwrap();
     let text = String::from_utf8(ran.stdout).unwrap();
@@ -24,15 +18,10 @@ fn hash_of(seed: u64, nodes: u32, world: Option<&str>) -> String {
 
 #[test]
 fn the_same_seed_gives_the_same_history_in_two_processes() {
-    // Every seventh is in full mode: with QUIC and TLS.
-    let uneven = Some("--uneven");
-    let runs = [(7, 3, None), (8, 5, None), (7, 3, uneven), (8, 3, uneven)];
-    let hashes = runs.map(|(seed, nodes, world)| {
-        let hash = hash_of(seed, nodes, world);
-        assert_eq!(hash, hash_of(seed, nodes, world), "seed {seed} of {nodes} nodes {world:?}");
-        hash
-    });
-    assert_eq!(BTreeSet::from(hashes).len(), runs.len(), "the seed and the world decide");
+    // `.ci/run` compares longer storms with an optimised build, also over QUIC and with five nodes.
+    let [first, again, other] = ["8", "8", "9"].map(hash_of);
+    assert_eq!(first, again);
+    assert_ne!(first, other, "the seed decides");
 }
 
 /// Runs a script and returns the counts of the states it reached.

@@ -127,14 +127,19 @@ async fn a_file_that_a_large_record_made_does_not_stay_that_large() {
         group.save_vote(vec![7; 1 << 20].into(), done);
         wait.await.unwrap().unwrap();
         vote(&group, b"small").await.unwrap();
-        fill(&group, 14 * 8).await;
-        group.note_applied((0..14 * 8).map(stamp).collect());
-        fill(&group, 14 * 4).await;
-        sealed().await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let files = node.disk.files().into_iter().filter(|(path, _)| path.starts_with("wal/"));
-        let large: Vec<_> = files.filter(|(_, len)| *len > small().wal_file_bytes).collect();
-        assert_eq!(large, []);
+        let large = || -> Vec<String> {
+            let files = node.disk.files().into_iter().filter(|(_, len)| *len > small().wal_file_bytes);
+            files.map(|(path, _)| path).filter(|path| path.starts_with("wal/")).collect()
+        };
+        let made = large();
+        assert!(!made.is_empty());
+        for index in 0..14 * 12 {
+            fill(&group, 1).await;
+            group.note_applied(vec![stamp(index)]);
+            sealed().await;
+            assert!(large().iter().all(|path| made.contains(path)), "{made:?} were kept as {:?}", large());
+        }
+        assert!(large().is_empty(), "{:?}", large());
     })
     .await;
 }

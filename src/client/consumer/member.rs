@@ -278,6 +278,10 @@ impl Membership {
                     tracing::debug!(group = %self.group, %error, "heartbeat failed");
                     // The next coordinator must hear of the member at once: a parked heartbeat shows nothing before its answer.
                     wait = Some(Duration::ZERO);
+                    // Another client has this member's id: no retry helps while that one lives.
+                    if error.code() == Some(Code::Denied) {
+                        shared.report(self.refused(error));
+                    }
                 }
             }
             tokio::time::sleep(pause).await;

@@ -23,6 +23,7 @@ use tokio::{sync::mpsc, time::Instant};
 struct Tap {
     sent: Arc<Mutex<Vec<(NodeId, Kind)>>>,
     closing: Arc<Mutex<BTreeSet<NodeId>>>,
+    denied: Arc<Mutex<Option<Kind>>>,
 }
 
 impl Tap {
@@ -44,6 +45,9 @@ impl Tap {
     fn answer(&self, node: NodeId, frame: &Frame) -> Option<Message> {
         self.sent.lock().unwrap().push((node, frame.message.kind()));
         match frame.message {
+            _ if *self.denied.lock().unwrap() == Some(frame.message.kind()) => {
+                Some(Refused::new(Code::Denied, "the tap denies it").into())
+            }
             Message::Fetch(_) if self.closing.lock().unwrap().contains(&node) => {
                 Some(Refused::new(Code::ShuttingDown, "this node shuts down").into())
             }
@@ -168,6 +172,18 @@ async fn a_member_that_hears_of_its_coordinator_in_time_asks_nobody_where_it_is(
     assert_eq!(consumer.poll(Duration::from_secs(60)).await.unwrap(), []);
     assert!(tap.count(Kind::Heartbeat) > 20, "{}", tap.count(Kind::Heartbeat));
     assert_eq!(tap.count(Kind::FindGroup), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_whose_heartbeats_are_denied_tells_its_program() {
+    let world = World::new(3);
+    let topic = world.topic("t", 1);
+    let tap = Tap::default();
+    let client = tap.client(&world).await;
+    let mut consumer = member(&world, &client, &topic).await;
+    *tap.denied.lock().unwrap() = Some(Kind::Heartbeat);
+    let error = consumer.poll(Duration::from_secs(5)).await.unwrap_err();
+    assert!(error.to_string().contains("the tap denies it"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

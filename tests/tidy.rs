@@ -198,3 +198,19 @@ fn the_rules_find_what_is_planted() {
         assert_eq!(planted(path, text), [""; 0], "{path}: {text}");
     }
 }
+
+#[test]
+fn the_files_of_the_log_import_each_other_in_no_circle() {
+    let name = |source: &Source| source.file.strip_prefix("raft/src/log/").unwrap().trim_end_matches(".rs").to_owned();
+    let (index, mut left): (Vec<_>, Vec<_>) = sources("raft/src/log").into_iter().partition(|it| name(it) == "mod");
+    // `super::Group` means the file that `mod.rs` exports it from.
+    let exports = || index[0].paths.iter().map(|(_, path)| path).filter(|path| path.len() == 2);
+    let imports = |source: &Source, file: &str| {
+        let mut used = source.paths.iter().filter(|(_, path)| path[0] == "super").filter_map(|(_, path)| path.get(1));
+        used.any(|used| used == file || exports().any(|path| path[0] == file && path[1] == *used))
+    };
+    while let Some(leaf) = left.iter().position(|source| !left.iter().any(|other| imports(source, &name(other)))) {
+        left.remove(leaf);
+    }
+    assert_eq!(left.iter().map(name).collect::<Vec<_>>(), [""; 0], "these are in a circle, or import from one");
+}

@@ -282,7 +282,7 @@ impl Group {
                 if let Some(installed) = state.installed.clone() {
                     return Ok(Some(installed));
                 }
-                let Some(segment) = first_kept(&state).filter(|s| s.first > 0) else { return Ok(None) };
+                let Some(segment) = state.first_kept().filter(|s| s.first > 0) else { return Ok(None) };
                 segment.base_path(self.shared.owner)
             };
             if missing.as_ref() == Some(&path) {
@@ -310,13 +310,6 @@ fn whole(slots: Vec<(EntryHead, Place, Option<Entry>, Stamp)>, bytes_max: usize)
         first || bytes <= bytes_max
     };
     cached.take_while(fits).collect()
-}
-
-/// First retained segment: the last one that begins at or below the log start, as far as the WAL knows of the entry before it.
-pub(super) fn first_kept(state: &State) -> Option<&Segment> {
-    let start = state.start_offset;
-    let known = |segment: &&Segment| segment.offset <= start && segment.base <= state.recorded;
-    state.segments.iter().rev().find(known).or(state.segments.first())
 }
 
 fn plan(state: &State, offset: u64, bytes_max: usize) -> Result<Plan, ReadError> {

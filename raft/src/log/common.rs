@@ -1,7 +1,6 @@
-//! State that all threads and handles of one data directory share: disk, files, groups, gauges, and the error that stopped it.
+//! State that all threads and handles of one data directory share: options, disk, files, groups, gauges, and the error that stopped it.
 
 use super::{
-    Options, Stats,
     io::{again, closed},
     state::Shared,
     walfiles::{LiveFiles, Spares},
@@ -17,6 +16,57 @@ use std::{
     time::Duration,
 };
 use tokio::{sync::watch, time::Instant};
+
+/// Sizes and times of a data directory.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Bytes of one WAL file; a larger frame makes its file larger.
+    pub wal_file_bytes: u64,
+    /// Full WAL files that may wait for the recycler before flushes are slowed.
+    pub wal_files_max: usize,
+    /// Payload bytes after which the apply loop puts a segment boundary.
+    pub segment_bytes: u64,
+    /// Payload bytes kept in memory, all groups together.
+    pub cache_bytes: usize,
+    /// Idle time after which one more frame proves that the last flush was synced.
+    pub seal_after: Duration,
+    /// Free bytes below which [`Directory::is_low`](super::Directory::is_low) is true.
+    pub free_bytes_min: u64,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            wal_file_bytes: 64 << 20,
+            wal_files_max: 4,
+            segment_bytes: 128 << 20,
+            cache_bytes: 256 << 20,
+            seal_after: Duration::from_millis(50),
+            free_bytes_min: 1 << 30,
+        }
+    }
+}
+
+/// Figures of a data directory, for metrics and health checks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// WAL files with live records.
+    pub wal_files: usize,
+    /// Bytes of frames in those files.
+    pub wal_bytes: u64,
+    /// Flushes since the directory was made.
+    pub sync_seq: u64,
+    /// Age of the flush in progress in milliseconds; 0 when there is none.
+    pub flush_age_ms: u64,
+    /// 99th percentile of the durations of the last 1,024 flushes, in microseconds.
+    pub flush_p99_us: u64,
+    /// Free bytes of the file system, as last measured.
+    pub free_bytes: u64,
+    /// Flushes that were slowed because the recycler was behind.
+    pub stalls: u64,
+    /// Payload bytes in memory.
+    pub cached_bytes: usize,
+}
 
 /// Shared part of a data directory. It holds no sender of a queue, since the threads end when all senders are dropped.
 pub(super) struct Common {

@@ -1,8 +1,7 @@
 //! Handle of one group's log.
 
 use super::{
-    Checkpoint, Done, Entry, LogId, Stamp,
-    applied::first_kept,
+    Checkpoint, Checkpointer, Done, Entry, LogId, Stamp,
     core::{Append, Body, Core, Job},
     entry::{self, Owner},
     io::closed,
@@ -13,7 +12,6 @@ use super::{
 use crate::{GroupId, ReplicaId};
 use bytes::Bytes;
 use std::{io, sync::Arc};
-use tokio::sync::oneshot;
 
 /// Handle of one group's log; clones share it. Methods that are not async return at once and never touch the disk.
 #[derive(Clone)]
@@ -21,9 +19,6 @@ pub struct Group {
     pub(super) shared: Arc<Shared>,
     pub(super) core: Arc<Core>,
 }
-
-/// Callback with which the log asks the owner of a group for a restart checkpoint.
-pub type Checkpointer = Box<dyn Fn(oneshot::Sender<Checkpoint>) + Send + Sync>;
 
 /// Number of times that a read looks up the place of its entries, whose file may be recycled meanwhile.
 pub(super) const TRIES: usize = 8;
@@ -297,7 +292,7 @@ impl Group {
     pub fn trim(&self, offset: u64) -> Option<LogId> {
         let mut state = self.shared.state();
         state.start_offset = state.start_offset.max(offset);
-        first_kept(&state).and_then(|segment| segment.base).filter(|base| state.purged < Some(*base))
+        state.first_kept().and_then(|segment| segment.base).filter(|base| state.purged < Some(*base))
     }
 
     /// Log start: first offset that retention left.

@@ -50,9 +50,10 @@ mod walfiles;
 #[cfg(test)]
 mod tests;
 
-pub use directory::{Directory, Health, Options, Stats};
+pub use common::{Options, Stats};
+pub use directory::{Directory, Health};
 pub use error::{CreateError, OpenError, ReadError};
-pub use group::{Checkpointer, Group};
+pub use group::Group;
 
 use crate::Payload;
 use bytes::Bytes;
@@ -82,6 +83,9 @@ pub struct LogId {
 /// Callback of a write: called once, on the WAL thread, in order of submission per group, after `fdatasync` or
 /// with the error that stops the node.
 pub type Done = Box<dyn FnOnce(std::io::Result<()>) + Send>;
+
+/// Callback with which the log asks the owner of a group for a restart checkpoint.
+pub type Checkpointer = Box<dyn Fn(tokio::sync::oneshot::Sender<Checkpoint>) + Send + Sync>;
 
 /// Offsets and time that the apply loop gives an applied entry; the log keeps them beside it.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]

@@ -139,6 +139,12 @@ impl State {
         self.slots.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
+    /// First retained segment: the last one that begins at or below the log start, as far as the WAL knows of the entry before it.
+    pub(super) fn first_kept(&self) -> Option<&Segment> {
+        let known = |segment: &&Segment| segment.offset <= self.start_offset && segment.base <= self.recorded;
+        self.segments.iter().rev().find(known).or(self.segments.first())
+    }
+
     /// Term of an entry, from its slot or else from the list of terms.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         if let Some(slot) = self.slot(index) {

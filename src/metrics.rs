@@ -103,7 +103,7 @@ pub struct Families {
     pub partitions_led: Gauge,
     /// Partitions of which this node has a replica. Written by the node at each scrape.
     pub partitions_hosted: Gauge,
-    /// Replicas of this node that are damaged, being mended, or failed. Written by the node at each scrape.
+    /// Replicas of this node that are damaged, under repair, or failed. Written by the node at each scrape.
     pub replicas_unwell: Gauge,
     /// Leaderships of partitions that this node won. Written by its leaders.
     pub leaderships_won: Counter,
@@ -294,7 +294,7 @@ impl Families {
         to.register("partitions_hosted", "Partitions with a replica here", self.partitions_hosted.clone());
         to.register(
             "replicas_unwell",
-            "Replicas here that are damaged, mended or failed",
+            "Replicas here that are damaged, under repair or failed",
             self.replicas_unwell.clone(),
         );
         to.register("leaderships_won", "Leaderships that this node won", self.leaderships_won.clone());

@@ -25,7 +25,7 @@ use std::{
 /// The folder of the scripts.
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/controls");
 
-/// Default number of seeds in a search: five times what the hardest control needs, and as many as CI's `sim --plant` has.
+/// Default number of seeds in a search: five times what the hardest control needs.
 const SEARCH: &str = "100";
 
 /// Most seeds that a control tries.

@@ -84,7 +84,7 @@ impl Broker {
                 let hosted = metadata.groups.get(&group).and_then(|placement| placement.hosted_by(node));
                 let state = match how {
                     ReplicaTrouble::Failed => api::ReplicaState::Failed,
-                    ReplicaTrouble::Mending => api::ReplicaState::Mending,
+                    ReplicaTrouble::Repairing => api::ReplicaState::Mending,
                     // Once the controller has heard of it, the metadata say more.
                     ReplicaTrouble::Damaged if hosted.is_some_and(|r| r.state != ReplicaState::Voter) => continue,
                     ReplicaTrouble::Damaged => api::ReplicaState::Faulty,

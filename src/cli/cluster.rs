@@ -78,7 +78,7 @@ impl From<ReplicaStatus> for ReplicaRow {
             ReplicaState::Learner => ("learner", "copies the log from its peers"),
             ReplicaState::Ready => ("learner", "has the log; is about to vote"),
             ReplicaState::Faulty => ("faulty", "damaged or gone: does not vote or serve any more"),
-            ReplicaState::Failed => ("failed", "read the node's log, then restart the node"),
+            ReplicaState::Failed => ("failed", "is opened again after a pause: the node's log says why"),
             ReplicaState::Mending => ("voter", "fetches a damaged segment from a peer"),
             ReplicaState::Other => ("other", "a later release knows more"),
         };

@@ -16,7 +16,7 @@ pub enum ReplicaTrouble {
     /// The replica failed again soon after it was reopened, and stays closed for a while.
     Failed = 1,
     /// A damaged segment is being fetched from a peer.
-    Mending = 2,
+    Repairing = 2,
     /// The replica's data are damaged, and a replacement is requested.
     Damaged = 3,
 }
@@ -24,7 +24,7 @@ pub enum ReplicaTrouble {
 impl ReplicaTrouble {
     /// Decodes a fault from its number.
     pub fn from_u8(n: u8) -> Option<Self> {
-        [Self::Failed, Self::Mending, Self::Damaged].into_iter().find(|one| *one as u8 == n)
+        [Self::Failed, Self::Repairing, Self::Damaged].into_iter().find(|one| *one as u8 == n)
     }
 }
 

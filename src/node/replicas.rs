@@ -289,7 +289,7 @@ impl ReplicaManager {
                     restarts.waiting.insert(group);
                     tracing::warn!(group = group.0, why, "a replica needs a damaged segment: it waits for a peer's");
                 } else {
-                    let pause = restarts.fell(group, clock::now());
+                    let pause = restarts.failed(group, clock::now());
                     tracing::error!(
                         group = group.0,
                         why,
@@ -323,7 +323,7 @@ impl ReplicaManager {
 
     /// Starts the back-off of a replica that failed to open; retrying without a pause would starve the node's other work.
     fn fell_open(&self, group: GroupId, error: NodeError) -> NodeError {
-        let pause = self.restarts().fell(group, clock::now());
+        let pause = self.restarts().failed(group, clock::now());
         tracing::error!(group = group.0, %error, ?pause, "a replica does not open: it is tried again after a pause");
         error
     }

@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Restarts {
-    falls: BTreeMap<GroupId, Fall>,
+    streaks: BTreeMap<GroupId, Streak>,
     served: BTreeMap<GroupId, Served>,
     /// Replicas with damaged data, each with the reason.
     pub(super) damaged: BTreeMap<GroupId, (ReplicaId, String)>,
@@ -35,7 +35,7 @@ pub(super) struct Restarts {
 }
 
 /// A replica's count of consecutive failures, and its reopening time.
-struct Fall {
+struct Streak {
     times: u32,
     back: Instant,
 }
@@ -51,28 +51,28 @@ struct Served {
 
 impl Restarts {
     /// Records a replica's failure and returns the pause before it is reopened.
-    pub(super) fn fell(&mut self, group: GroupId, now: Instant) -> Duration {
-        let fall = self.falls.entry(group).or_insert(Fall { times: 0, back: now });
-        if now.saturating_duration_since(fall.back) > STEADY {
-            fall.times = 0;
+    pub(super) fn failed(&mut self, group: GroupId, now: Instant) -> Duration {
+        let streak = self.streaks.entry(group).or_insert(Streak { times: 0, back: now });
+        if now.saturating_duration_since(streak.back) > STEADY {
+            streak.times = 0;
         }
-        let pause = match fall.times {
+        let pause = match streak.times {
             0 => Duration::ZERO,
             times => PAUSE.saturating_mul(1 << (times - 1).min(16)).min(STEADY),
         };
-        *fall = Fall { times: fall.times + 1, back: now + pause };
+        *streak = Streak { times: streak.times + 1, back: now + pause };
         pause
     }
 
     /// Records a replica as damaged and due for replacement.
     pub(super) fn lost(&mut self, group: GroupId, replica: ReplicaId, why: String) {
-        self.falls.remove(&group);
+        self.streaks.remove(&group);
         self.damaged.insert(group, (replica, why));
     }
 
     /// Forgets a removed replica, so that its failures do not affect a successor.
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.falls.remove(&group);
+        self.streaks.remove(&group);
         self.served.remove(&group);
         self.damaged.remove(&group);
         self.waiting.remove(&group);
@@ -80,12 +80,12 @@ impl Restarts {
 
     /// Returns the groups whose replica is still in its back-off.
     pub(super) fn out(&self, now: Instant) -> BTreeSet<GroupId> {
-        self.falls.iter().filter(|(_, fall)| fall.back > now).map(|(group, _)| *group).collect()
+        self.streaks.iter().filter(|(_, streak)| streak.back > now).map(|(group, _)| *group).collect()
     }
 
     /// Returns the earliest end of a back-off after `then`.
     pub(super) fn next(&self, then: Instant) -> Option<Instant> {
-        self.falls.values().map(|fall| fall.back).filter(|back| *back > then).min()
+        self.streaks.values().map(|streak| streak.back).filter(|back| *back > then).min()
     }
 
     /// Keeps a failed replica's handle, to remember the marks it served.
@@ -119,7 +119,7 @@ mod tests {
         let mut now = begun;
         let mut pauses = Vec::new();
         for _ in 0..9 {
-            let pause = restarts.fell(group, now);
+            let pause = restarts.failed(group, now);
             assert_eq!(restarts.out(now).contains(&group), !pause.is_zero());
             assert_eq!(restarts.next(now), (!pause.is_zero()).then_some(now + pause));
             pauses.push(pause.as_secs());
@@ -128,7 +128,7 @@ mod tests {
             assert!(restarts.out(now).is_empty());
         }
         assert_eq!(pauses, [0, 10, 20, 40, 80, 160, 320, 600, 600]);
-        assert_eq!(restarts.fell(group, now + STEADY + secs(1)), Duration::ZERO);
-        assert_eq!(restarts.fell(GroupId(8), now), Duration::ZERO, "each for itself");
+        assert_eq!(restarts.failed(group, now + STEADY + secs(1)), Duration::ZERO);
+        assert_eq!(restarts.failed(GroupId(8), now), Duration::ZERO, "each for itself");
     }
 }

@@ -147,7 +147,7 @@ async fn page(manager: &ReplicaManager, request: &Bytes) -> Option<Page> {
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     loop {
         tokio::time::sleep(EVERY).await;
-        let mut mending = BTreeMap::new();
+        let mut repairing = BTreeMap::new();
         for (group, log) in manager.logs() {
             if let Some(why) = log.fault() {
                 manager.has_failed(FailedReplica { group, replica: log.replica(), why });
@@ -155,14 +155,14 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
             }
             let damaged = log.damaged();
             if !damaged.is_empty() {
-                mending.insert(group, (log, damaged));
+                repairing.insert(group, (log, damaged));
             }
         }
-        say(&manager, &controller, mending.keys().copied());
-        for (group, (log, ranges)) in mending {
+        say(&manager, &controller, repairing.keys().copied());
+        for (group, (log, ranges)) in repairing {
             for range in ranges {
-                match mend(&controller, &*peer_client, group, &log, range).await {
-                    Outcome::Mended => {}
+                match repair(&controller, &*peer_client, group, &log, range).await {
+                    Outcome::Repaired => {}
                     Outcome::NotYet => continue,
                     Outcome::Gone if manager.waits(group) => {
                         log.mark_faulty(format!(
@@ -179,9 +179,9 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
     }
 }
 
-fn say(manager: &ReplicaManager, controller: &Controller, mending: impl Iterator<Item = GroupId>) {
+fn say(manager: &ReplicaManager, controller: &Controller, repairing: impl Iterator<Item = GroupId>) {
     let mut replica_health: BTreeMap<GroupId, ReplicaTrouble> =
-        mending.map(|group| (group, ReplicaTrouble::Mending)).collect();
+        repairing.map(|group| (group, ReplicaTrouble::Repairing)).collect();
     replica_health.extend(manager.damaged().into_iter().map(|group| (group, ReplicaTrouble::Damaged)));
     replica_health.extend(manager.failed().into_iter().map(|group| (group, ReplicaTrouble::Failed)));
     if controller.replica_health().note(controller.node(), replica_health) {
@@ -191,14 +191,14 @@ fn say(manager: &ReplicaManager, controller: &Controller, mending: impl Iterator
 
 /// The outcome of an attempt to repair a segment.
 enum Outcome {
-    Mended,
+    Repaired,
     /// Some peer has not answered, or cannot read the segment either.
     NotYet,
     /// No other node retains the segment's entries.
     Gone,
 }
 
-async fn mend(
+async fn repair(
     controller: &Controller,
     peer_client: &dyn PeerClient,
     group: GroupId,
@@ -222,7 +222,7 @@ async fn mend(
         match log.replace_segment(entries).await {
             Ok(()) => {
                 tracing::info!(group = group.0, first, end, from = peer.0, "a damaged segment was replaced");
-                return Outcome::Mended;
+                return Outcome::Repaired;
             }
             Err(error) => {
                 tracing::warn!(group = group.0, first, end, from = peer.0, %error, "a peer's entries do not fit")

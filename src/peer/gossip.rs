@@ -183,11 +183,11 @@ mod tests {
 
     #[test]
     fn what_is_told_is_what_it_was() {
-        let replica_health = vec![(1_026, ReplicaTrouble::Mending as u8)];
+        let replica_health = vec![(1_026, ReplicaTrouble::Repairing as u8)];
         let told = Led { groups: vec![(1_024, 7), (1_025, 3)], replica_health, ..Led::default() };
         highwater_raft::testing::golden("peers/gossip.hex", &rmp_serde::to_vec_named(&told).unwrap());
-        let ailments = (0..=u8::MAX).filter_map(|n| Some((n, ReplicaTrouble::from_u8(n)?)));
-        let told = [(1, ReplicaTrouble::Failed), (2, ReplicaTrouble::Mending), (3, ReplicaTrouble::Damaged)];
-        assert_eq!(ailments.collect::<Vec<_>>(), told);
+        let troubles = (0..=u8::MAX).filter_map(|n| Some((n, ReplicaTrouble::from_u8(n)?)));
+        let told = [(1, ReplicaTrouble::Failed), (2, ReplicaTrouble::Repairing), (3, ReplicaTrouble::Damaged)];
+        assert_eq!(troubles.collect::<Vec<_>>(), told);
     }
 }

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fence_v1() {
+    fn sequence_v1() {
         let bytes =
             ProposalSequence { term: 7, n: 3, stamp_ms: 1_700_000_000_000 }.wrap(&Bytes::from_static(b"machine"));
         highwater_raft::testing::golden("machines/fence-v1.hex", &bytes);

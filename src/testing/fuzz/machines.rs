@@ -154,8 +154,8 @@ fn checkpoint<M: Fuzzed>(data: &[u8]) {
     let choice = input.u8();
     let rest = input.rest();
     let bytes = if choice & 1 == 0 { [&[M::VERSION], rest].concat() } else { rest.to_vec() };
-    if let Ok((fence, behind)) = ProposalSequence::unwrap(Bytes::copy_from_slice(rest)) {
-        assert_eq!(fence.wrap(&behind), rest, "one fence, two encodings");
+    if let Ok((sequence, behind)) = ProposalSequence::unwrap(Bytes::copy_from_slice(rest)) {
+        assert_eq!(sequence.wrap(&behind), rest, "one sequence, two encodings");
     }
     let mut machine = M::default();
     if machine.restore(&bytes.into()).is_err() {

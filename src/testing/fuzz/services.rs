@@ -113,7 +113,7 @@ fn request(data: &[u8]) {
 fn led(data: &[u8]) {
     let controller = controller(Bytes::new());
     let told = Bytes::copy_from_slice(data);
-    let mine = BTreeMap::from([(GroupId(1_025), ReplicaTrouble::Mending)]);
+    let mine = BTreeMap::from([(GroupId(1_025), ReplicaTrouble::Repairing)]);
     controller.replica_health().note(HERE, mine.clone());
     controller.leaders().note(GroupId(1_024), Some(HERE), 7);
     let before = controller.leaders().all();
@@ -237,7 +237,7 @@ fn seeds() -> Vec<Vec<u8>> {
     }
     let said = Led {
         groups: vec![(1_024, 8), (1_026, 3)],
-        replica_health: vec![(1_026, ReplicaTrouble::Mending as u8)],
+        replica_health: vec![(1_026, ReplicaTrouble::Repairing as u8)],
         ending: true,
         full: true,
         room: 0,

@@ -1,7 +1,7 @@
 //! The link to one peer: per lane, its outbox and its inbound and outbound connections.
 //!
 //! **Invariant:** the inbox gets `down` before any message or `up` of a connection that replaced a lost one: every call to the inbox holds
-//! that lane's `gate` lock.
+//! that lane's `status` lock.
 //! **Invariant:** a message of a connection that was replaced or reported lost is never delivered.
 //! **Invariant:** calls made while there was no inbound connection fail (`down`) when a new one arrives: the peer may have answered over a
 //! connection that only it still had.

@@ -7,7 +7,8 @@
 //! - Files go whole, on each replica by itself: a segment goes when all of it lies below the log start.
 //! - The logs of the controller and of group coordinators keep nothing below their newest checkpoint at a segment's boundary.
 //!
-//! **Invariant:** nothing expires by a clock that is in doubt: one that most other nodes contradict, or that has just jumped.
+//! **Invariant:** nothing expires by a clock that is in doubt: one that most other nodes contradict, that no other node of the cluster
+//! can confirm, or that has just jumped.
 
 mod doubt;
 
@@ -22,6 +23,7 @@ use crate::{
     },
     peer::clocks,
     runtime::{Env, PeerClient},
+    types::TopicPartition,
 };
 use doubt::Watch;
 use highwater_raft::machine::stamp_ms;
@@ -35,10 +37,10 @@ pub(super) async fn run(
     env: Env,
     retention: config::Retention,
 ) {
-    let mut watch = Watch::default();
+    let (mut watch, mut ahead) = (Watch::default(), None);
     loop {
         tokio::time::sleep(Duration::from_millis(retention.check_ms)).await;
-        let others = clocks::ask(&*peer_client, &env).await;
+        let others = clocks::ask(&*peer_client, &env, controller.metadata().nodes.len()).await;
         let now_ms = watch.believed(clock::now(), env.now_ms(), &others);
         let metadata = controller.metadata();
         for (group, hosted) in manager.all() {
@@ -48,8 +50,19 @@ pub(super) async fn run(
         }
         if let Some(now_ms) = now_ms {
             manager.groups().forget_idle(now_ms);
+            let before = std::mem::replace(&mut ahead, stamped_ahead(&manager, now_ms));
+            if let Some((partition, until_ms)) = ahead.filter(|_| ahead != before) {
+                tracing::warn!(%partition, until_ms, "a leader's clock was ahead: records count as new until that time");
+            }
         }
     }
+}
+
+/// Finds the partition whose last entry has the stamp that lies farthest in the future, beyond what clocks may differ.
+fn stamped_ahead(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
+    let handles = manager.all().into_values().filter_map(|hosted| hosted.handle);
+    let latest = handles.map(|handle| (handle.partition(), handle.stamp_ms())).max_by_key(|(_, stamp_ms)| *stamp_ms);
+    latest.filter(|(_, stamp_ms)| stamp_ms.saturating_sub(now_ms) > limits::CLOCK_APART_MS_MAX)
 }
 
 /// Applies retention to one replica. Without `now_ms` nothing expires by time.

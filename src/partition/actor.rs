@@ -288,6 +288,7 @@ impl ReplicaLogic for PartitionLogic {
         let unsettled = machine.queues().values().map(|cursor| cursor.start()).min();
         self.shared.unsettled.store(unsettled.unwrap_or(handle::NO_QUEUE), Relaxed);
         self.shared.dying.store(machine.queues().values().map(|cursor| cursor.dying_len()).sum(), Relaxed);
+        self.shared.stamp_ms.store(machine.stamp_ms(), Relaxed);
         let before = self.shared.marks.read();
         let marks = Marks {
             log_start: machine.log_start(),

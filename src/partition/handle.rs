@@ -62,6 +62,8 @@ pub(super) struct Shared {
     pub(super) unsettled: AtomicU64,
     /// Records that queues gave up and that are not in their dead-letter topics yet.
     pub(super) dying: AtomicU64,
+    /// The stamp of the last applied entry, in milliseconds since 1970.
+    pub(super) stamp_ms: AtomicU64,
 }
 
 /// The value of `unsettled` for a partition without queues.
@@ -207,6 +209,11 @@ impl Handle {
         self.0.dying.load(Relaxed) > 0
     }
 
+    /// The time with which a leader stamped the last applied entry, in milliseconds since 1970. It never goes back.
+    pub(crate) fn stamp_ms(&self) -> u64 {
+        self.0.stamp_ms.load(Relaxed)
+    }
+
     /// Returns the topic and partition.
     pub fn partition(&self) -> TopicPartition {
         self.0.partition
@@ -350,9 +357,9 @@ impl Handle {
             for served in served {
                 offset = served.offset_end;
                 if served.max_timestamp >= timestamp
-                    && let Some((offset, timestamp)) = first_record_in(&served, timestamp)
+                    && let Some(found) = first_record_in(&served, marks.log_start, timestamp)
                 {
-                    return Ok(Some((offset.max(marks.log_start), timestamp)));
+                    return Ok(Some(found));
                 }
             }
         }
@@ -376,6 +383,7 @@ impl Handle {
             address: ActorAddress::default(),
             raft: OnceLock::new(),
             unsettled: AtomicU64::new(NO_QUEUE),
+            stamp_ms: AtomicU64::new(0),
             dying: AtomicU64::new(0),
         });
         let logic = PartitionLogic::new(shared.clone(), context, served);
@@ -452,10 +460,11 @@ async fn cold(
     }
 }
 
-fn first_record_in(served: &Served, timestamp: i64) -> Option<(u64, i64)> {
+fn first_record_in(served: &Served, log_start: u64, timestamp: i64) -> Option<(u64, i64)> {
     let whole = [&served.prefix[..], &served.rest[..]].concat();
     let records = Batch::trusted(whole.into()).ok()?.records();
-    let found = records.filter_map(Result::ok).find(|record| record.timestamp >= timestamp);
+    let found =
+        records.filter_map(Result::ok).find(|record| record.offset >= log_start && record.timestamp >= timestamp);
     found.map(|record| (record.offset, record.timestamp))
 }
 

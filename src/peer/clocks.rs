@@ -34,8 +34,8 @@ pub struct Others {
     pub silent: bool,
 }
 
-/// Reads the clocks of all other live nodes. Nodes whose release does not report its clock are left out.
-pub async fn ask(peer_client: &dyn PeerClient, env: &Env) -> Others {
+/// Reads the clocks of all other live nodes, in a cluster of so many `nodes`. Nodes whose release does not report its clock are left out.
+pub async fn ask(peer_client: &dyn PeerClient, env: &Env, nodes: usize) -> Others {
     let asked = peer_client.others().into_iter().map(|node| async move {
         let begun = clock::now();
         let told = peer_client.ask(node, Service::Clock, Bytes::new(), DEADLINE).await?;
@@ -45,7 +45,7 @@ pub async fn ask(peer_client: &dyn PeerClient, env: &Env) -> Others {
         Ok::<_, PeerClientError>(decode(&told).ok().map(|told| (node, ahead(told))))
     });
     let answers = join_all(asked).await;
-    let silent = !answers.is_empty() && answers.iter().all(Result::is_err);
+    let silent = nodes > 1 && answers.iter().all(Result::is_err);
     Others { ahead: answers.into_iter().filter_map(|answer| answer.ok().flatten()).collect(), silent }
 }
 

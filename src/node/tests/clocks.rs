@@ -79,6 +79,26 @@ async fn a_leader_whose_clock_is_wrong_removes_nothing_and_forgets_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wrong_clock_is_not_believed_when_the_nodes_that_contradict_it_are_gone() {
+    local(async {
+        let mut world = World::with(3, 73, |config| config.retention.check_ms = 1_000).await;
+        let partition = TopicPartition { topic: world.topic("alpha", 1, 1).await, partition: 0 };
+        produce_surely(&world, partition, "kept").await;
+        let (n, _) = world.leader(partition).await;
+        // The clock is wrong from the start, so the node sees no jump.
+        world.crash(n);
+        world.start(n).await;
+        world.slots[n].env.jump_clock(30 * DAY);
+        let (_, leader) = world.leader(partition).await;
+        tokio::time::sleep(secs(5)).await;
+        (0..3).filter(|other| *other != n).for_each(|other| world.crash(other));
+        tokio::time::sleep(secs(10)).await;
+        assert_eq!((leader.marks().log_start, leader.marks().role), (0, Role::Leader));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn records_stay_by_when_they_came_whatever_their_producers_clock_said() {
     local(async {
         let world = World::with(1, 72, |config| config.retention.check_ms = 1_000).await;

@@ -25,6 +25,22 @@ async fn offset_at(client: &Client, at: Position) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_time_finds_no_deleted_record_of_a_batch() {
+    local(async {
+        let world = World::with(1, 60, |_| {}).await;
+        let partition = TopicPartition { topic: world.topic("alpha", 1, 1).await, partition: 0 };
+        open_doors(&world);
+        send(&connect(&Dialer::default(), 1).await, [5_000, 1_000, 6_000]).await;
+        let (_, handle) = world.leader(partition).await;
+        handle.propose(crate::partition::machine::Trim { offset: 1 }.command());
+        tokio::time::sleep(secs(1)).await;
+        assert_eq!(handle.first_record_at(5_000).await.unwrap(), Some((2, 6_000)));
+        assert_eq!(handle.first_record_at(0).await.unwrap(), Some((1, 1_000)));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_time_is_the_first_record_of_it_or_later_in_memory_and_on_disk() {
     // Before all, at and inside of each batch, between the two.
     const FOUND: [(i64, u64); 10] = [

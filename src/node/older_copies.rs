@@ -7,10 +7,13 @@
 //!   among the last ones.
 //! - A refused node that joins no majority ends, and its directory does not start again. Its records stay on disk: they may be the
 //!   only ones of their history, so emptying it is left to the operator.
+//! - A copy that is started beside its node ends. If it stayed, a short silence of the node would let it in, and the node would then
+//!   count as the older copy.
 //! - A node that a majority has let in is never ended by a refusal: the peer that refuses may be the one with the wrong directory.
 
 use super::{Failure, NodeError};
 use crate::{
+    clock,
     runtime::{Phase, Phases},
     types::decode,
 };
@@ -33,6 +36,8 @@ const LINEAGES: &str = "peer.lineages";
 const REFUSED: &str = "node.refused";
 /// Time that a refused node has to join a majority of the other nodes.
 const JOIN_WITHIN: Duration = Duration::from_secs(5);
+const RUNS_TWICE: &str = "another process runs with its id. To add a node, give this one a node.id of its own, a certificate for that \
+                          and an empty data directory; to move one, stop the other process first and copy its directory again";
 
 /// Forgets the peers' starts and any refusal of this directory, durably.
 pub(super) async fn accept(directory: &Directory) -> io::Result<()> {
@@ -79,7 +84,23 @@ pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Ph
         let _ = directory.note(REFUSED, encode(&true)).await;
         failure.set(refusal());
     };
-    tokio::join!(of_peers, own);
+    let double = async {
+        tokio::select! {
+            biased;
+            () = phases.reached(Phase::Serving) => {}
+            () = runs_twice(&quic) => failure.set(NodeError::Refused { why: RUNS_TWICE.into() }),
+        }
+    };
+    tokio::join!(of_peers, own, double);
+}
+
+/// Resolves when peers go on refusing this node as a double. A node that only moved is refused until its former process counts as silent.
+async fn runs_twice(quic: &QuicNetwork) {
+    quic.refused_as_double().await;
+    let first = clock::now();
+    while clock::now() - first < JOIN_WITHIN {
+        quic.refused_as_double().await;
+    }
 }
 
 fn refusal() -> NodeError {

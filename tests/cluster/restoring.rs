@@ -1,6 +1,6 @@
-//! A disk that goes back to an older copy while the only witness of its later start is away.
+//! Copies of a data directory: one that takes the place of a node's disk, and one that runs beside its node.
 
-use crate::support::{self, BINARY, Cluster};
+use crate::support::{self, BINARY, Cluster, Program};
 use rustix::process::Signal;
 use std::{
     fs,
@@ -109,4 +109,23 @@ fn accepting_older_copies_outlasts_a_restart() {
     support::wait("node 1 has started", || support::http(cluster.node(1).http, "/health"));
     cluster.stop(1, Signal::INT);
     assert!(!is_refused(&mut cluster, [2, 1], "older copy"));
+}
+
+#[test]
+fn a_copy_that_runs_beside_its_node_ends() {
+    let _turn = support::turn();
+    let mut cluster = Cluster::three("\n[log]\nwal_file_bytes = 8388608\n");
+    cluster.kill_all();
+    let (data, dir) = (cluster.data_of(1), cluster.dir.path().to_owned());
+    assert!(Command::new("cp").arg("-a").args([&data, &dir.join("copy")]).status().unwrap().success());
+    (1..=3).for_each(|id| cluster.start(id));
+    cluster.ready();
+    let ports = [support::free_ports(1)[0], cluster.node(2).native.port(), cluster.node(3).native.port()];
+    fs::write(dir.join("copy.toml"), support::config(1, &ports, 3).replace("highwater-data/node-1", "copy")).unwrap();
+    let mut command = cluster.command(&["serve", "--config", "copy.toml"]);
+    let mut copy = Program(command.stderr(fs::File::create(dir.join("copy.log")).unwrap()).spawn().unwrap());
+    assert!(!copy.ended("the copy ends").success());
+    let log = fs::read_to_string(dir.join("copy.log")).unwrap();
+    assert!(log.contains("node 1 runs twice"), "{log}");
+    support::runtime().block_on(async { support::settled(&cluster.client().await).await });
 }

@@ -120,8 +120,10 @@ impl Dialler {
                 }
             }
         };
-        if connection.close_reason().is_some_and(|error| hello::is_older_copy(&error)) {
-            self.shared.older_copy.notify_one();
+        match connection.close_reason() {
+            Some(error) if hello::is_older_copy(&error) => self.shared.older_copy.notify_one(),
+            Some(error) if hello::is_double(&error) => self.shared.double.notify_one(),
+            Some(_) | None => {}
         }
         Some(why)
     }

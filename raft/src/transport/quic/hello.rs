@@ -14,6 +14,8 @@ const HELLO_BYTES_MAX: usize = 4096;
 const _: () = assert!(BOOTS_MAX * 18 + lineage::BYTES_MAX + 900 <= HELLO_BYTES_MAX);
 /// Maximum nesting of maps and lists in a message.
 const NESTED_MAX: usize = 32;
+/// Code of [`Close::Double`].
+const DOUBLE: u32 = 10;
 /// Code of [`Close::OlderCopy`].
 const OLDER_COPY: u32 = 11;
 
@@ -131,7 +133,7 @@ impl Close {
             Close::Replaced => 7,
             Close::Suspected => 8,
             Close::Broken { .. } => 9,
-            Close::Double { .. } => 10,
+            Close::Double { .. } => DOUBLE,
             Close::OlderCopy { .. } => OLDER_COPY,
             Close::OtherCopy { .. } => 12,
             Close::TwoHistories { .. } => 13,
@@ -162,6 +164,11 @@ pub(super) fn explain(error: &ConnectionError) -> String {
 /// Checks whether the peer closed the connection because it knows a newer state of this node's data directory.
 pub(super) fn is_older_copy(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(OLDER_COPY))
+}
+
+/// Checks whether the peer closed the connection because it hears another process with this node's id.
+pub(super) fn is_double(error: &ConnectionError) -> bool {
+    matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(DOUBLE))
 }
 
 pub(super) async fn write<T: Serialize>(stream: &mut SendStream, message: &T) -> Result<(), Close> {

@@ -188,6 +188,8 @@ struct Shared {
     refusals: acceptor::Refusals,
     /// Signal that a peer refused this node for an older copy of its data directory.
     older_copy: Notify,
+    /// Signal that a peer refused this node because another process has its id.
+    double: Notify,
     peer_starts: Mutex<PeerStarts>,
     lineages: Mutex<Lineages>,
     starts_changed: Notify,
@@ -230,6 +232,7 @@ impl QuicNetwork {
             credentials: watch::Sender::new(credentials),
             refusals: acceptor::Refusals::default(),
             older_copy: Notify::new(),
+            double: Notify::new(),
             env: env.clone(),
             advertised,
             cluster_id,
@@ -301,6 +304,11 @@ impl QuicNetwork {
     /// Resolves when a peer has refused this node because its data directory is an older copy. At most one task may wait for it.
     pub async fn refused_as_older_copy(&self) {
         self.shared.older_copy.notified().await;
+    }
+
+    /// Resolves each time that a peer refuses this node because it hears another process with its id. At most one task may wait for it.
+    pub async fn refused_as_double(&self) {
+        self.shared.double.notified().await;
     }
 
     /// Waits until a new start was seen or heard of, and returns the newest one seen of each peer. One task may wait for it.

@@ -369,7 +369,7 @@ struct Idempotence {
 }
 
 impl Idempotence {
-    /// Returns the producer's id and epoch; new ones for a partition that gave up the first.
+    /// Returns the producer's id and epoch; new ones for a partition that has used up the epochs of the first.
     async fn identity(&self, inner: &Inner, renewed: bool) -> Result<ProducerIdentity, RequestError> {
         if renewed {
             return init(inner).await;

@@ -8,8 +8,10 @@
 //! - batches are sent in the order of their records, and numbered in that order when they are first sent;
 //! - after an answer that is no acknowledgement nothing is sent (a [`Hold`]) until all that is in flight is answered or given
 //!   up; then all that is not acknowledged is sent again, from the front;
-//! - a batch with an unknown outcome is only ever sent again under its own number. Before a new producer id is taken, such
+//! - a batch with an unknown outcome is only ever sent again under its own number. Before the numbers begin anew, such
 //!   batches fail ([`ProduceError::OutcomeUnknown`]), so nothing is in the log twice;
+//! - numbers begin anew under the next epoch of the same producer id, so the partition refuses a batch that was given up and arrives
+//!   behind a later one;
 //! - a batch of several records that is refused as too large is sent as two, under the numbers that it had;
 //! - each record's outcome is given exactly once; a window that has ended takes no record.
 
@@ -28,11 +30,13 @@ use tokio::{
     time::Instant,
 };
 
-/// Times in a row that the first batch may be refused as out of order before its producer id is given up.
+/// Times in a row that the first batch may be refused as out of order before its numbers are given up.
 const MISORDERED_MAX: u32 = 4;
 
 /// Largest sequence number; Kafka's numbers wrap from here to 0.
 const SEQUENCE_MAX: u32 = 0x7fff_ffff;
+/// Largest epoch of a producer id in a batch's header.
+const EPOCH_MAX: u16 = 0x7fff;
 
 /// Settings of batches and of their delivery.
 #[derive(Clone, Debug)]
@@ -64,7 +68,7 @@ pub(super) enum Hold {
     Reconnect,
     /// Another node leads the partition.
     Reroute,
-    /// The partition does not know the producer, or its sequence numbers have a gap: a new producer id is needed.
+    /// The partition does not know the producer, or its sequence numbers have a gap: they must begin anew.
     Renew,
 }
 
@@ -137,7 +141,7 @@ pub(super) struct Window {
     next_id: u64,
     identity: Option<ProducerIdentity>,
     next_sequence: u32,
-    /// Whether the producer id was given up, so that a fresh one is needed.
+    /// Whether the epochs of the producer id are used up, so that a fresh one is needed.
     renewed: bool,
     hold: Option<Hold>,
     misordered: u32,
@@ -265,7 +269,7 @@ impl Window {
         self.settings.idempotent && self.identity.is_none()
     }
 
-    /// Whether the producer id was given up, so that a fresh one is needed.
+    /// Whether the epochs of the producer id are used up, so that a fresh one is needed.
     pub(super) fn renewed(&self) -> bool {
         self.renewed
     }
@@ -450,7 +454,7 @@ impl Window {
         }
         let hold = self.hold.take()?;
         if hold == Hold::Renew {
-            self.forget_identity();
+            self.renumber();
         }
         for at in (0..self.entries.len()).rev().filter(|at| self.entries[*at].too_large).collect::<Vec<_>>() {
             self.split(at);
@@ -478,7 +482,7 @@ impl Window {
             Ok(batches) => batches,
             Err(error) => {
                 self.fail(at, error.into());
-                return self.forget_identity();
+                return self.renumber();
             }
         };
         let permit = entry.permit.as_mut().and_then(|permit| permit.split(permit.num_permits() / 2));
@@ -508,9 +512,11 @@ impl Window {
         }
     }
 
-    fn forget_identity(&mut self) {
-        self.identity = None;
-        self.renewed = true;
+    fn renumber(&mut self) {
+        if let Some(ProducerIdentity { id, epoch }) = self.identity {
+            self.identity = (epoch < EPOCH_MAX).then(|| ProducerIdentity { id, epoch: epoch + 1 });
+            self.renewed |= self.identity.is_none();
+        }
         self.next_sequence = 0;
         self.misordered = 0;
         for at in (0..self.entries.len()).rev() {
@@ -579,7 +585,7 @@ impl Window {
         }
         if hole {
             self.hold = self.hold.filter(|hold| *hold != Hold::Renew);
-            self.forget_identity();
+            self.renumber();
         }
     }
 

@@ -77,6 +77,9 @@ pub(in crate::client) struct State {
     pub(in crate::client) refusing: BTreeMap<TopicPartition, Code>,
 }
 
+/// Sequence, number of records and base offset of a batch.
+type Appended = (u32, u32, u64);
+
 pub(in crate::client) struct Part {
     pub(in crate::client) leader: NodeId,
     pub(in crate::client) epoch: u64,
@@ -85,7 +88,7 @@ pub(in crate::client) struct Part {
     pub(in crate::client) end: u64,
     /// End of the log as a new leader knows it before it asks the other replicas.
     pub(in crate::client) known: Option<u64>,
-    pub(in crate::client) producers: BTreeMap<ProducerId, VecDeque<(u32, u32, u64)>>,
+    pub(in crate::client) producers: BTreeMap<(ProducerId, u16), VecDeque<Appended>>,
 }
 
 impl State {
@@ -235,7 +238,7 @@ impl Part {
             ..Produced::default()
         };
         if let Some(producer) = batch.producer() {
-            let known = self.producers.get(&producer.id);
+            let known = self.producers.get(&(producer.id, producer.epoch));
             let next =
                 known.and_then(|last| last.back()).map_or(0, |(sequence, count, _)| (sequence + count) & 0x7fff_ffff);
             if let Some((_, _, base)) =
@@ -251,7 +254,7 @@ impl Part {
                 let text = format!("sequence {} where {next} was expected", producer.sequence);
                 return Err(Refused::new(Code::OutOfOrderSequence, text));
             }
-            let last = self.producers.entry(producer.id).or_default();
+            let last = self.producers.entry((producer.id, producer.epoch)).or_default();
             last.push_back((producer.sequence, count, self.end));
             if last.len() > 5 {
                 last.pop_front();

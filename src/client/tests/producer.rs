@@ -345,7 +345,7 @@ async fn a_record_whose_time_is_up_says_what_happened() {
     assert!(sends > 3 && maybe_appended && last.contains("NoQuorum"), "{sends} {last}");
     // The pause before the next try ends with nothing to be sent: a worker that is busy with that keeps this clock from moving.
     tokio::time::sleep(Duration::from_secs(60)).await;
-    // Later records use a new producer id.
+    // Later records are numbered anew.
     world.with(|state| state.faults.clear());
     for receipt in send(&producer, &topic, 1..5).await {
         receipt.await.unwrap();
@@ -354,7 +354,7 @@ async fn a_record_whose_time_is_up_says_what_happened() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forgotten_producer_goes_on_under_a_new_id() {
+async fn a_forgotten_producer_goes_on_under_a_new_epoch() {
     let world = World::new(1);
     let topic = world.topic("t", 1);
     let client = world.client().await;
@@ -367,7 +367,9 @@ async fn a_forgotten_producer_goes_on_under_a_new_id() {
         receipt.await.unwrap();
     }
     assert_eq!(world.with(|state| state.values(&topic, 0)), numbers(0..20));
-    assert_eq!(world.with(|state| state.next_producer), 102);
+    let known =
+        world.with(|state| state.parts.values().flat_map(|part| part.producers.keys().copied()).collect::<Vec<_>>());
+    assert_eq!(known, [(crate::types::ProducerId(101), 1)]);
 }
 
 #[tokio::test(start_paused = true)]

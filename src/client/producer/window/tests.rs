@@ -110,11 +110,30 @@ fn a_late_answer_is_of_no_batch_that_was_split_off() {
     // The first batch's time is up, and the last one fails with it.
     window.expire(begun + window.settings.delivery_timeout);
     window.release();
-    window.identify(ProducerIdentity { id: ProducerId(10), epoch: 0 });
     let again: Vec<_> = std::iter::from_fn(|| window.take(later)).map(|shipment| shipment.id).collect();
     assert_eq!(again.len(), 2);
     for late in sent {
         assert_eq!(window.answered(late, NODE, BatchOutcome::Acked(Produced::default())), None);
     }
     assert!(receipts[1].clone().now_or_never().is_none() && receipts[2].clone().now_or_never().is_none());
+}
+
+/// A request that was given up may be delivered much later; under another id nothing would keep it from landing behind newer records.
+#[test]
+fn records_behind_one_that_was_given_up_fence_it() {
+    let (mut window, room, mut now) = (window(true), Arc::new(Semaphore::new(1)), Instant::now());
+    let mut give_up_one = |window: &mut Window| {
+        let record = Timed { timestamp: 0, key: None, value: Some(b"record"), headers: &[] };
+        drop(window.push(&record, room.clone().try_acquire_owned().unwrap(), now).unwrap());
+        let sent = window.take(now).map(|shipment| Batch::parse(shipment.batch).unwrap().producer().unwrap());
+        now += window.settings.delivery_timeout;
+        window.expire(now);
+        sent
+    };
+    for epoch in 0..3 {
+        assert_eq!(give_up_one(&mut window), Some(Producer { id: ProducerId(9), epoch, sequence: 0 }));
+    }
+    window.identify(ProducerIdentity { id: ProducerId(9), epoch: EPOCH_MAX });
+    assert_eq!(give_up_one(&mut window).map(|producer| producer.epoch), Some(EPOCH_MAX));
+    assert!(window.needs_identity() && window.renewed());
 }

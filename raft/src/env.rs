@@ -25,7 +25,7 @@ use std::{
 };
 use tokio::{
     runtime::{Builder, LocalOptions, LocalRuntime},
-    task::AbortHandle,
+    task::{AbortHandle, JoinError},
 };
 
 /// A future that stays on its thread.
@@ -144,6 +144,20 @@ impl Env {
         match &*self.0 {
             Kind::Real(_) => drop(tokio::task::spawn_local(future)),
             Kind::Simulated { tasks, .. } => tasks.spawn_local(future),
+        }
+    }
+
+    /// Runs a long computation on a thread that no task needs; in simulation at once. Its panic is the caller's.
+    #[allow(clippy::disallowed_methods, reason = "the one place that uses the pool of the runtime")]
+    pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if self.is_simulated() {
+            return work();
+        }
+        match tokio::task::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down, and drops the caller too.
+            Err(Err(_)) => std::future::pending().await,
         }
     }
 
@@ -416,6 +430,14 @@ impl<F: Future> Future for Tagged<F> {
 mod tests {
     use super::*;
     use std::{cell::Cell, rc::Rc};
+
+    #[test]
+    fn a_computation_leaves_its_callers_thread_to_other_tasks() {
+        let ((go, goes), env) = (std::sync::mpsc::channel(), Env::real());
+        let waits = env.compute(move || goes.recv_timeout(Duration::from_secs(60)));
+        let both = async { tokio::join!(biased; waits, async { go.send(7) }).0 };
+        assert_eq!(local_runtime(Builder::enable_time).unwrap().block_on(both), Ok(7));
+    }
 
     #[test]
     fn a_busy_thread_soon_takes_what_others_wake() {

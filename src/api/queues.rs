@@ -54,6 +54,9 @@ pub struct AcquiredPartition {
     /// Length of the leases, in milliseconds: without a renewal or verdict the records then go to other workers.
     #[serde(rename = "w", default)]
     pub lease_ms: u64,
+    /// Whether the queue keeps an order, so that the worker must end a job whose lease it could not renew.
+    #[serde(rename = "o", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ordered: bool,
     /// Leases on the acquired records.
     #[serde(rename = "l", default)]
     pub leased: Vec<Lease>,

@@ -199,6 +199,13 @@ impl Broker {
             Ok(handle) => handle,
             Err(refused) => return std::future::ready(Err(refused)).boxed(),
         };
+        if handle.unsettled().is_none() {
+            // Queues are attached ahead of a partition's first records, or `start=latest` would skip these.
+            let metadata = self.controller.metadata();
+            if let Some(topic) = metadata.topic(produce.topic) {
+                handle.want_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
+            }
+        }
         let ack = produce.ack;
         if ack == AckLevel::None {
             // The producer does not learn the outcome: only the leader can be answered.

@@ -232,7 +232,7 @@ impl Broker {
             let grant = handle.acquire(*id, holder.0.owner, records_max, round > 0).await;
             let grant = grant.map_err(|error| self.unavailable(queue, &error))?;
             if let (true, Some(from)) = (grant.given.is_empty(), grant.keys_from) {
-                match self.partitions.tables().keys(handle, from).await {
+                match self.partitions.tables().keys(handle, from, &self.env).await {
                     Ok(keys) => handle.learn(*id, from, keys),
                     Err(refused) if refused.code == Code::OffsetOutOfRange => {}
                     Err(refused) => return Err(refused),
@@ -242,7 +242,7 @@ impl Broker {
             if grant.given.is_empty() {
                 return Ok(None);
             }
-            let packed = match self.partitions.tables().pack(handle, &grant.given, bytes_max, self.env.now_ms()).await {
+            let packed = match self.partitions.tables().pack(handle, &grant.given, bytes_max, &self.env).await {
                 Ok(packed) => packed,
                 Err(refused) => {
                     give_back(holder, queue, grant.given);
@@ -258,7 +258,8 @@ impl Broker {
             }
             let bytes = u32::try_from(body.iter().map(Bytes::len).sum::<usize>()).unwrap_or(u32::MAX);
             let said = said_of(handle.partition(), None);
-            return Ok(Some((AcquiredPartition { lease_ms: grant.lease_ms, leased, bytes, ..said }, body, credit)));
+            let (lease_ms, is_ordered) = (grant.lease_ms, grant.is_ordered);
+            return Ok(Some((AcquiredPartition { lease_ms, is_ordered, leased, bytes, ..said }, body, credit)));
         }
         Ok(None)
     }

@@ -5,10 +5,7 @@
 //! to all partitions, and one that is added later is told by its first leader.
 
 use super::replicas::ReplicaManager;
-use crate::{
-    controller::Controller,
-    partition::{Role, machine::Attach},
-};
+use crate::{controller::Controller, partition::Role};
 use std::time::Duration;
 
 /// The window in which changes are batched. It also covers a replica reporting its leadership just after others know of it.
@@ -37,12 +34,8 @@ fn tell(manager: &ReplicaManager, controller: &Controller) {
     let metadata = controller.metadata();
     for handle in manager.all().into_values().filter_map(|hosted| hosted.handle) {
         let Some(topic) = metadata.topic(handle.partition().topic) else { continue };
-        if handle.marks().role != Role::Leader {
-            continue;
-        }
-        let queues: Vec<_> = topic.settings.queues().map(|(_, queue)| Attach::from(&queue)).collect();
-        if !queues.is_empty() || handle.unsettled().is_some() {
-            handle.want_queues(queues, metadata.version);
+        if handle.marks().role == Role::Leader {
+            handle.want_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
         }
     }
 }

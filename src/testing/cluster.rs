@@ -227,6 +227,12 @@ impl TestCluster {
         self.0.dialers().iter().for_each(|dialer| dialer.deafen(time));
     }
 
+    /// Holds back for a while what a node sends to clients.
+    #[cfg(test)]
+    pub(crate) fn lag_clients(&self, node: NodeId, time: Duration) {
+        self.0.dialers().iter().for_each(|dialer| dialer.lag(node.0, time));
+    }
+
     /// Restores all links between nodes.
     pub fn heal(&self) {
         self.0.hub.heal();

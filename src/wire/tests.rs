@@ -180,6 +180,7 @@ pub(crate) fn samples() -> Vec<Message> {
             .into(),
         Acquired {
             partitions: vec![AcquiredPartition {
+                is_ordered: false,
                 topic: TOPIC,
                 partition: 2,
                 refused: Some(refused()),

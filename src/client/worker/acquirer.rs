@@ -1,12 +1,17 @@
 //! Acquires records within the worker's credit, partition by partition. A leader without records is watched by a long poll.
 
-use super::{Hold, Job, Shared, WorkError, credit::Room, is_queue_of, settler::Settling};
+use super::{
+    Hold, Job, Shared, WorkError,
+    credit::Room,
+    is_queue_of,
+    settler::{RENEWALS, Settling},
+};
 use crate::{
     api::{Acquire, Acquired, AcquiredPartition, Code, Lease, Message, Verdict},
     batch::{self, Record},
     client::{Delivery, LookupError, RequestError, cluster::Route, pool::unexpected},
     clock,
-    types::{NodeId, QueueMode, QueueSpec, TopicName, TopicPartition},
+    types::{NodeId, TopicName, TopicPartition},
     wire::Frame,
 };
 use bytes::Bytes;
@@ -187,14 +192,12 @@ impl Acquirer {
         let (given, hears) = tokio::sync::oneshot::channel();
         let (asked, sent) = (self.ask(node, room, Duration::ZERO), clock::now());
         let turn_left = std::mem::take(&mut self.turn_left);
-        let returns = self.settles.clone();
+        let settles = self.settles.clone();
         self.shared.inner.host.spawn(Box::pin(async move {
-            if let Err(Ok(frame)) = given.send(asked.await) {
-                give_back(&frame, &returns);
-            }
+            drop(given.send(asked.await.map(|frame| Unopened { frame: Some(frame), settles })));
         }));
         let partitions = self.routes.get(&node).into_iter().flat_map(BTreeMap::keys).copied().collect();
-        let answer = async { hears.await.unwrap_or(Err(RequestError::Closed)) };
+        let answer = async { hears.await.unwrap_or(Err(RequestError::Closed)).map(Unopened::open) };
         let answer = self.shared.while_leading(node, partitions, answer).await;
         let frame = match answer {
             Ok(frame) => frame,
@@ -289,14 +292,10 @@ impl Acquirer {
             let is_shorter = |known: &mut u64| said.lease_ms < std::mem::replace(known, said.lease_ms.min(*known));
             self.shared.lease_ms.send_if_modified(is_shorter);
         }
-        let known = self.shared.inner.cluster.known(&topic.name).unwrap_or_else(|| topic.clone());
-        let spec = known.settings.iter().find(|(name, _)| is_queue_of(name, &self.shared.group));
-        let is_ordered =
-            spec.is_some_and(|(_, spec)| spec.parse::<QueueSpec>().is_ok_and(|it| it.mode != QueueMode::Any));
-        let term = is_ordered.then_some((sent, Duration::from_millis(said.lease_ms)));
+        let term = said.is_ordered.then_some((sent, Duration::from_millis(said.lease_ms)));
         // An answer that took as long as its lease is void: the next record of a key may be with another worker.
         if term.is_some_and(|(since, length)| since + length <= clock::now()) {
-            return give_back_partition(said, &self.settles);
+            return give_back(said, &self.settles);
         }
         let mut records = read(part);
         for leased in &said.leased {
@@ -323,16 +322,33 @@ impl Acquirer {
                 }
             }
         }
+        if term.is_some_and(|(since, length)| since + length / RENEWALS <= clock::now()) {
+            self.shared.came_late.notify_one();
+        }
     }
 }
 
-/// Returns the records of an answer to their queue, unprocessed.
-fn give_back(frame: &Frame, settles: &mpsc::UnboundedSender<Settling>) {
-    let Message::Acquired(acquired) = &frame.message else { return };
-    acquired.partitions.iter().for_each(|said| give_back_partition(said, settles));
+/// An answer on its way to the acquirer. Dropped there, it returns its records to their queue, unprocessed.
+struct Unopened {
+    frame: Option<Frame>,
+    settles: mpsc::UnboundedSender<Settling>,
 }
 
-fn give_back_partition(said: &AcquiredPartition, settles: &mpsc::UnboundedSender<Settling>) {
+impl Unopened {
+    fn open(mut self) -> Frame {
+        self.frame.take().expect("only this takes it")
+    }
+}
+
+impl Drop for Unopened {
+    fn drop(&mut self) {
+        if let Some(Frame { message: Message::Acquired(acquired), .. }) = &self.frame {
+            acquired.partitions.iter().for_each(|said| give_back(said, &self.settles));
+        }
+    }
+}
+
+fn give_back(said: &AcquiredPartition, settles: &mpsc::UnboundedSender<Settling>) {
     let partition = TopicPartition { topic: said.topic, partition: said.partition };
     for lease in &said.leased {
         let until = clock::now() + PATIENCE_MIN;

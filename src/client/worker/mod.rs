@@ -34,7 +34,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{Notify, mpsc, oneshot, watch},
     time::Instant,
 };
 
@@ -77,6 +77,8 @@ struct Shared {
     held: Mutex<BTreeMap<(TopicPartition, u64), Held>>,
     /// How long the shortest lease lasts, milliseconds: each queue has its own.
     lease_ms: watch::Sender<u64>,
+    /// Signal that jobs have arrived whose leases may end before the next round of renewals.
+    came_late: Notify,
 }
 
 struct Held {
@@ -154,7 +156,8 @@ impl Worker {
         let topics = find(&inner, &group, topics).await?;
         let credit = Credit::new(Room { records: concurrency, bytes: bytes_max });
         let (held, lease_ms) = (Mutex::default(), watch::Sender::new(LEASE_MS_DEFAULT));
-        let shared = Arc::new(Shared { inner: inner.clone(), group, topics, credit, held, lease_ms });
+        let shared =
+            Arc::new(Shared { inner: inner.clone(), group, topics, credit, held, lease_ms, came_late: Notify::new() });
         // Bounded by the credit.
         let (jobs, taken) = mpsc::unbounded_channel();
         let (settles, settling) = mpsc::unbounded_channel();

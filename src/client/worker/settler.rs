@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Pause before a renewal that failed is repeated.
 const RENEW_AGAIN: Duration = Duration::from_millis(200);
 /// Number of renewals within the length of a lease.
-const RENEWALS: u32 = 3;
+pub(super) const RENEWALS: u32 = 3;
 
 /// A verdict on a record, to be sent to its partition.
 pub(super) struct Settling {
@@ -118,6 +118,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
             }
             // Then leases are renewed sooner.
             _ = shorter.changed() => {}
+            () = shared.came_late.notified() => retry_at = Some(clock::now()),
             () = tokio::time::sleep_until(wake_at) => {}
         }
     }

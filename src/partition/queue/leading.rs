@@ -415,7 +415,7 @@ fn acquire(
     let end = at.machine.next_offset();
     let given = leases.take(cursor, end, asked, at.now, at.now_ms);
     let keys_from = if given.is_empty() { leases.wants_keys(cursor, end) } else { None };
-    let grant = Grant { lease_ms: cursor.lease_ms(), given, keys_from };
+    let grant = Grant { lease_ms: cursor.lease_ms(), is_ordered: cursor.mode() != QueueMode::Any, given, keys_from };
     if !are_logged(cursor) || grant.given.is_empty() {
         return slot.answer(Ok(grant));
     }

@@ -207,12 +207,13 @@ impl Leases {
 
     /// Returns the first range of undelivered records. Earlier offsets are not scanned again.
     fn fresh(&mut self, cursor: &Cursor, end: u64) -> Option<(u64, u64)> {
-        if cursor.mode() != QueueMode::Any || cursor.runs_len() >= limits::QUEUE_RUNS_MAX {
+        if cursor.mode() != QueueMode::Any {
             return None;
         }
         let found = cursor.fresh(self.seen, end);
         self.seen = self.seen.max(found.map_or(end, |(first, _)| first));
-        found
+        // Records between runs are given also at the limit: only they can join the runs.
+        found.filter(|(_, until)| *until < end || cursor.runs_len() < limits::QUEUE_RUNS_MAX)
     }
 
     /// Pauses deliveries until the returned token is dropped.

@@ -26,6 +26,7 @@ use super::{
 use crate::{
     api::{Lease, QueuePartition, Standing, Verdict},
     runtime::ReplySlot,
+    types::QueueSpec,
 };
 use highwater_raft::machine::Command;
 use tokio::time::Instant;
@@ -121,6 +122,8 @@ pub(super) struct WatchRequest {
 pub struct Grant {
     /// The time the worker may hold the records without renewing, in milliseconds.
     pub lease_ms: u64,
+    /// Whether the queue keeps an order, so that a job must end with its lease.
+    pub is_ordered: bool,
     /// The records, in order.
     pub given: Vec<Lease>,
     /// The offset from which the leader needs record keys ([`Handle::learn`]) before it can deliver more.
@@ -159,8 +162,11 @@ impl Handle {
     }
 
     /// Tells the leader which queues the topic has by the metadata of this version.
-    pub(crate) fn want_queues(&self, queues: Vec<Attach>, version: u64) {
-        self.ask_queue(Request::Wanted { queues, version });
+    pub(crate) fn want_queues(&self, queues: impl Iterator<Item = QueueSpec>, version: u64) {
+        let queues: Vec<_> = queues.map(|queue| Attach::from(&queue)).collect();
+        if !queues.is_empty() || self.unsettled().is_some() {
+            self.ask_queue(Request::Wanted { queues, version });
+        }
     }
 
     /// Leases available records to a connection without waiting for more. Unless the caller has just supplied keys (`has_learnt`), it is

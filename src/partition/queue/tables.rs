@@ -1,13 +1,14 @@
 //! Record tables: keys, sizes and expiry of each record of a batch, so that some records can be delivered without the others.
 //!
-//! Only a leader makes a table, when a worker's request first needs it, and never in the partition's actor. A node keeps the newest
-//! ones, so that a batch is read and decompressed once and not for each of its records.
+//! Only a leader makes a table, when a worker's request first needs it: never in the partition's actor, and a large one on a thread
+//! that runs no actors. A node keeps the newest ones, so that a batch is read and decompressed once and not for each of its records.
 
 use crate::{
     api::{Code, EXPIRY_HEADER, Lease, Refused},
-    batch::{self, Batch, Compression, Record, RecordHeader},
+    batch::{self, Batch, Compression, Header, Record, RecordHeader},
     limits,
     partition::{Handle, Read, Served},
+    runtime::Env,
     types::TopicPartition,
 };
 use bytes::Bytes;
@@ -21,10 +22,16 @@ use std::{
 const READ_BYTES: usize = 256 << 10;
 /// Bytes that are read for each record that is wanted; a read gives one batch at least.
 const RECORD_BYTES: usize = 1 << 10;
+/// Size up to which the table of an uncompressed batch takes less time than a change of threads is worth.
+const SMALL_BYTES: usize = 256 << 10;
 
 /// A node's cache of record tables, which exceeds [`limits::QUEUE_TABLES_BYTES_MAX`] by one table at most. Clones share.
 #[derive(Clone, Default)]
-pub(crate) struct Tables(Arc<Mutex<Kept>>);
+pub(crate) struct Tables {
+    kept: Arc<Mutex<Kept>>,
+    /// Held while a large table is made, so that one batch at a time is decompressed.
+    making: Arc<tokio::sync::Mutex<()>>,
+}
 
 #[derive(Default)]
 struct Kept {
@@ -50,10 +57,10 @@ pub(crate) struct Packed {
 
 impl Tables {
     /// Returns the hashes of the keys of some records from an offset on.
-    pub(crate) async fn keys(&self, handle: &Handle, from: u64) -> Result<Vec<Option<u64>>, Refused> {
+    pub(crate) async fn keys(&self, handle: &Handle, from: u64, env: &Env) -> Result<Vec<Option<u64>>, Refused> {
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for served in read(handle, from, READ_BYTES).await? {
-            let table = Arc::new(Table::of(&served));
+            let table = self.make(served, env).await;
             keys.extend((from.max(table.first)..table.end).map(|offset| table.row(offset).key));
             bytes += table.bytes;
             self.keep(handle.partition(), table);
@@ -71,8 +78,9 @@ impl Tables {
         handle: &Handle,
         given: &[Lease],
         bytes_max: usize,
-        now_ms: u64,
+        env: &Env,
     ) -> Result<Packed, Refused> {
+        let now_ms = env.now_ms();
         let single = |lease: Lease| (lease.first..lease.end).map(move |first| Lease { first, end: first + 1, ..lease });
         let mut left: VecDeque<Lease> = given.iter().copied().flat_map(single).collect();
         let (mut packed, mut ahead) = (Packed::default(), Vec::<Served>::new().into_iter());
@@ -86,7 +94,7 @@ impl Tables {
                     }
                     let early =
                         || Refused::new(Code::NotReady, "the partition is about to have these records: try again");
-                    Arc::new(Table::of(&ahead.find(|served| served.offset_end > next).ok_or_else(early)?))
+                    self.make(ahead.find(|served| served.offset_end > next).ok_or_else(early)?, env).await
                 }
             };
             let before = left.len();
@@ -102,14 +110,27 @@ impl Tables {
         Ok(packed)
     }
 
+    async fn make(&self, served: Served, env: &Env) -> Arc<Table> {
+        if is_small(&served) {
+            return Arc::new(Table::of(&served));
+        }
+        let turn = self.making.clone().lock_owned().await;
+        // The turn goes with the work, which runs to its end also if this future is dropped.
+        env.compute(move || {
+            let _turn = turn;
+            Arc::new(Table::of(&served))
+        })
+        .await
+    }
+
     fn find(&self, partition: TopicPartition, offset: u64) -> Option<Arc<Table>> {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let (_, table) = kept.tables.range((partition, 0)..=(partition, offset)).next_back()?;
         (offset < table.end).then(|| table.clone())
     }
 
     fn keep(&self, partition: TopicPartition, table: Arc<Table>) {
-        let (mut kept, place) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), (partition, table.first));
+        let (mut kept, place) = (self.kept.lock().unwrap_or_else(PoisonError::into_inner), (partition, table.first));
         if kept.tables.contains_key(&place) {
             return;
         }
@@ -122,6 +143,11 @@ impl Tables {
         kept.tables.insert(place, table);
         kept.oldest_first.push_back(place);
     }
+}
+
+fn is_small(served: &Served) -> bool {
+    let head: Vec<u8> = served.prefix.iter().chain(&served.rest).take(batch::HEADER_LEN).copied().collect();
+    served.bytes_len() <= SMALL_BYTES && Header::read(&head).is_ok_and(|it| it.compression() == Ok(Compression::None))
 }
 
 async fn read(handle: &Handle, offset: u64, bytes_max: usize) -> Result<Vec<Served>, Refused> {
@@ -271,13 +297,29 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn table(first: u64, compression: Compression) -> Table {
+    fn served(first: u64, compression: Compression) -> Served {
         let mut builder = batch::Builder::new(compression);
         for n in 0..1_000 {
             builder.push(1_000, Some(b"key"), Some(format!("value {n}").as_bytes()), &[]).unwrap();
         }
         let (prefix, rest) = batch::place(builder.build().unwrap().bytes(), first, 7);
-        Table::of(&Served { base_offset: first, offset_end: first + 1_000, max_timestamp: 1_000, prefix, rest })
+        Served { base_offset: first, offset_end: first + 1_000, max_timestamp: 1_000, prefix, rest }
+    }
+
+    fn table(first: u64, compression: Compression) -> Table {
+        Table::of(&served(first, compression))
+    }
+
+    #[tokio::test]
+    async fn a_small_table_is_made_at_once_while_compressed_batches_take_turns() {
+        use futures_util::FutureExt as _;
+        let (tables, env) = (Tables::default(), Env::real());
+        let other = tables.making.lock().await;
+        assert!(tables.make(served(0, Compression::None), &env).now_or_never().is_some());
+        let mut large = Box::pin(tables.make(served(0, Compression::Zstd), &env));
+        assert!((&mut large).now_or_never().is_none());
+        drop(other);
+        assert_eq!(large.await.rows.len(), 1_000);
     }
 
     #[test]

@@ -341,6 +341,22 @@ fn records_that_somebody_deletes_leave_the_queue() {
     });
 }
 
+#[test]
+fn a_worker_that_is_closed_at_any_moment_keeps_no_record() {
+    TestCluster::builder().nodes(1).seed(28).run(|cluster| async move {
+        let client = begin(&cluster, 1, "", 1).await;
+        for (ms, turns) in (0..4).flat_map(|ms| (0..12).map(move |turns| (ms, turns))) {
+            let jobs = worker(&client, 1).await;
+            tokio::time::sleep(Duration::from_millis(ms)).await;
+            for _ in 0..turns {
+                tokio::task::yield_now().await;
+            }
+            jobs.close().await;
+            assert_eq!(state(&client).await.leased, 0, "after {ms} ms and {turns} turns");
+        }
+    });
+}
+
 /// Waits for so many records of a worker, and is done with each; gives their numbers in order.
 async fn take(client: &Client, records: usize) -> Vec<u32> {
     let mut jobs = client.worker(workers()).concurrency(20).jobs().await.unwrap();

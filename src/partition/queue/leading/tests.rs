@@ -243,3 +243,15 @@ async fn a_record_is_given_back_also_behind_a_renewal_of_the_former_mode() {
     log.iter().for_each(|command| leader.apply(command));
     assert_eq!(leader.machine.queues()[&QUEUE].next_attempt(0), Some((1, 0)));
 }
+
+#[tokio::test]
+async fn the_back_off_doubles_up_to_its_limit_and_is_spread_by_a_quarter() {
+    let mut leader = Leader::new(1, 1);
+    let at = leader.queues.moment(&leader.machine, &leader.env);
+    for (failures, pause) in [(1, 1_000), (2, 2_000), (4, 8_000), (u32::MAX, limits::QUEUE_PAUSE_MS_MAX)] {
+        let draw = |_| at.after(&leader.machine.queues()[&QUEUE], failures) - at.now_ms;
+        let mut percents: Vec<u64> = (0..200).map(draw).map(|ms| 100 * ms / pause).collect();
+        percents.sort_unstable();
+        assert!((75..80).contains(&percents[0]) && (120..=125).contains(&percents[199]), "{failures}: {percents:?}");
+    }
+}

@@ -3,7 +3,7 @@
 use super::*;
 
 impl World {
-    fn alter(&mut self, mode: QueueMode) {
+    pub(super) fn alter(&mut self, mode: QueueMode) {
         let attach =
             Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000, version: 0 };
         self.apply(&attach.command());

@@ -40,10 +40,9 @@ impl World {
     }
 }
 
-/// Every other record is of the failing key, so each one leaves a gap among the settled: the most that a record can cost.
-#[test]
-fn a_key_that_fails_holds_up_itself_alone_at_16_bytes_a_record() {
-    let parked = records(20_000);
+/// Returns a queue in which a failing key holds up `parked` records, and the keys of all records. Every other record is of that key, so
+/// each one leaves a gap among the settled: the most that a record can cost.
+fn blocked(parked: u64) -> (World, Vec<Option<u64>>) {
     let mut world = World::filled(QueueMode::Keyed, 2 * parked);
     let keys: Vec<_> = (0..2 * parked).map(|n| Some(if n.is_multiple_of(2) { 0 } else { n % 2_000 })).collect();
     world.leases.learn(&world.machine.queues()[&QUEUE], 0, &keys);
@@ -54,6 +53,13 @@ fn a_key_that_fails_holds_up_itself_alone_at_16_bytes_a_record() {
         assert_eq!(offsets.len(), 1_000, "one of each healthy key, in every round");
         world.change(&offsets, &Change::Accept);
     }
+    (world, keys)
+}
+
+#[test]
+fn a_key_that_fails_holds_up_itself_alone_at_16_bytes_a_record() {
+    let parked = records(100_000);
+    let (mut world, keys) = blocked(parked);
     let before = world.heap_bytes();
     let checkpoint = world.elect_new_replica();
     world.leases.learn(&world.machine.queues()[&QUEUE], 0, &keys);
@@ -64,6 +70,13 @@ fn a_key_that_fails_holds_up_itself_alone_at_16_bytes_a_record() {
     assert_eq!((blocked.keys, blocked.records, blocked.worst), (1, parked - 1, 0));
     world.step(0, Change::Purge);
     assert_eq!(world.lease(9), [2]);
+}
+
+#[test]
+fn parked_records_beyond_the_limit_of_runs_are_given_in_mode_any() {
+    let (mut world, _) = blocked(crate::limits::QUEUE_RUNS_MAX as u64 + 1_000);
+    world.alter(QueueMode::Any);
+    assert_eq!(world.lease(3), [2, 4, 6]);
 }
 
 #[test]

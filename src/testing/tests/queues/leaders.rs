@@ -112,6 +112,39 @@ fn a_worker_that_is_cut_off_ends_its_job_before_the_key_goes_to_another() {
 }
 
 #[test]
+fn a_job_that_came_late_ends_with_its_lease() {
+    TestCluster::builder().seed(42).run(|cluster| async move {
+        let client = begin(&cluster, 1, "mode=keyed lease=3s backoff=0", 2).await;
+        let leader = cluster.leader(&jobs(), 0).await;
+        let mut worker = worker(&client, 1).await;
+        let first = next(&mut worker).await;
+        // The second job arrives just after a round of renewals.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        first.done().await.unwrap();
+        cluster.lag_clients(leader, Duration::from_millis(2_800));
+        let mut late = next(&mut worker).await;
+        cluster.deafen_clients(BOUND);
+        timeout(Duration::from_millis(202), late.lost()).await.expect("it ends with its lease");
+    });
+}
+
+#[test]
+fn a_job_ends_with_its_lease_though_its_client_knows_an_earlier_mode() {
+    TestCluster::builder().seed(42).run(|cluster| async move {
+        let client = begin(&cluster, 1, "lease=3s", 2).await;
+        let mut worker = worker(&client, 1).await;
+        let first = next(&mut worker).await;
+        let keyed = vec![("queue.workers".into(), Some("mode=keyed lease=3s".into()))];
+        cluster.client().await.admin().alter_topic(&jobs(), keyed, 0).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        first.done().await.unwrap();
+        let mut job = next(&mut worker).await;
+        cluster.deafen_clients(BOUND);
+        timeout(Duration::from_millis(3_002), job.lost()).await.expect("it ends with its lease");
+    });
+}
+
+#[test]
 fn a_job_that_became_a_dead_letter_behind_its_workers_back_is_not_done() {
     TestCluster::builder().seed(49).run(|cluster| async move {
         let client = begin(&cluster, 1, "mode=keyed lease=3s attempts=1", 1).await;
@@ -161,6 +194,35 @@ fn in_mode_failover_one_worker_gets_all_until_it_goes_away_or_takes_no_more() {
         let mut last = worker(&third, 1).await;
         assert!(all_there(&mut last).await.is_empty(), "the active one is still connected");
         assert_eq!(number(&next(&mut last).await.record), 11);
+    });
+}
+
+#[test]
+fn a_queue_that_starts_at_the_end_gets_the_first_records_of_new_partitions() {
+    TestCluster::builder().nodes(1).seed(44).run(|cluster| async move {
+        let client = begin(&cluster, 1, "start=latest", 0).await;
+        let topic = client.topic(&jobs()).await.unwrap().id;
+        let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
+        let mut link = connection.open().await.unwrap();
+        ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
+        let mut batch = crate::batch::Builder::new(crate::batch::Compression::None);
+        batch.push(0, None, Some(b"7"), &[]).unwrap();
+        let produce = crate::api::Produce { topic, partition: 1, ack: crate::types::AckLevel::Quorum, timeout_ms: 0 };
+        let produce = Frame::new(2, produce).with_body(vec![batch.build().unwrap().into_bytes()]);
+        // The record comes as soon as its partition has a leader.
+        let early = timeout(BOUND, async {
+            loop {
+                link.sender.send(vec![produce.clone()]).await.unwrap();
+                if let Message::Produced(_) = link.receiver.receive().await.unwrap().message {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
+        let (admin, name) = (client.admin(), jobs());
+        let (produced, altered) = tokio::join!(early, admin.alter_topic(&name, Vec::new(), 2));
+        assert!(produced.is_ok() && altered.is_ok());
+        assert_eq!(take(&cluster.client().await, 1).await, [7]);
     });
 }
 

@@ -3,7 +3,8 @@
 //!
 //! **Invariants**
 //! - No listener is open to the network by accident: [`admission`] is asked before it is bound, whoever made the config.
-//! - Each request passes [`allow`]; a request without a rule does not compile.
+//! - Each native request passes [`allow`], and so does each administrative request of Kafka's protocol; a request without a rule does
+//!   not compile. Kafka's produce, fetch and membership requests, which every admitted client may make, call the broker directly.
 //! - Each administrative request leaves a line in the log that says who sent it ([`Caller`]).
 //!
 //! Not supported: SASL, principals with ACLs per topic and group, tokens.

@@ -112,6 +112,11 @@ impl Broker {
         self.config.node.data_dir.display().to_string()
     }
 
+    /// All nodes of the cluster, living or not.
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.controller.metadata().nodes.keys().copied().collect()
+    }
+
     /// Addresses at which Kafka's clients reach the living nodes. `listener` chooses among several Kafka listeners, by its place among them
     /// in each node's config, from 0.
     pub fn kafka_nodes(&self, listener: usize) -> BTreeMap<NodeId, String> {

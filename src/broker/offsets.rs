@@ -16,20 +16,19 @@ const LOOK_UPS_AT_ONCE: usize = 16;
 
 impl Broker {
     /// Finds the first record with this timestamp or a later one; without a timestamp, the first record with the largest. Returns its
-    /// offset, its timestamp and the leader's epoch. The leader first confirms that it still leads.
+    /// offset and its timestamp. The leader first confirms that it still leads.
     pub async fn record_at(
         &self,
         partition: TopicPartition,
         timestamp: Option<i64>,
-    ) -> Result<Option<(u64, i64, u64)>, Refused> {
+    ) -> Result<Option<(u64, i64)>, Refused> {
         let handle = self.find(partition)?;
         handle.barrier().await.map_err(|unavailable| self.or_offline(partition, unavailable.refused()))?;
-        let epoch = handle.marks().epoch;
         let found = match timestamp {
             Some(timestamp) => handle.first_record_at(timestamp).await,
             None => handle.newest_record().await,
         };
-        Ok(found.map_err(|error| error.refused())?.map(|(offset, timestamp)| (offset, timestamp, epoch)))
+        found.map_err(|error| error.refused())
     }
 
     /// Reads the largest timestamp of the batch that holds an offset.

@@ -310,7 +310,7 @@ impl CoordinatorLogic {
                 "group {group} has {members} members that speak Kafka's protocol, which cannot share partitions with native \
                  ones: choose another group, or stop those first"
             ),
-            false => format!("group {group} has {members} members, by Kafka's protocol: stop them first"),
+            false => format!("group {group} is not empty: {members} of Kafka's clients are in it"),
         };
         (members > 0).then(|| Refused::new(Code::GroupNotEmpty, said))
     }

@@ -495,16 +495,17 @@ impl Group {
     }
 
     pub(super) fn describe(&self) -> Description {
+        // Between two generations nothing holds.
+        let is_stable = self.state == State::Stable;
         let member = |(id, member): (&String, &Member)| Described {
             id: id.clone(),
             instance: member.instance.clone(),
             client: member.client.clone(),
             host: member.host.clone(),
             metadata: member.knows(&self.protocol).cloned().unwrap_or_default(),
-            assignment: member.assignment.clone(),
+            assignment: if is_stable { member.assignment.clone() } else { Bytes::new() },
         };
-        // Between two generations nothing holds.
-        let protocol = if self.state == State::Stable { self.protocol.clone() } else { String::new() };
+        let protocol = if is_stable { self.protocol.clone() } else { String::new() };
         let members = self.members.iter().map(member).collect();
         Description { state: self.state(), kind: self.kind.clone(), protocol, members }
     }

@@ -81,7 +81,7 @@ async fn alter(client: &Client, kind: i8, name: &str, edits: Vec<Edit<'_>>, only
         client.topics(Some(vec![topic.clone()])).await.map_err(|refused| Refusal::of(refused, About::Cluster))?;
     let settings: Vec<_> = changes(&found.first().ok_or_else(unknown)?.settings, edits)?.into_iter().collect();
     for (name, value) in &settings {
-        client.broker.check_setting(name, value.as_deref()).map_err(bad)?;
+        configs::check(&client.broker, name, value.as_deref()).map_err(bad)?;
     }
     if only_checks || settings.is_empty() {
         return Ok(());

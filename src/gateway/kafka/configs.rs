@@ -1,5 +1,6 @@
 //! Settings of topics by the names that Kafka has for them.
 
+use crate::broker::Broker;
 use std::collections::BTreeMap;
 
 /// The way a Kafka setting maps to this broker.
@@ -102,6 +103,12 @@ pub(super) fn named(name: &str) -> Result<&'static Setting, String> {
         .iter()
         .find(|setting| setting.name == name)
         .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
+}
+
+/// Checks a change of a setting by the broker's name, and explains a refusal by Kafka's.
+pub(super) fn check(broker: &Broker, name: &str, value: Option<&str>) -> Result<(), String> {
+    let theirs = SETTINGS.iter().find(|setting| matches!(setting.effect, Effect::Ours(ours) if ours == name));
+    broker.check_setting(name, value).map_err(|said| said.replace(name, theirs.map_or(name, |setting| setting.name)))
 }
 
 impl Setting {

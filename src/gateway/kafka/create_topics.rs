@@ -42,7 +42,7 @@ impl Serve for CreateTopicsRequest {
                     topic_id: uuid(created.id),
                     num_partitions: i32::try_from(created.partitions).unwrap_or(-1),
                     replication_factor: i16::try_from(created.replication_factor).unwrap_or(-1),
-                    configs: (version >= 5).then(|| shown(client, &settings)),
+                    configs: (version >= 5).then(|| shown(client, &settings, created.replication_factor as usize)),
                     error_message: None,
                 }),
                 Err(Refusal(code, said)) => message!(CreatableTopicResult {
@@ -59,8 +59,8 @@ impl Serve for CreateTopicsRequest {
     }
 }
 
-fn shown(client: &Client, settings: &Settings) -> Vec<CreatableTopicConfigs> {
-    let all = SETTINGS.iter().map(|setting| describe_configs::shown(client, settings, setting, false));
+fn shown(client: &Client, settings: &Settings, replicas: usize) -> Vec<CreatableTopicConfigs> {
+    let all = SETTINGS.iter().map(|setting| describe_configs::shown(client, settings, replicas, setting, false));
     all.map(|one| {
         message!(CreatableTopicConfigs { name: one.name, value: one.value, config_source: one.config_source })
     })
@@ -72,7 +72,7 @@ fn settings(client: &Client, topic: &CreatableTopic) -> Result<Settings, String>
     for config in &topic.configs {
         configs::named(&config.name)?.change(config.value.as_deref(), &mut changes)?;
     }
-    changes.iter().try_for_each(|(name, value)| client.broker.check_setting(name, value.as_deref()))?;
+    changes.iter().try_for_each(|(name, value)| configs::check(&client.broker, name, value.as_deref()))?;
     Ok(changes.into_iter().filter_map(|(name, value)| Some((name, value?))).collect())
 }
 
@@ -100,7 +100,7 @@ async fn create(
             Refusal(ErrorCode::InvalidPartitions, said)
         })?,
     };
-    let nodes = client.nodes().len();
+    let nodes = client.broker.nodes().len();
     let replication_factor = match numbers.1 {
         -1 => 0,
         n => u32::try_from(n).ok().filter(|n| (1..=limits::REPLICATION_FACTOR_MAX).contains(n)).ok_or_else(|| {
@@ -132,7 +132,7 @@ async fn create(
 /// placed as for any other topic.
 pub(super) fn check_assignments(client: &Client, partitions: &[&[i32]]) -> Result<Option<i16>, Refusal> {
     let Some(first) = partitions.first() else { return Ok(None) };
-    let nodes: Vec<i32> = client.nodes().into_keys().map(id_of).collect();
+    let nodes: Vec<i32> = client.broker.nodes().into_iter().map(id_of).collect();
     let is_sound = |one: &&[i32]| {
         let twice = !repeated(one.iter()).is_empty();
         !twice && !one.is_empty() && one.len() == first.len() && one.iter().all(|node| nodes.contains(node))

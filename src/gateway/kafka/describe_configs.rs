@@ -3,7 +3,7 @@
 use super::{
     answer::{Serve, distinct},
     client::Client,
-    configs::{SETTINGS, Setting, Type},
+    configs::{self, Effect, SETTINGS, Setting, Type},
     error::ErrorCode,
     wire::{
         DescribeConfigsRequest, DescribeConfigsResponse, StrBytes,
@@ -44,8 +44,12 @@ impl Serve for DescribeConfigsRequest {
                 Ok(mut configs) => {
                     configs.retain(|config| is_wanted(&config.name));
                     configs.shrink_to_fit();
-                    if version < 3 {
-                        configs.iter_mut().for_each(|config| config.config_type = 0);
+                    for config in &mut configs {
+                        if version < 3 {
+                            config.config_type = 0;
+                        } else if self.include_documentation {
+                            config.documentation = Some(documentation(&config.name).into());
+                        }
                     }
                     message!(DescribeConfigsResult { resource_type, resource_name, configs, error_message: None })
                 }
@@ -61,6 +65,17 @@ impl Serve for DescribeConfigsRequest {
     }
 }
 
+/// Says what a setting does here, which is what Kafka's own manual cannot tell.
+fn documentation(name: &str) -> &'static str {
+    match configs::named(name).map(|setting| setting.effect) {
+        Ok(Effect::Only) => "Only the default is served.",
+        Ok(Effect::Kept) if configs::TIMESTAMP_BEFORE_MAX_MS.ends_with(name) => "Checked for Kafka's producers only.",
+        Ok(Effect::Kept) => "Stored and described, without an effect.",
+        Ok(Effect::Ours(_)) => "A setting of the topic, for Kafka's and native clients alike.",
+        Err(_) => "From the node's config file, or fixed.",
+    }
+}
+
 async fn of_topic(
     client: &Client,
     name: &str,
@@ -70,13 +85,15 @@ async fn of_topic(
     let name = name.parse().map_err(|_| (ErrorCode::InvalidTopicException, "no topic can have this name"))?;
     let topics = client.topics(Some(vec![name])).await.unwrap_or_default();
     let topic = topics.first().ok_or(unknown)?;
-    Ok(SETTINGS.iter().map(|setting| shown(client, &topic.settings, setting, with_synonyms)).collect())
+    let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
+    Ok(SETTINGS.iter().map(|setting| shown(client, &topic.settings, replicas, setting, with_synonyms)).collect())
 }
 
-/// Describes one setting of a topic that has set `settings`.
+/// Describes one setting of a topic that has set `settings`, and has so many `replicas` of each partition.
 pub(super) fn shown(
     client: &Client,
     settings: &[(String, String)],
+    replicas: usize,
     setting: &Setting,
     with_synonyms: bool,
 ) -> DescribeConfigsResourceResult {
@@ -84,6 +101,7 @@ pub(super) fn shown(
     let default: StrBytes = match setting.name {
         "retention.ms" => ms.to_string().into(),
         "retention.bytes" => bytes.to_string().into(),
+        "min.insync.replicas" => (replicas / 2 + 1).to_string().into(),
         _ => setting.default.into(),
     };
     let source = if *default == *setting.default { DEFAULT } else { OF_NODE };
@@ -109,6 +127,7 @@ pub(super) fn shown(
 fn of_broker(client: &Client) -> Vec<DescribeConfigsResourceResult> {
     let (ms, bytes) = client.broker.retention();
     let (partitions, replicas) = client.broker.new_topics();
+    let majority = client.broker.nodes().len().min(replicas as usize) / 2 + 1;
     let node = client.broker.node().to_string();
     let config = |name: &str, value: String, kind: Type| {
         message!(DescribeConfigsResourceResult {
@@ -132,7 +151,7 @@ fn of_broker(client: &Client) -> Vec<DescribeConfigsResourceResult> {
         config("log.retention.bytes", bytes.to_string(), Type::Long),
         config("log.retention.ms", ms.to_string(), Type::Long),
         config("message.max.bytes", crate::limits::BATCH_BYTES_MAX.to_string(), Type::Int),
-        config("min.insync.replicas", "2".into(), Type::Int),
+        config("min.insync.replicas", majority.to_string(), Type::Int),
         config("node.id", node, Type::Int),
         config("num.partitions", partitions.to_string(), Type::Int),
     ]

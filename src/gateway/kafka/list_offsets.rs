@@ -30,7 +30,8 @@ const EARLIEST_LOCAL: i64 = -4;
 /// Queries for offsets that are in tiered storage or waiting for upload.
 const ELSEWHERE: std::ops::RangeInclusive<i64> = -6..=-5;
 
-/// Offset, its record's timestamp, and the leader's epoch.
+/// Offset, its record's timestamp, and the leader's epoch. Only the end of the log has an epoch: clients commit it with the offset, and
+/// librdkafka then commits no position of an older one.
 struct Found(i64, i64, i32);
 
 /// Result for a timestamp that is later than every record.
@@ -84,9 +85,7 @@ async fn find(client: &Client, topic: &str, asked: &ListOffsetsPartition) -> Res
         LARGEST_TIME | 0.. => {
             let time = (asked.timestamp >= 0).then_some(asked.timestamp);
             let found = client.broker.record_at(at, time).await.map_err(said)?;
-            return Ok(
-                found.map_or(NONE, |(offset, timestamp, epoch)| Found(offset_of(offset), timestamp, epoch_of(epoch)))
-            );
+            return Ok(found.map_or(NONE, |(offset, timestamp)| Found(offset_of(offset), timestamp, -1)));
         }
         time if ELSEWHERE.contains(&time) => return Ok(NONE),
         _ => return Err(ErrorCode::InvalidRequest),
@@ -96,6 +95,7 @@ async fn find(client: &Client, topic: &str, asked: &ListOffsetsPartition) -> Res
     let found = listed.await.partitions.into_iter().next().ok_or(ErrorCode::UnknownServerError)?;
     match found.refused {
         Some(refused) => Err(said(refused)),
-        None => Ok(Found(offset_of(found.offset), -1, epoch_of(found.leader_epoch))),
+        None if asked.timestamp == LATEST => Ok(Found(offset_of(found.offset), -1, epoch_of(found.leader_epoch))),
+        None => Ok(Found(offset_of(found.offset), -1, -1)),
     }
 }

@@ -47,14 +47,14 @@ impl Serve for OffsetFetchRequest {
                 committed_offset: one.committed_offset,
                 committed_leader_epoch: one.committed_leader_epoch,
                 metadata: one.metadata,
-                // The oldest version has no code for the whole.
-                error_code: if version < 2 { answer.error_code } else { one.error_code },
+                error_code: one.error_code,
             })
         };
         let topic = |topic: OffsetFetchResponseTopics| {
             let partitions = topic.partitions.into_iter().map(partition).collect();
             message!(OffsetFetchResponseTopic { name: topic.name, partitions })
         };
+        // The oldest version has no code for the whole.
         let error_code = if version < 2 { 0 } else { answer.error_code };
         message!(OffsetFetchResponse { topics: answer.topics.into_iter().map(topic).collect(), error_code })
     }
@@ -94,6 +94,8 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
         let found = at.and_then(|at| committed.get(&at));
         message!(OffsetFetchResponsePartitions {
             partition_index: index,
+            // Some clients read only this code, and take −1 without it for "nothing committed".
+            error_code: code.into(),
             committed_offset: found.map_or(-1, |one| offset_of(one.offset)),
             // 0 is no epoch of a leader.
             committed_leader_epoch: found

@@ -22,6 +22,7 @@ async fn settings_read_back_as_they_were_set() {
             ("segment.ms", 2, "1", (40, "1000", 1)),
             ("segment.ms", 1, "", (0, "604800000", 5)),
             ("retention.ms", 0, "-1", (0, "-1", 1)),
+            ("min.insync.replicas", 1, "", (0, "1", 4)),
             ("compression.type", 0, "uncompressed", (0, "uncompressed", 1)),
             ("compression.type", 0, "gzip", (0, "gzip", 1)),
             ("cleanup.policy", 2, "compact", (40, "delete", 5)),
@@ -40,6 +41,57 @@ async fn settings_read_back_as_they_were_set() {
                 "{name} {operation} {value}"
             );
         }
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn alter_configs_resets_the_settings_that_it_does_not_name() {
+    local(async {
+        use wire::alter_configs_request::*;
+        let world = world().await;
+        let mut client = Client::new(&world);
+        assert_eq!(client.alter("segment.ms", 0, "1000").await, 0);
+        let configs = vec![message!(AlterableConfig { name: "preallocate".into(), value: Some("true".into()) })];
+        let resources =
+            vec![message!(AlterConfigsResource { resource_type: 2, resource_name: "orders".into(), configs })];
+        assert_eq!(client.ask(2, message!(AlterConfigsRequest { resources })).await.responses[0].error_code, 0);
+        let request = message!(wire::DescribeConfigsRequest { resources: vec![orders()], include_documentation: true });
+        let configs = client.ask(4, request).await.results.remove(0).configs;
+        let set = configs.iter().filter(|config| config.config_source == 1);
+        assert_eq!(set.map(|config| (&*config.name, config.config_type)).collect::<Vec<_>>(), [("preallocate", 1)]);
+        assert!(configs.iter().all(|config| config.documentation.as_ref().is_some_and(|text| !text.is_empty())));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn topics_are_checked_against_all_nodes_and_refused_with_kafkas_codes() {
+    local(async {
+        use wire::{create_partitions_request::*, create_topics_request::*};
+        let world = world().await;
+        // It is registered, and does not live.
+        world.second_node(0).await;
+        let mut client = Client::new(&world);
+        for (name, num_partitions, replication_factor, code) in [
+            ("new", 1, 2, 0),
+            ("new", 1, 3, 38),
+            ("new", 1, 0, 38),
+            ("new", 0, 1, 37),
+            ("a b", 1, 1, 17),
+            ("orders", 1, 1, 36),
+        ] {
+            let topics = vec![message!(CreatableTopic { name: name.into(), num_partitions, replication_factor })];
+            let answer = client.ask(7, message!(CreateTopicsRequest { topics, validate_only: true })).await;
+            assert_eq!(answer.topics[0].error_code, code, "{name} {num_partitions} {replication_factor}");
+        }
+        for (name, count, code) in [("orders", 9, 0), ("orders", 1, 37), ("new", 9, 3)] {
+            let topics = vec![message!(CreatePartitionsTopic { name: name.into(), count })];
+            let answer = client.ask(3, message!(CreatePartitionsRequest { topics, validate_only: true })).await;
+            assert_eq!(answer.results[0].error_code, code, "{name} {count}");
+        }
+        let delete = message!(wire::DeleteTopicsRequest { topic_names: vec!["new".into()] });
+        assert_eq!(client.ask(5, delete).await.responses[0].error_code, 3);
     })
     .await;
 }

@@ -125,6 +125,28 @@ async fn a_negative_offset_deletes_the_committed_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refused_look_up_of_offsets_does_not_say_that_there_are_none() {
+    local(async {
+        use wire::offset_fetch_request::OffsetFetchRequestTopic;
+        let world = with_coordinator().await;
+        let mut client = Client::new(&world);
+        assert_eq!(client.commit("", [5, 6]).await, [0, 0]);
+        let mut fetch = async |version| {
+            let topic = message!(OffsetFetchRequestTopic { name: "orders".into(), partition_indexes: vec![0] });
+            let request = message!(wire::OffsetFetchRequest { group_id: "billing".into(), topics: Some(vec![topic]) });
+            let answer = client.ask(version, request).await;
+            let partition = &answer.topics[0].partitions[0];
+            (answer.error_code, partition.error_code, partition.committed_offset)
+        };
+        assert_eq!(fetch(5).await, (0, 0, 5));
+        set_role(world.replica_handles.last().unwrap(), 2, false);
+        settle().await;
+        assert_eq!([fetch(1).await, fetch(5).await], [(0, 16, -1), (16, 16, -1)]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_work_queue_is_no_group_for_its_topic() {
     local(async {
         let world = with_coordinator().await;

@@ -8,6 +8,7 @@ use crate::{
         kafka::wire::{
             fetch_request::{FetchPartition, FetchRequest, FetchTopic},
             fetch_response::PartitionData,
+            list_offsets_request::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
             message,
             produce_request::{PartitionProduceData, ProduceRequest, TopicProduceData},
             produce_response::PartitionProduceResponse,
@@ -25,6 +26,15 @@ impl Client {
         let topic_data = vec![message!(TopicProduceData { name: "orders".into(), partition_data })];
         let mut answer = self.ask(12, message!(ProduceRequest { acks: -1, topic_data })).await;
         answer.responses[0].partition_responses.remove(0)
+    }
+
+    /// Returns the offset, timestamp and leader epoch that ListOffsets finds in partition 0.
+    async fn list_offset(&mut self, timestamp: i64) -> (i64, i64, i32) {
+        let partitions = vec![message!(ListOffsetsPartition { timestamp })];
+        let topics = vec![message!(ListOffsetsTopic { name: "orders".into(), partitions })];
+        let found = self.ask(7, message!(ListOffsetsRequest { topics })).await.topics[0].partitions.remove(0);
+        assert_eq!(found.error_code, 0);
+        (found.offset, found.timestamp, found.leader_epoch)
     }
 
     pub(super) async fn fetch(&mut self, mut partition: FetchPartition, rack: &str) -> PartitionData {
@@ -134,6 +144,33 @@ async fn a_fetch_is_checked_against_leader_epochs() {
         for (current_leader_epoch, code) in [(4, 74), (5, 0), (6, 75)] {
             assert_eq!(client.fetch(message!(FetchPartition { current_leader_epoch }), "").await.error_code, code);
         }
+    })
+    .await;
+}
+
+/// librdkafka orders positions by their epochs first, and commits none that is below the committed one.
+#[tokio::test(start_paused = true)]
+async fn an_old_record_is_not_listed_with_the_epoch_of_a_later_leader() {
+    local(async {
+        let world = world().await;
+        let mut client = Client::new(&world);
+        client.produce(stamped(1_000).into_bytes()).await;
+        for (term, leading) in [(4, false), (5, true)] {
+            set_role(&world.replica_handles[0], term, leading);
+            settle().await;
+        }
+        assert_eq!([client.list_offset(-2).await, client.list_offset(-1).await], [(0, -1, -1), (1, -1, 5)]);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_closes_the_connection_of_a_producer_that_waits_for_no_answer() {
+    local(async {
+        let mut client = Client::new(&world().await);
+        client.send((0, 3), false, &super::produce(0, b"no batch")).await;
+        client.send((18, 0), false, b"").await;
+        assert_eq!(client.receive().await, None);
     })
     .await;
 }

@@ -17,7 +17,7 @@ use crate::{
     clock,
     types::{GroupName, Position, TopicName},
 };
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
 use print::{Form, Printer};
 use std::{
     cell::{Cell, RefCell},
@@ -38,10 +38,11 @@ use unseen::Unseen;
 pub(super) struct Args {
     /// The topic
     topic: TopicName,
-    /// As a member of this group: its members share the partitions, and it goes on where it stopped
+    /// As a member of this group: its members share the partitions, and it goes on where it stopped. A line counts as consumed once
+    /// the next program has taken it out of the pipe, even into a buffer, as `head` does; `highwater work` confirms each record
     #[arg(short, long, value_name = "GROUP")]
     group: Option<GroupName>,
-    /// Where to begin: earliest, latest, an offset, a time (2026-01-31T10:00Z, @SECONDS since 1970) or an age (2h, 7d). A group
+    /// Where to begin: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC if it names no offset; @SECONDS since 1970) or an age (2h, 7d). A group
     /// goes on where it stopped
     #[arg(long, value_name = "POSITION", value_parser = super::time::position, allow_hyphen_values = true)]
     from: Option<Position>,
@@ -89,6 +90,7 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
     let (bar, quiet) = (reader.bar.clone(), reader.quiet.clone());
     let ended = told_beside(&bar, || quiet.said(&args), reader.read(&mut signals)).await;
     reader.bar.finish_and_clear();
+    let is_cut_short = args.group.is_some() && reader.leave_unread(&ended, &mut signals).await;
     let Reader { consumer, given, .. } = reader;
     let was_stopped = matches!(ended, Ok(Some(_)));
     let closed = async {
@@ -105,15 +107,12 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
     };
     let closed = closed.await;
     client.disconnect().await;
-    match &ended {
-        Err(error) if super::is_broken_pipe(error) => {
-            if args.group.is_some() {
-                output::tell(
-                    "the reader has ended: the group goes on with the first lines that it may not have seen (--count N gives so many)",
-                );
-            }
-        }
-        _ => output::tell(output::counted(given, "record")),
+    if is_cut_short {
+        output::tell(
+            "the reader has ended: the group goes on with the first lines that it may not have seen (--count N gives so many)",
+        );
+    } else if !ended.as_ref().is_err_and(super::is_broken_pipe) {
+        output::tell(output::counted(given, "record"));
     }
     Ok(first_error(ended, closed)?.map_or(ExitCode::SUCCESS, stopped))
 }
@@ -282,14 +281,6 @@ impl<'a> Reader<'a> {
                     let from = Position::Offset(first.offset);
                     consumer.seek(&args.topic, first.partition, from).map_err(super::advise)?;
                 }
-                if matches!(&printed, Some(Err(error)) if super::is_broken_pipe(error)) {
-                    // The oldest of each partition: they come newest first.
-                    let unseen = self.unseen.records(self.output).map(|record| (record.partition, record.offset));
-                    for (partition, offset) in unseen.collect::<BTreeMap<_, _>>() {
-                        // A partition that another member has by now goes on there.
-                        let _ = consumer.seek(&args.topic, partition, Position::Offset(offset));
-                    }
-                }
                 if !consumed.is_empty() {
                     self.unseen.printed(records.clone(), self.output);
                 }
@@ -300,6 +291,27 @@ impl<'a> Reader<'a> {
                 _ => {}
             }
         }
+    }
+
+    /// Moves a member back to the lines that the reader of a pipe has left in it. Returns whether the reader ended before the output.
+    async fn leave_unread(&mut self, ended: &anyhow::Result<Option<u8>>, signals: &mut Signals) -> bool {
+        let unread = match ended {
+            Err(error) if super::is_broken_pipe(error) => unseen::PIPE_BYTES,
+            // After a signal a slow reader is not waited for.
+            Ok(Some(_)) => tokio::time::timeout(PATIENCE, unseen::abandoned(PATIENCE)).await.unwrap_or(0),
+            Ok(None) | Err(_) => tokio::select! {
+                biased;
+                _ = signals.next() => unseen::in_pipe(),
+                unread = unseen::abandoned(PATIENCE) => unread,
+            },
+        };
+        // The oldest of each partition: they come newest first.
+        let unseen = self.unseen.records(unread, self.output).map(|record| (record.partition, record.offset));
+        for (partition, offset) in unseen.collect::<BTreeMap<_, _>>() {
+            // A partition that another member has by now goes on there.
+            let _ = self.consumer.seek(&self.args.topic, partition, Position::Offset(offset));
+        }
+        unread > 0
     }
 }
 
@@ -320,10 +332,13 @@ fn bar(count: Option<u64>) -> ProgressBar {
         return ProgressBar::hidden();
     }
     let template = match count {
-        Some(_) => "{bar:30} {human_pos}/{human_len} records {per_sec}",
-        None => "{spinner} {human_pos} records {per_sec}",
+        Some(_) => "{bar:30} {human_pos}/{human_len} records {rate}",
+        None => "{spinner} {human_pos} records {rate}",
     };
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    let style = style.with_key("rate", |state: &ProgressState, out: &mut dyn std::fmt::Write| {
+        let _ = write!(out, "{:.0}/s", state.per_sec());
+    });
     ProgressBar::with_draw_target(count, ProgressDrawTarget::stderr()).with_style(style)
 }
 

@@ -32,7 +32,7 @@ pub(super) enum Command {
     Reset {
         /// Its name
         group: GroupName,
-        /// Where to: earliest, latest, an offset, a time (2026-01-31T10:00Z, @SECONDS since 1970) or an age (2h, 7d)
+        /// Where to: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC if it names no offset; @SECONDS since 1970) or an age (2h, 7d)
         #[arg(long, value_name = "POSITION", value_parser = time::position, allow_hyphen_values = true)]
         to: Position,
         /// Only this topic; may be given many times [default: all topics of the group]

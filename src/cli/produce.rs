@@ -62,7 +62,7 @@ pub(super) struct Args {
     /// The records come after this time, such as 30s or 2h; until then nobody sees them (`highwater schedule` does)
     #[arg(long, value_name = "TIME", value_parser = super::time::wait)]
     delay: Option<u64>,
-    /// The same at a given time, such as 2026-01-31T10:00Z
+    /// The same at a given time, such as 2026-01-31T10:00+01:00; UTC if it names no offset
     #[arg(long, value_name = "TIME", value_parser = super::time::to_come, conflicts_with = "delay")]
     at: Option<u64>,
     /// Work queues give a record to no worker once it has been there for this time, such as 30s or 2h

@@ -47,7 +47,8 @@ struct Life {
     group: String,
     kind: &'static str,
     state: &'static str,
-    attempts: u32,
+    /// Failed attempts; a queue forgets them with a record that is not dead.
+    attempts: Option<u32>,
     said: String,
 }
 
@@ -55,7 +56,8 @@ impl Row for Life {
     const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "STATE", "FAILED", "WHAT HAPPENED"];
     fn cells(&self) -> Vec<String> {
         let said = output::harmless(self.said.as_bytes());
-        vec![self.group.clone(), self.kind.into(), self.state.into(), self.attempts.to_string(), said]
+        let attempts = self.attempts.map_or_else(|| "-".into(), |attempts| attempts.to_string());
+        vec![self.group.clone(), self.kind.into(), self.state.into(), attempts, said]
     }
 }
 
@@ -89,7 +91,7 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<Life>> {
                 true => ("read", format!("the group is at {next}")),
                 false => ("to be read", format!("the group is at {next}, {} before it", offset - next)),
             };
-            lives.push(Life { group: group.group.to_string(), kind: "offset", state, attempts: 0, said });
+            lives.push(Life { group: group.group.to_string(), kind: "offset", state, attempts: None, said });
         }
     }
     Ok(lives)
@@ -107,8 +109,9 @@ async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: Queu
     let way_out = way_out(&queue, record.offset);
     let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = queue.record.unwrap_or_default();
     let last = || format!("last {}: {reason}", ago(last_ms));
-    let life = |state, attempts, said| Life { group: group.to_string(), kind: "queue", state, attempts, said };
-    let settled = || life("settled", 0, way_out);
+    let life =
+        |state, attempts, said| Life { group: group.to_string(), kind: "queue", state, attempts: Some(attempts), said };
+    let settled = || Life { attempts: None, ..life("settled", 0, way_out) };
     Ok(match stage {
         Stage::Unborn => life("not there yet", 0, String::new()),
         Stage::Fresh => match behind {
@@ -117,6 +120,9 @@ async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: Queu
         },
         Stage::Leased if attempts > 0 => life("at work", attempts, last()),
         Stage::Leased => life("at work", 0, "a worker has it for the first time".into()),
+        Stage::Failed if not_before_ms <= super::time::now_ms().unsigned_abs() => {
+            life("failed", attempts, format!("{}; it waits for a worker", last()))
+        }
         Stage::Failed => life("failed", attempts, format!("{}; it is given again {}", last(), ago(not_before_ms))),
         Stage::Dying => life("dead", attempts, format!("{}; on its way to the dead letters", last())),
         // Letters that name this record are then of an earlier topic or queue with the same name.

@@ -363,7 +363,17 @@ impl Task<'_> {
         let stdout = if io::stdout().is_terminal() { Stdio::piped() } else { Stdio::inherit() };
         // A process group of its own: Ctrl-C ends the worker when the command is done.
         command.process_group(0).stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
-        command.spawn().with_context(|| format!("could not run {}", Path::new(program).display()))
+        command.spawn().map_err(|error| {
+            let program = Path::new(program);
+            let hint = match error.kind() == io::ErrorKind::NotFound
+                && program.components().count() > 1
+                && program.is_file()
+            {
+                true => " (it is there, but the program after its #! is not: do its lines end as on Windows?)",
+                false => "",
+            };
+            anyhow::Error::new(error).context(format!("could not run {}{hint}", program.display()))
+        })
     }
 
     /// Writes a command's input, prints its output, and waits for it to exit.

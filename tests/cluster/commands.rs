@@ -150,14 +150,17 @@ fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
     let (code, said) = run.ended("a writer without room");
     assert_eq!(code, Some(130), "{said}");
     assert!(said.contains("0 records acknowledged") && said.contains("2 records not waited for"), "{said}");
-    // Its input has not ended, so it is still taking lines.
-    let (mut run, mut stdin) = Run::open(&cluster, &["produce", "orders"]);
-    stdin.write_all(b"three\n").unwrap();
-    support::wait("the reason is said", || {
-        fs::read_to_string(&run.error).unwrap().contains("free space").then_some(())
-    });
-    run.program.signal(Signal::INT);
-    assert_eq!(run.ended("a writer with more to come").0, Some(130));
+    // One waits for its next line, the other has more lines than may wait for their receipts.
+    fs::write(cluster.dir.path().join("many"), "x\n".repeat(200_000)).unwrap();
+    for words in [&["produce", "orders"][..], &["produce", "orders", "--file", "many"]] {
+        let (mut run, mut stdin) = Run::open(&cluster, words);
+        stdin.write_all(b"three\n").unwrap();
+        support::wait("the reason is said", || {
+            fs::read_to_string(&run.error).unwrap().contains("free space").then_some(())
+        });
+        run.program.signal(Signal::INT);
+        assert_eq!(run.ended("a writer with more to come").0, Some(130), "{words:?}");
+    }
     let status = cluster.try_run(&["cluster", "status"]);
     assert!(!status.status.success() && String::from_utf8_lossy(&status.stdout).contains("full"), "{status:?}");
     // Nobody answers at all.
@@ -173,6 +176,21 @@ fn what_stands_still_says_why_and_ends_when_it_is_told_to() {
         assert!(matches!(code, None | Some(130)) || said.contains("no node answers"), "{words:?}: {said}");
     }
     cluster.node(1).signal(Signal::CONT);
+}
+
+#[test]
+fn a_member_that_is_stopped_does_not_wait_for_a_silent_group() {
+    let _turn = support::turn();
+    let cluster = Cluster::one("");
+    cluster.run(&["topic", "create", "orders"]);
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\n").ended("lines").0, Some(0));
+    let mut run = Run::begin(&cluster, &["consume", "orders", "-g", "billing", "--count", "3"], b"");
+    support::wait("two records are printed", || (run.out() == "a\nb\n").then_some(()));
+    cluster.node(1).signal(Signal::STOP);
+    run.program.signal(Signal::INT);
+    let (_, said) = run.ended("a member whose group is silent");
+    cluster.node(1).signal(Signal::CONT);
+    assert!(said.contains("the group does not answer: what was read last"), "{said}");
 }
 
 #[test]
@@ -519,6 +537,23 @@ fn a_group_gives_again_what_lay_in_the_pipe_of_a_reader_that_ended() {
     assert!(consume.ended("a command whose reader ended").success());
     let rest = cluster.run(&["consume", "orders", "-g", "billing"]);
     assert!(rest.ends_with("\n49999\n") && ["0", "1"].contains(&rest.lines().next().unwrap()), "{:.40}", rest);
+}
+
+#[test]
+fn a_group_gives_again_the_last_lines_of_an_output_that_fitted_the_pipe() {
+    let _turn = support::turn();
+    let cluster = Cluster::one("");
+    cluster.run(&["topic", "create", "orders"]);
+    assert_eq!(Run::begin(&cluster, &["produce", "orders"], b"a\nb\nc\n").ended("lines").0, Some(0));
+    let mut command = cluster.command(&["consume", "orders", "-g", "billing"]);
+    let mut consume = Program(command.stdout(Stdio::piped()).spawn().unwrap());
+    consume.0.stdout.take().unwrap().read_exact(&mut [0; 2]).unwrap();
+    assert!(consume.ended("a command whose reader ended").success());
+    // A program may also read only when the command has ended.
+    let mut consume = Program(command.spawn().unwrap());
+    assert!(consume.ended("a command whose reader waits").success());
+    assert_eq!(std::io::read_to_string(consume.0.stdout.take().unwrap()).unwrap(), "b\nc\n");
+    assert_eq!(cluster.run(&["consume", "orders", "-g", "billing"]), "");
 }
 
 #[test]

@@ -134,7 +134,8 @@ fn dead_records_are_listed_shown_replayed_and_purged_by_their_queue() {
     assert_eq!(document(&cluster, "why a/0:3")[0]["state"], "waiting");
     drain(&cluster, "a", "echo $HIGHWATER_KEY $(cat) >> again");
     assert_eq!(read(&cluster, "again"), "x one\n");
-    assert_eq!(document(&cluster, "why a/0:3")[0]["state"], "settled");
+    let life = &document(&cluster, "why a/0:3")[0];
+    assert_eq!((&life["state"], &life["attempts"]), (&json!("settled"), &Value::Null));
     assert_eq!(document(&cluster, "dlq replay a 1 --to b")["replayed"], 1);
     assert_eq!(run(&cluster, "consume b"), "one\ntwo\nthree\ntwo\n");
     assert_eq!(document(&cluster, "dlq purge a")["purged"], 1);
@@ -189,6 +190,21 @@ fn scheduled_records_wait_are_cancelled_or_come_to_their_keys_partition() {
 }
 
 #[test]
+fn a_job_has_its_headers_and_comes_neither_before_its_time_nor_after_its_end() {
+    let _turn = support::turn();
+    let cluster = Cluster::one("");
+    run(&cluster, "topic create jobs --queue workers");
+    produce(&cluster, "jobs --ttl 1ms", "a:stale\n");
+    produce(&cluster, "jobs --ttl 1h -H content-type=text", "a:fresh\n");
+    let now_ms = records(&cluster, "consume jobs")[0]["timestamp"].as_u64().unwrap();
+    produce(&cluster, &format!("jobs --at @{}", now_ms + 86_400_000), "a:later\n");
+    drain(&cluster, "jobs", "echo $HIGHWATER_HEADER_CONTENT_TYPE $(cat) >> ran");
+    assert_eq!(read(&cluster, "ran"), "text fresh\n");
+    assert_eq!(document(&cluster, "group describe workers")[0]["expired"], 1);
+    assert_eq!(document(&cluster, "schedule list jobs")[0]["id"], "0:0");
+}
+
+#[test]
 fn a_queue_is_altered_and_started_anew_as_a_setting_of_its_topic() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
@@ -218,6 +234,10 @@ fn a_worker_copes_with_huge_keys_endless_lines_and_commands_that_ignore_signals(
     assert!(run(&cluster, "dlq list jobs").len() < 2_000);
 
     produce(&cluster, "jobs", "a:stubborn\n");
+    write(&cluster, "job.sh", "#!/bin/sh\r\ntrue\r\n");
+    fs::set_permissions(cluster.dir.path().join("job.sh"), std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .unwrap();
+    says(&cluster, "work jobs -g workers -- ./job.sh", 1, "end as on Windows");
     let mut worker =
         worker(&cluster, "jobs", "said", "trap '' TERM; echo $$ > pid; while [ -e pid ]; do sleep 1; done");
     let pid = support::wait("the job runs", || Pid::from_raw(read(&cluster, "pid").trim().parse().ok()?));

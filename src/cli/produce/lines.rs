@@ -82,6 +82,11 @@ impl<R: Read> Lines<R> {
                 break;
             }
             let ended = line.pop_if(|last| *last == b'\n').is_some();
+            if !ended && self.ends == Ends::Unknown && line.iter().filter(|byte| **byte == b'\r').nth(1).is_some() {
+                lines.push(Input::Note(
+                    "the input has carriage returns but no line feed, so it is one line: convert it with `tr '\\r' '\\n'`",
+                ));
+            }
             if line.len() > LINE_BYTES_MAX {
                 self.skipping = !ended;
                 lines.push(Input::TooLong);
@@ -108,6 +113,10 @@ impl<R: Read> Lines<R> {
             if is_windows {
                 lines.push(Input::Note(
                     "lines end as on Windows: their carriage returns are left out (--raw keeps them)",
+                ));
+            } else if line.starts_with(b"\xff\xfe\0\0") || line.starts_with(b"\0\0\xfe\xff") {
+                lines.push(Input::Note(
+                    "the input looks like UTF-32 and is sent as it is: convert it with `iconv -f UTF-32`",
                 ));
             } else if is_unmarked_utf16(line) {
                 lines.push(Input::Note(
@@ -292,6 +301,18 @@ mod tests {
             assert_eq!(lines(bytes), [Input::Line(Bytes::copy_from_slice(bytes))]);
         }
         assert!(matches!(&lines(&utf16("ada\n", true))[0], Input::Note(said) if said.contains("iconv")));
+    }
+
+    #[test]
+    fn rare_encodings_and_line_ends_are_named() {
+        for (bytes, named) in [
+            (&b"\xff\xfe\0\0a\0\0\0\n\0\0\0"[..], "UTF-32"),
+            (b"\0\0\xfe\xff\0\0\0a\0\0\0\n", "UTF-32"),
+            (b"a\rb\r", "no line feed"),
+        ] {
+            let first = Lines::open(Box::new(bytes), false).unwrap().next().unwrap();
+            assert!(matches!(first[..], [Input::Note(note), Input::Line(_), ..] if note.contains(named)), "{named}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! counts as not found, even if something panicked; only a spent budget of polls counts by itself.
 //!
 //! A control is a script in `chaos/controls`, named like its bug: the storm that goes for the weakness, or the faults one by one. Seeds
-//! are tried until a history shows the bug; that seed must be clean without it. A control runs in a process of its own, since a bug is
+//! are tried until a history shows the bug, by the rule that the script names if it names one; that seed must be clean without it. A control runs in a process of its own, since a bug is
 //! planted in all of it. It says which run it begins, so that one without an end is killed, and fails the control.
 
 use crate::sim::{self, LIVELOCK, Options, Script};
@@ -180,6 +180,9 @@ pub fn one(args: &One, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
             let outcome = run(&mut found, seed, true)?;
             found.beside += outcome.failures.len();
             found.evidence = outcome.evidence();
+            found
+                .evidence
+                .retain(|line| script.breaks.as_ref().is_none_or(|rule| line.contains(&format!(" x {rule} in "))));
             tracing::info!(seed, stuck = outcome.stuck, failures = ?outcome.failures, "ran");
             let seed = (!found.evidence.is_empty()).then_some(seed);
             last = Some(outcome);

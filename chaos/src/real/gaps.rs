@@ -1,5 +1,5 @@
 //! Write gaps: how long a partition went without an acknowledgement around its leader's failure, and which partitions never
-//! came back.
+//! came back; and records that waited through the pauses between faults.
 
 use super::load::Ack;
 use std::{collections::BTreeMap, time::Duration};
@@ -10,23 +10,49 @@ use tokio::time::Instant;
 const WINDOW: Duration = Duration::from_secs(5);
 /// Time before a fault within which a new gap is attributed to that fault.
 const SHORTLY: Duration = Duration::from_millis(100);
+/// Longest time without a fault that a record may wait in all.
+pub(super) const CALM_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The times of faults and of the node failures that they caused.
 pub(super) struct Gaps {
     begun: Instant,
     faults: Vec<Instant>,
+    /// The ends of those faults that are over.
+    heals: Vec<Instant>,
     /// Time of each node failure, and the partitions that the node led.
     falls: Vec<(Instant, Vec<u32>)>,
 }
 
 impl Gaps {
     pub(super) fn new(begun: Instant) -> Self {
-        Self { begun, faults: Vec::new(), falls: Vec::new() }
+        Self { begun, faults: Vec::new(), heals: Vec::new(), falls: Vec::new() }
     }
 
     /// Records the start of a fault.
     pub(super) fn fault(&mut self, at: Instant) {
         self.faults.push(at);
+    }
+
+    /// Records the end of the last fault.
+    pub(super) fn healed(&mut self, at: Instant) {
+        self.heals.push(at);
+    }
+
+    /// Returns the end of the last fault, or the start of the load.
+    pub(super) fn calm_since(&self) -> Instant {
+        self.heals.last().copied().unwrap_or(self.begun)
+    }
+
+    /// Returns the partition and the wait of the record that waited longest outside of faults. The checker counts each wait anew after a
+    /// fault, so it misses a stall that spans several short pauses.
+    pub(super) fn longest_calm_wait(&self, acks: &[Ack]) -> Option<(u32, Duration)> {
+        let calm = |ack: &Ack| {
+            let over = self.heals.partition_point(|healed| *healed <= ack.sent);
+            let faults = self.faults.iter().zip(&self.heals).skip(over).take_while(|(begun, _)| **begun < ack.at);
+            let faulty = faults.map(|(begun, healed)| ack.at.min(*healed) - ack.sent.max(*begun)).sum();
+            (ack.partition, (ack.at - ack.sent).saturating_sub(faulty))
+        };
+        acks.iter().map(calm).max_by_key(|(_, wait)| *wait)
     }
 
     /// Records that the leader of these partitions stopped serving.
@@ -125,6 +151,21 @@ mod tests {
         let all: Vec<Ack> = parts.into_iter().flat_map(|part| acks(0, begun, part)).collect();
         // 510 ms, 2,010 ms, and the stillness at 16 s is nobody's.
         assert_eq!((gaps.count(), gaps.summary(&all, begun + ms(20_000))), (3, (510, 2_010)));
+    }
+
+    #[test]
+    fn a_wait_counts_through_all_pauses_between_faults() {
+        let begun = Instant::now();
+        let mut gaps = Gaps::new(begun);
+        // A fault of 6 s behind each pause of 4 s.
+        for at in [4_000, 14_000, 24_000, 34_000] {
+            gaps.fault(begun + ms(at));
+            gaps.healed(begun + ms(at + 6_000));
+        }
+        for (sent, at, calm) in [(4_500, 11_000, 1_000), (3_000, 35_000, 13_000), (41_000, 42_000, 1_000)] {
+            let ack = Ack { partition: 3, sent: begun + ms(sent), at: begun + ms(at) };
+            assert_eq!(gaps.longest_calm_wait(&[ack]), Some((3, ms(calm))));
+        }
     }
 
     #[test]

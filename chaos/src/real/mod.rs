@@ -289,7 +289,7 @@ async fn storm(
     let mut storm = Storm::new(scenario, target, &load, without);
     let ended = under_load(scenario, target, &load, &mut storm, total).await;
     let looked = storm.look();
-    let Done { gaps, faults, mut failures, .. } = storm.done;
+    let Done { gaps, faults, mut failures } = storm.done;
     let mut history = load.history();
     let heard = hear(target, &mut history, load.begun_us()).await;
     let written = args.history.as_deref().map_or(Ok(()), |path| write(&history, path));
@@ -351,9 +351,13 @@ async fn under_load(
     while let Some(ended) = producers.join_next().await {
         ended.context("a producer panicked")??;
     }
-    let silent = gaps::silent(&load.acks(), scenario.partitions, storm.done.healed).into_iter();
+    let silent = gaps::silent(&load.acks(), scenario.partitions, storm.done.gaps.calm_since()).into_iter();
     let told = |partition| format!("partition {partition} acknowledged nothing of what was sent after the last fault");
     storm.done.failures.extend(silent.map(told));
+    let stalled = storm.done.gaps.longest_calm_wait(&load.acks()).filter(|(_, wait)| *wait > gaps::CALM_WAIT_MAX);
+    let told =
+        |(partition, wait)| format!("a record of partition {partition} waited {wait:.1?} while there was no fault");
+    storm.done.failures.extend(stalled.map(told));
     storm.done.failures.extend(load.catch_up().await?);
     while let Some(ended) = readers.join_next().await {
         ended.context("a reader panicked")??;

@@ -248,7 +248,8 @@ impl Scenario {
 
     fn parse(text: &str) -> anyhow::Result<Self> {
         let scenario: Self = toml::from_str(text)?;
-        anyhow::ensure!(!scenario.faults.is_empty(), "it has no [[fault]]");
+        let names_faults = text.parse::<toml::Table>()?.contains_key("fault");
+        anyhow::ensure!(names_faults, "it has no [[fault]]; a run without any says `fault = []`");
         let most = highwater::limits::SEEDS_MAX;
         anyhow::ensure!(
             (1..=most).contains(&usize::from(scenario.nodes)),

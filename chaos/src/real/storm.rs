@@ -26,8 +26,6 @@ pub(super) struct Done {
     pub(super) faults: BTreeMap<&'static str, u64>,
     /// Failures other than anomalies in the history.
     pub(super) failures: Vec<String>,
-    /// When the last fault ended.
-    pub(super) healed: Instant,
 }
 
 pub(super) struct Storm<'a> {
@@ -55,8 +53,7 @@ impl<'a> Storm<'a> {
     ) -> Self {
         let style = ProgressStyle::with_template("{spinner} {elapsed} {msg}");
         let bar = ProgressBar::no_length().with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
-        let begun = load.begun();
-        let done = Done { gaps: Gaps::new(begun), faults: BTreeMap::new(), failures: Vec::new(), healed: begun };
+        let done = Done { gaps: Gaps::new(load.begun()), faults: BTreeMap::new(), failures: Vec::new() };
         Self { scenario, target, load, without, done, round: 0, clock_s: BTreeMap::new(), bar }
     }
 
@@ -78,7 +75,7 @@ impl<'a> Storm<'a> {
             self.load.note_well([]);
             self.apply(fault).await?;
             self.load.note_well(self.target.nodes()?);
-            self.done.healed = Instant::now();
+            self.done.gaps.healed(Instant::now());
             self.round += 1;
         }
         self.wait(end.saturating_duration_since(Instant::now())).await?;

@@ -207,6 +207,14 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
         Fault::ReadError { node } => {
             world.on_disk(node, |disk| disk.fail_next_read());
             world.is_ill_for(node, RECOVERS);
+            // The next read may come much later, as when a replica is opened again.
+            let (world, before) = (world.clone(), world.failures_of(node).reads);
+            tokio::task::spawn_local(async move {
+                while world.failures_of(node).reads <= before {
+                    wait(100).await;
+                }
+                world.is_ill_for(node, RECOVERS);
+            });
             false
         }
         Fault::Jump { node, by_ms } => world.jump(node, by_ms),

@@ -38,6 +38,9 @@ pub struct Script {
     /// remove those that are irrelevant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reaches: Vec<String>,
+    /// For a control, the rule that its bug must break; any rule, if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub breaks: Option<String>,
     /// The faults, one after the other; those that the storm draws, if there are none.
     #[serde(default)]
     pub faults: Vec<Step>,
@@ -62,6 +65,7 @@ impl Script {
             queue: options.queue,
             storm: Storm::clone(&options.storm),
             reaches: outcome.sums.reached.keys().chain(outcome.sums.made.keys()).cloned().collect(),
+            breaks: None,
             faults: outcome.faults.clone(),
         }
     }

@@ -38,8 +38,8 @@ use unseen::Unseen;
 pub(super) struct Args {
     /// The topic
     topic: TopicName,
-    /// As a member of this group: its members share the partitions, and it goes on where it stopped. A line counts as consumed once
-    /// the next program has taken it out of the pipe, even into a buffer, as `head` does; `highwater work` confirms each record
+    /// As a member of this group: its members share the partitions, and it goes on where it stopped. A line counts as
+    /// consumed once it is printed, unless the next program ends and leaves it in the pipe; `highwater work` confirms each record
     #[arg(short, long, value_name = "GROUP")]
     group: Option<GroupName>,
     /// Where to begin: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC if it names no offset; @SECONDS since 1970) or an age (2h, 7d). A group
@@ -88,9 +88,9 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
         begun = begun => begun?,
     };
     let (bar, quiet) = (reader.bar.clone(), reader.quiet.clone());
-    let ended = told_beside(&bar, || quiet.said(&args), reader.read(&mut signals)).await;
+    let mut ended = told_beside(&bar, || quiet.said(&args), reader.read(&mut signals)).await;
     reader.bar.finish_and_clear();
-    let is_cut_short = args.group.is_some() && reader.leave_unread(&ended, &mut signals).await;
+    let is_cut_short = args.group.is_some() && reader.leave_unread(&mut ended, &mut signals).await;
     let Reader { consumer, given, .. } = reader;
     let was_stopped = matches!(ended, Ok(Some(_)));
     let closed = async {
@@ -173,7 +173,6 @@ struct Reader<'a> {
     reported: BTreeMap<(String, u32), u64>,
     quiet: Rc<Quiet>,
     unseen: Unseen,
-    output: output::Output,
     given: u64,
 }
 
@@ -220,7 +219,6 @@ impl<'a> Reader<'a> {
             reported,
             quiet,
             unseen: Unseen::default(),
-            output: context.output,
             given: 0,
         })
     }
@@ -266,7 +264,7 @@ impl<'a> Reader<'a> {
                 code = signals.next() => (tokio::time::timeout(PATIENCE, printing).await.ok(), Some(code)),
             };
             // Records count as consumed only if printed: the reader of stdout may be gone or stalled.
-            let consumed = if matches!(printed, Some(Ok(()))) { &records[..] } else { &[] };
+            let consumed = if matches!(printed, Some(Ok(_))) { &records[..] } else { &[] };
             for record in consumed {
                 if left.get(&record.partition).is_some_and(|end| record.offset + 1 >= *end) {
                     left.remove(&record.partition);
@@ -281,8 +279,9 @@ impl<'a> Reader<'a> {
                     let from = Position::Offset(first.offset);
                     consumer.seek(&args.topic, first.partition, from).map_err(super::advise)?;
                 }
-                if !consumed.is_empty() {
-                    self.unseen.printed(records.clone(), self.output);
+                if let Some(Ok(lengths)) = &printed {
+                    let lines = consumed.iter().zip(lengths);
+                    lines.for_each(|(record, bytes)| self.unseen.printed(record.partition, record.offset, *bytes));
                 }
             }
             match (printed, code) {
@@ -294,20 +293,24 @@ impl<'a> Reader<'a> {
     }
 
     /// Moves a member back to the lines that the reader of a pipe has left in it. Returns whether the reader ended before the output.
-    async fn leave_unread(&mut self, ended: &anyhow::Result<Option<u8>>, signals: &mut Signals) -> bool {
+    async fn leave_unread(&mut self, ended: &mut anyhow::Result<Option<u8>>, signals: &mut Signals) -> bool {
         let unread = match ended {
             Err(error) if super::is_broken_pipe(error) => unseen::PIPE_BYTES,
             // After a signal a slow reader is not waited for.
             Ok(Some(_)) => tokio::time::timeout(PATIENCE, unseen::abandoned(PATIENCE)).await.unwrap_or(0),
             Ok(None) | Err(_) => tokio::select! {
                 biased;
-                _ = signals.next() => unseen::in_pipe(),
+                code = signals.next() => {
+                    if let Ok(stopped) = ended {
+                        *stopped = Some(code);
+                    }
+                    // Ctrl-C ends the reader too, a moment later.
+                    tokio::time::timeout(PATIENCE, unseen::abandoned(PATIENCE)).await.unwrap_or(0)
+                }
                 unread = unseen::abandoned(PATIENCE) => unread,
             },
         };
-        // The oldest of each partition: they come newest first.
-        let unseen = self.unseen.records(unread, self.output).map(|record| (record.partition, record.offset));
-        for (partition, offset) in unseen.collect::<BTreeMap<_, _>>() {
+        for (partition, offset) in self.unseen.firsts(unread) {
             // A partition that another member has by now goes on there.
             let _ = self.consumer.seek(&self.args.topic, partition, Position::Offset(offset));
         }

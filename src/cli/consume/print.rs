@@ -22,7 +22,7 @@ pub(super) struct Form {
 }
 
 /// Records to be printed, and the channel for the result.
-type Job = (Arc<[Delivery]>, oneshot::Sender<io::Result<()>>);
+type Job = (Arc<[Delivery]>, oneshot::Sender<io::Result<Vec<usize>>>);
 
 /// A handle to the printing thread.
 pub(super) struct Printer {
@@ -44,8 +44,8 @@ impl Printer {
         Ok(Self { jobs })
     }
 
-    /// Prints the records, and resolves when all are written to stdout. They are printed even if the future is dropped.
-    pub(super) async fn print(&self, records: Arc<[Delivery]>) -> anyhow::Result<()> {
+    /// Prints the records, and resolves to the bytes of each when all are written to stdout. They are printed even if the future is dropped.
+    pub(super) async fn print(&self, records: Arc<[Delivery]>) -> anyhow::Result<Vec<usize>> {
         let (done, printed) = oneshot::channel();
         let _ = self.jobs.send((records, done)).await;
         Ok(printed.await.context("the thread that prints ended")??)
@@ -53,9 +53,13 @@ impl Printer {
 }
 
 impl Form {
-    fn print_all(&self, out: &mut impl Write, terminal: bool, records: &[Delivery]) -> io::Result<()> {
-        records.iter().try_for_each(|record| self.print(out, terminal, record))?;
-        out.flush()
+    fn print_all(&self, out: &mut impl Write, terminal: bool, records: &[Delivery]) -> io::Result<Vec<usize>> {
+        let print = |record| {
+            let mut line = Counted { out: &mut *out, bytes: 0 };
+            self.print(&mut line, terminal, record).map(|()| line.bytes)
+        };
+        let lengths = records.iter().map(print).collect::<io::Result<_>>()?;
+        out.flush().map(|()| lengths)
     }
 
     /// Prints a record: exact bytes to files and pipes, with control characters escaped to a terminal.
@@ -74,6 +78,24 @@ impl Form {
         }
         put(record.value.as_deref().unwrap_or_default())?;
         out.write_all(b"\n")
+    }
+}
+
+/// A writer that counts its bytes.
+struct Counted<W> {
+    out: W,
+    bytes: usize,
+}
+
+impl<W: Write> Write for Counted<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write_all(bytes)?;
+        self.bytes += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
     }
 }
 
@@ -99,7 +121,8 @@ mod tests {
         let form = Form { output: Output::Table, separator: Some("\\t".parse().unwrap()) };
         let printed = |terminal| {
             let mut out = Vec::new();
-            form.print_all(&mut out, terminal, std::slice::from_ref(&record)).unwrap();
+            let lengths = form.print_all(&mut out, terminal, std::slice::from_ref(&record)).unwrap();
+            assert_eq!(lengths, [out.len()]);
             out
         };
         assert_eq!(printed(false), b"anna\t\x1b[2Jcaf\xe9\n");

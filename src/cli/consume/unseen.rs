@@ -1,21 +1,23 @@
 //! Tracking of records that were printed into a pipe, but that its reader may not have seen when it ends.
 
-use crate::{cli::output::Output, client::Delivery, clock};
+use crate::clock;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     fs::{FileType, fstat},
 };
-use std::{collections::VecDeque, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    time::Duration,
+};
 
 /// Default capacity of a pipe on Linux, in bytes.
 pub(super) const PIPE_BYTES: usize = 64 << 10;
-/// Bytes of a line of JSON beside key and value, at least.
-const JSON_BYTES: usize = 100;
 /// Interval at which the pipe is looked at: nothing signals that it has become empty.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 /// Returns the number of unread bytes in stdout, if that is a pipe.
-pub(super) fn in_pipe() -> usize {
+fn in_pipe() -> usize {
     let is_pipe = fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
     let bytes = rustix::io::ioctl_fionread(io::stdout()).ok().filter(|_| is_pipe);
     bytes.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0)
@@ -44,37 +46,26 @@ pub(super) async fn abandoned(patience: Duration) -> usize {
 /// The newest records that were printed, as many as a pipe may hold.
 #[derive(Default)]
 pub(super) struct Unseen {
-    batches: VecDeque<(Arc<[Delivery]>, usize)>,
+    /// Partition and offset of each record, and the number of bytes that were printed up to its end.
+    lines: VecDeque<(u32, u64, usize)>,
     bytes: usize,
 }
 
 impl Unseen {
-    /// Remembers records that were printed.
-    pub(super) fn printed(&mut self, records: Arc<[Delivery]>, output: Output) {
-        let bytes = records.iter().map(|record| len(record, output)).sum();
-        self.batches.push_back((records, bytes));
-        self.bytes += bytes;
-        while let Some((_, oldest)) = self.batches.front().filter(|(_, oldest)| self.bytes - oldest >= PIPE_BYTES) {
-            self.bytes -= oldest;
-            self.batches.pop_front();
+    /// Remembers a record that was printed as so many bytes.
+    pub(super) fn printed(&mut self, partition: u32, offset: u64, bytes: usize) {
+        self.bytes = self.bytes.wrapping_add(bytes);
+        self.lines.push_back((partition, offset, self.bytes));
+        while self.lines.front().is_some_and(|(.., end)| self.bytes.wrapping_sub(*end) >= PIPE_BYTES) {
+            self.lines.pop_front();
         }
     }
 
-    /// Returns the printed records that may lie in the last `unread` bytes of the pipe, newest first.
-    pub(super) fn records(&self, unread: usize, output: Output) -> impl Iterator<Item = &Delivery> {
-        let newest = self.batches.iter().rev().flat_map(|(records, _)| records.iter().rev());
-        newest.scan(0, move |behind, record| {
-            let is_in_pipe = *behind < unread;
-            *behind += len(record, output);
-            is_in_pipe.then_some(record)
-        })
+    /// Returns each partition's first offset among the records that lie, whole or in part, in the last `unread` bytes.
+    pub(super) fn firsts(&self, unread: usize) -> BTreeMap<u32, u64> {
+        let newest_first = self.lines.iter().rev().take_while(|(.., end)| self.bytes.wrapping_sub(*end) < unread);
+        newest_first.map(|(partition, offset, _)| (*partition, *offset)).collect()
     }
-}
-
-/// Returns a lower bound on a record's printed size.
-fn len(record: &Delivery, output: Output) -> usize {
-    let value = record.value.as_ref().map_or(0, |value| value.len()) + 1;
-    if output == Output::Json { value + JSON_BYTES } else { value }
 }
 
 #[cfg(test)]
@@ -83,27 +74,17 @@ mod tests {
 
     #[test]
     fn a_pipe_of_records_is_kept() {
-        let record = |offset: u64, len: usize| Delivery {
-            topic: "orders".parse().unwrap(),
-            partition: 0,
-            offset,
-            timestamp: 0,
-            key: None,
-            value: Some(vec![b'x'; len - 1].into()),
-            headers: Vec::new(),
-            leader_epoch: 1,
-            attempt: 1,
-            redelivered: false,
-        };
         let mut unseen = Unseen::default();
-        let first = |unseen: &Unseen| unseen.records(PIPE_BYTES, Output::Table).last().map(|record| record.offset);
-        assert_eq!(first(&unseen), None);
-        for batch in 0..100 {
-            unseen.printed((0..10).map(|n| record(batch * 10 + n, 1 << 10)).collect(), Output::Table);
-        }
-        assert_eq!(first(&unseen), Some(1_000 - 64), "of 1 KiB each, 64 fill it");
-        assert_eq!(unseen.batches.len(), 7, "older ones are forgotten");
-        unseen.printed([record(1_000, 1 << 20)].into(), Output::Table);
-        assert_eq!(first(&unseen), Some(1_000));
+        assert_eq!(unseen.firsts(PIPE_BYTES), [].into());
+        (0..1_000).for_each(|offset| unseen.printed(0, offset, 1 << 10));
+        assert_eq!(unseen.firsts(PIPE_BYTES), [(0, 1_000 - 64)].into(), "of 1 KiB each, 64 fill it");
+        assert_eq!(unseen.lines.len(), 64, "older ones are forgotten");
+        unseen.printed(1, 7, 10);
+        assert_eq!(
+            [0, 10, 11].map(|unread| unseen.firsts(unread)),
+            [[].into(), [(1, 7)].into(), [(0, 999), (1, 7)].into()]
+        );
+        unseen.printed(0, 1_000, 1 << 20);
+        assert_eq!(unseen.firsts(PIPE_BYTES), [(0, 1_000)].into());
     }
 }

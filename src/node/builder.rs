@@ -216,7 +216,7 @@ impl Builder {
             partitions.clone(),
             Arc::new(move |asked| answer.answer(asked)),
             segment_repair::serve(manager.clone()),
-            burials::serve(partitions.clone()),
+            burials::serve(partitions.clone(), controller.clone()),
             env.clone(),
         )));
         let phases = Phases::default();

@@ -303,7 +303,7 @@ impl Undertaker {
             return Err(Refused::new(Code::NotReady, "its partition has no leader now"));
         };
         if leader == self.controller.node() {
-            return append_here(&self.partitions, to, batch).await;
+            return append_here(&self.partitions, metadata, to, batch).await;
         }
         let mut request = BytesMut::with_capacity(20 + batch.bytes().len());
         request.put_slice(&to.topic.0);
@@ -328,9 +328,9 @@ pub(crate) struct Appended {
 }
 
 /// Serves [`Service::Append`]: 16 bytes of the topic's id, the partition as u32, a batch.
-pub(super) fn serve(partitions: Partitions) -> crate::peer::ServiceHandler {
+pub(super) fn serve(partitions: Partitions, controller: Controller) -> crate::peer::ServiceHandler {
     Arc::new(move |mut request: Bytes| -> BoxFuture<'static, Bytes> {
-        let partitions = partitions.clone();
+        let (partitions, controller) = (partitions.clone(), controller.clone());
         async move {
             let appended = async {
                 let mut topic = [0; 16];
@@ -341,7 +341,7 @@ pub(super) fn serve(partitions: Partitions) -> crate::peer::ServiceHandler {
                 let to = TopicPartition { topic: TopicId(topic), partition: request.get_u32() };
                 let batch = Batch::parse(request).and_then(|batch| batch.check_produced().map(|()| batch));
                 let batch = batch.map_err(|error| Refused::new(Code::BadBatch, error.to_string()))?;
-                append_here(&partitions, to, batch).await
+                append_here(&partitions, &controller.metadata(), to, batch).await
             };
             let appended = Appended { refused: appended.await.err() };
             rmp_serde::to_vec_named(&appended).expect("plain values in memory always encode").into()
@@ -350,8 +350,17 @@ pub(super) fn serve(partitions: Partitions) -> crate::peer::ServiceHandler {
     })
 }
 
-async fn append_here(partitions: &Partitions, to: TopicPartition, batch: Batch) -> Result<(), Refused> {
+async fn append_here(
+    partitions: &Partitions,
+    metadata: &Metadata,
+    to: TopicPartition,
+    batch: Batch,
+) -> Result<(), Refused> {
     let handle = partitions.find(to).ok_or_else(|| Refused::new(Code::NotLeader, "its leader has moved"))?;
+    if handle.unsettled().is_none() {
+        // As for a producer's records: a new partition's queues come first.
+        super::queues::tell(&handle, metadata);
+    }
     let (slot, answer) = ReplySlot::channel();
     let permit = BytePermit::internal();
     handle.produce(Produce { ack: AckLevel::Quorum, batches: vec![batch], permit, slot });

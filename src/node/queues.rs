@@ -5,7 +5,10 @@
 //! to all partitions, and one that is added later is told by its first leader.
 
 use super::replicas::ReplicaManager;
-use crate::{controller::Controller, partition::Role};
+use crate::{
+    controller::{Controller, machine::Metadata},
+    partition::{Handle, Role},
+};
 use std::time::Duration;
 
 /// The window in which changes are batched. It also covers a replica reporting its leadership just after others know of it.
@@ -20,7 +23,8 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
         tokio::time::sleep(GATHER).await;
         metadata.mark_unchanged();
         leaders.mark_unchanged();
-        tell(&manager, &controller);
+        let known = controller.metadata();
+        manager.all().into_values().filter_map(|hosted| hosted.handle).for_each(|handle| tell(&handle, &known));
         tokio::select! {
             biased;
             gone = metadata.changed() => if gone.is_err() { return },
@@ -30,12 +34,9 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
     }
 }
 
-fn tell(manager: &ReplicaManager, controller: &Controller) {
-    let metadata = controller.metadata();
-    for handle in manager.all().into_values().filter_map(|hosted| hosted.handle) {
-        let Some(topic) = metadata.topic(handle.partition().topic) else { continue };
-        if handle.marks().role == Role::Leader {
-            handle.want_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
-        }
+/// Tells a replica, if it leads, which queues its topic has.
+pub(super) fn tell(handle: &Handle, metadata: &Metadata) {
+    if let Some(topic) = metadata.topic(handle.partition().topic).filter(|_| handle.marks().role == Role::Leader) {
+        handle.want_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);
     }
 }

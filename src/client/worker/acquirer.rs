@@ -194,17 +194,18 @@ impl Acquirer {
         let turn_left = std::mem::take(&mut self.turn_left);
         let settles = self.settles.clone();
         self.shared.inner.host.spawn(Box::pin(async move {
-            drop(given.send(asked.await.map(|frame| Unopened { frame: Some(frame), settles })));
+            drop(given.send(asked.await.map(|frame| Unopened { frame, returns: Some(settles) })));
         }));
         let partitions = self.routes.get(&node).into_iter().flat_map(BTreeMap::keys).copied().collect();
-        let answer = async { hears.await.unwrap_or(Err(RequestError::Closed)).map(Unopened::open) };
+        let answer = async { hears.await.unwrap_or(Err(RequestError::Closed)) };
         let answer = self.shared.while_leading(node, partitions, answer).await;
-        let frame = match answer {
-            Ok(frame) => frame,
+        let mut answer = match answer {
+            Ok(answer) => answer,
             Err(error) => return self.failed(node, &error),
         };
-        let acquired = self.said(node, &frame)?;
-        let mut body = frame.body();
+        let acquired = self.said(node, &answer.frame)?;
+        answer.returns = None;
+        let mut body = answer.frame.body();
         let mut is_some = false;
         for said in &acquired.partitions {
             let part = body.split_to((said.bytes as usize).min(body.len()));
@@ -328,22 +329,17 @@ impl Acquirer {
     }
 }
 
-/// An answer on its way to the acquirer. Dropped there, it returns its records to their queue, unprocessed.
+/// An answer whose records are no jobs yet. Dropped so, it returns them to their queue, unprocessed.
 struct Unopened {
-    frame: Option<Frame>,
-    settles: mpsc::UnboundedSender<Settling>,
-}
-
-impl Unopened {
-    fn open(mut self) -> Frame {
-        self.frame.take().expect("only this takes it")
-    }
+    frame: Frame,
+    /// The way back, until the records are taken.
+    returns: Option<mpsc::UnboundedSender<Settling>>,
 }
 
 impl Drop for Unopened {
     fn drop(&mut self) {
-        if let Some(Frame { message: Message::Acquired(acquired), .. }) = &self.frame {
-            acquired.partitions.iter().for_each(|said| give_back(said, &self.settles));
+        if let (Message::Acquired(acquired), Some(returns)) = (&self.frame.message, &self.returns) {
+            acquired.partitions.iter().for_each(|said| give_back(said, returns));
         }
     }
 }

@@ -60,7 +60,7 @@ impl Tables {
     pub(crate) async fn keys(&self, handle: &Handle, from: u64, env: &Env) -> Result<Vec<Option<u64>>, Refused> {
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for served in read(handle, from, READ_BYTES).await? {
-            let table = self.make(served, env).await;
+            let table = self.make(handle.partition(), served, env).await;
             keys.extend((from.max(table.first)..table.end).map(|offset| table.row(offset).key));
             bytes += table.bytes;
             self.keep(handle.partition(), table);
@@ -94,7 +94,8 @@ impl Tables {
                     }
                     let early =
                         || Refused::new(Code::NotReady, "the partition is about to have these records: try again");
-                    self.make(ahead.find(|served| served.offset_end > next).ok_or_else(early)?, env).await
+                    let served = ahead.find(|served| served.offset_end > next).ok_or_else(early)?;
+                    self.make(handle.partition(), served, env).await
                 }
             };
             let before = left.len();
@@ -110,17 +111,19 @@ impl Tables {
         Ok(packed)
     }
 
-    async fn make(&self, served: Served, env: &Env) -> Arc<Table> {
+    async fn make(&self, partition: TopicPartition, served: Served, env: &Env) -> Arc<Table> {
         if is_small(&served) {
             return Arc::new(Table::of(&served));
         }
         let turn = self.making.clone().lock_owned().await;
+        // Other workers may have waited for the same batch.
+        if let Some(table) = self.find(partition, served.base_offset) {
+            return table;
+        }
         // The turn goes with the work, which runs to its end also if this future is dropped.
-        env.compute(move || {
-            let _turn = turn;
-            Arc::new(Table::of(&served))
-        })
-        .await
+        let (table, _turn) = env.compute(move || (Arc::new(Table::of(&served)), turn)).await;
+        self.keep(partition, table.clone());
+        table
     }
 
     fn find(&self, partition: TopicPartition, offset: u64) -> Option<Arc<Table>> {
@@ -311,15 +314,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_small_table_is_made_at_once_while_compressed_batches_take_turns() {
+    async fn a_small_table_is_made_at_once_and_a_compressed_one_once_for_all_who_wait() {
         use futures_util::FutureExt as _;
         let (tables, env) = (Tables::default(), Env::real());
+        let partition = TopicPartition { topic: crate::types::TopicId([1; 16]), partition: 0 };
+        let make = |compression| tables.make(partition, served(0, compression), &env);
         let other = tables.making.lock().await;
-        assert!(tables.make(served(0, Compression::None), &env).now_or_never().is_some());
-        let mut large = Box::pin(tables.make(served(0, Compression::Zstd), &env));
-        assert!((&mut large).now_or_never().is_none());
+        assert!(make(Compression::None).now_or_never().is_some());
+        assert!(make(Compression::Zstd).now_or_never().is_none());
         drop(other);
-        assert_eq!(large.await.rows.len(), 1_000);
+        let (first, second) = tokio::join!(make(Compression::Zstd), make(Compression::Zstd));
+        assert!(Arc::ptr_eq(&first, &second) && first.rows.len() == 1_000);
     }
 
     #[test]

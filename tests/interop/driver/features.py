@@ -2,7 +2,7 @@
 import threading
 import time
 
-from clients import GIVES_UP, LACKS
+from clients import GIVES_UP, LACKS, NAMES
 from cluster import HEADERS, PARTITIONS, result, until
 from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
 
@@ -115,7 +115,9 @@ class Load:
 def killed(load, client):
     """The log has each record of an idempotent producer once, in the order of its key; the group gets each at least once."""
     name, sent = load.name, []
-    with client.run("produce", name, "none", "idempotent") as producer, client.run("consume", name, name) as consumer:
+    codecs = [codec for codec in CODECS if (client.name, codec) not in LACKS]
+    codec = codecs[NAMES.index(client.name) % len(codecs)]
+    with client.run("produce", name, codec, "idempotent") as producer, client.run("consume", name, name) as consumer:
         while not load.is_over.is_set():
             sent += lines(name, range(len(sent), len(sent) + 3))
             producer.feed(sent[-3:])

@@ -124,11 +124,9 @@ impl Known {
         self.fence = Some(Fence { banned: by, until: now + lasts, lasts, again: before.is_some() });
     }
 
-    /// Whether the known leader is tried again after it refused.
-    fn is_retried(&self) -> bool {
-        let route = self.leader.map(|node| Route { node, epoch: self.epoch });
-        let fence = route.and_then(|route| self.fence(route));
-        fence.is_some_and(|fence| fence.again || fence.until <= clock::now())
+    /// Whether this leader is tried again after it refused. Another one may be known by the time of its answer.
+    fn is_retried(&self, route: Route) -> bool {
+        self.fence(route).is_some_and(|fence| fence.again || fence.until <= clock::now())
     }
 
     /// Takes a leader and epoch unless they are older than the known ones; returns whether the leader changed.
@@ -254,9 +252,9 @@ impl Cluster {
         lock(&self.state).routes.get(&partition).and_then(Known::route)
     }
 
-    /// Whether requests go to a leader that refused before, because no other became known.
-    pub(super) fn is_retried(&self, partition: TopicPartition) -> bool {
-        lock(&self.state).routes.get(&partition).is_some_and(Known::is_retried)
+    /// Whether requests go to this leader although it refused before, because no other became known.
+    pub(super) fn is_retried(&self, partition: TopicPartition, route: Route) -> bool {
+        lock(&self.state).routes.get(&partition).is_some_and(|known| known.is_retried(route))
     }
 
     /// Whether the topic exists, by the newest metadata.
@@ -604,4 +602,21 @@ impl Cluster {
 pub(super) enum Target {
     Node(NodeId),
     Address(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_second_try_stays_one_when_the_next_leader_is_known_before_its_refusal() {
+        let (mut known, first) = (Known::default(), Route { node: NodeId(1), epoch: 1 });
+        known.learn(Some(first.node), first.epoch);
+        known.refuse(first, Code::NotLeader);
+        assert!(!known.is_retried(first));
+        tokio::time::advance(FENCE_MIN).await;
+        assert_eq!(known.route(), Some(first));
+        known.learn(Some(NodeId(2)), 2);
+        assert!(known.is_retried(first));
+    }
 }

@@ -41,7 +41,7 @@ impl Shared {
     /// Counts a request that goes to a leader which has refused the partition.
     pub(super) fn sends(&self, partition: TopicPartition, to: Route) {
         let after_refusal = lock(&self.refusers).get(&partition).is_some_and(|(by, _)| *by == to);
-        let after_refusal = after_refusal && !self.inner.cluster.is_retried(partition);
+        let after_refusal = after_refusal && !self.inner.cluster.is_retried(partition, to);
         Counters::add(&self.inner.counters.sent_after_refusal, u64::from(after_refusal));
     }
 
@@ -61,7 +61,7 @@ impl Shared {
                 if refused.code == Code::NotLeader {
                     let refusal = (by, want.version);
                     let again = lock(&self.refusers).insert(want.partition, refusal) == Some(refusal);
-                    let again = again && !self.inner.cluster.is_retried(want.partition);
+                    let again = again && !self.inner.cluster.is_retried(want.partition, by);
                     Counters::add(&self.inner.counters.refused_twice, u64::from(again));
                 }
                 self.inner.cluster.refused(want.partition, by, refused);

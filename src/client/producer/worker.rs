@@ -226,7 +226,7 @@ impl Worker {
             self.in_flight.clear();
         }
         let counters = &self.inner.counters;
-        if self.refused_by == Some(route) && !self.inner.cluster.is_retried(self.partition) {
+        if self.refused_by == Some(route) && !self.inner.cluster.is_retried(self.partition, route) {
             Counters::one(&counters.sent_after_refusal);
         }
         let key = usize::try_from(self.partition.partition).unwrap_or(0) + usize::from(self.partition.topic.0[0]);
@@ -303,7 +303,7 @@ impl Worker {
             }
             Some(Noted::NotLeader { again }) => {
                 Counters::one(&counters.produce_refused_not_leader);
-                let again = again && !self.inner.cluster.is_retried(self.partition);
+                let again = again && !self.inner.cluster.is_retried(self.partition, from);
                 Counters::add(&counters.refused_twice, u64::from(again));
                 self.refused_by = Some(from);
                 if let Some(refused) = refused {

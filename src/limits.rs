@@ -13,25 +13,25 @@ pub const MIB: u32 = 1 << 20;
 
 // ---- records and batches
 
-/// Bytes of a batch, as stored. Large enough that the disk's and the network's per-batch costs vanish (256 KiB
+/// Maximum size of a stored batch, in bytes. Large enough that the disk's and the network's per-batch costs vanish (256 KiB
 /// suffice), small enough that 64 of them fit into the smallest useful pool.
 pub const BATCH_BYTES_MAX: u32 = MIB;
-/// Bytes of a batch's records before compression. A decompression bomb stops here; ordinary text compresses 16-fold at best.
+/// Maximum bytes of a batch's records before compression. A decompression bomb stops here; ordinary text compresses 16-fold at best.
 pub const RECORDS_BYTES_MAX: u32 = 16 * MIB;
-/// Bytes of a record before compression: length, attributes, two deltas, no key, no value, no headers take one each.
+/// Minimum size of an uncompressed record: one byte each for length, attributes, two deltas, null key, null value and header count.
 pub const RECORD_BYTES_MIN: u32 = 7;
 /// Largest window that zstd may ask for, as a power of two: as much as the records themselves may have.
 pub const ZSTD_WINDOW_LOG_MAX: u32 = 24;
-/// Headers of a record that is built here. Each costs 56 bytes of memory for 2 of input.
+/// Maximum number of headers on a record that this crate builds. Each costs 56 bytes of memory for 2 of input.
 pub const RECORD_HEADERS_MAX: u32 = 1_024;
-/// Headers of a record that is read: some of Kafka's clients write thousands.
+/// Maximum number of headers on a record that is read: some of Kafka's clients write thousands.
 pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
 
 // ---- releases
 
-/// Feature level of this release: nodes tell it each other, so that no entry is written that replicas of an older release refuse. The first
-/// release tells none, which counts as 0. Level 1 has the setting `message.timestamp.after.max.ms`, level 2 work queues and the commands
-/// for Kafka's clients.
+/// Feature level of this release. Nodes exchange it, so that no entry is written that replicas of an older release refuse; a node that
+/// reports none has level 0. Level 1 has the setting `message.timestamp.after.max.ms`, level 2 work queues and the commands for
+/// Kafka's clients.
 pub const FEATURE_LEVEL: u32 = 2;
 
 /// Feature level of the commands for Kafka's clients: deleting committed offsets, storing a group's roster, resuming a producer.
@@ -41,21 +41,22 @@ pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 
 /// Prefix of the names of the broker's own topics and groups: clients cannot create such names.
 pub const RESERVED_PREFIX: &str = "__";
-/// Partitions of a topic that is created without a number: one keeps all records in order.
+/// Default number of partitions of a new topic: a single one keeps all records in order.
 pub const PARTITIONS_DEFAULT: u32 = 1;
-/// Partitions of a topic. Each is a Raft group of up to 1.4 MB of memory per replica.
+/// Maximum number of partitions of a topic. Each is a Raft group of up to 1.4 MB of memory per replica.
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
-/// Replicas of a partition that one node hosts: memory of a replica that ever worked is 1.2–1.4 MB.
+/// Maximum number of partition replicas on one node: a replica that has ever been active takes 1.2–1.4 MB of memory.
 pub const REPLICAS_PER_NODE_MAX: u32 = 4_000;
-/// Topics that metrics name, and pairs of group and topic: the rest counts as one, so that a scrape stays small.
+/// Maximum number of topics, and of pairs of group and topic, that metrics name, so that a scrape stays small. Further topics share one
+/// label; of the pairs, those with the least lag are left out.
 pub const NAMED_IN_METRICS_MAX: usize = 200;
-/// Memory of a replica that ever worked, in bytes, at most.
+/// Upper estimate of the memory of a replica that has ever been active, in bytes.
 pub const REPLICA_BYTES: u32 = 1_400_000;
-/// Replicas that a node takes however little memory it has: most of them are idle then.
+/// Floor of the replica limit that a node derives from its memory: on so small a node most replicas are idle.
 pub const REPLICAS_PER_NODE_MIN: u32 = 250;
-/// Replicas of a partition whose topic is created without a number, given as many nodes: one may fail.
+/// Default replication factor of a new topic, if the cluster has enough nodes: it survives one failure.
 pub const REPLICATION_FACTOR_DEFAULT: u32 = 3;
-/// Replicas of a partition: five survive two failures; more only add latency.
+/// Maximum replication factor. Five replicas already survive two failures, and more add latency.
 pub const REPLICATION_FACTOR_MAX: u32 = 7;
 /// Retention by age, in milliseconds: 7 days, as Kafka's users expect.
 pub const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
@@ -67,14 +68,14 @@ pub const TIMESTAMP_AFTER_MS_DEFAULT: u64 = 3_600_000;
 /// Difference between two clocks, in milliseconds, above which one of them is wrong. Without any service that sets them, clocks drift by
 /// about a second a day.
 pub const CLOCK_APART_MS_MAX: u64 = 60_000;
-/// Time for which a clock that jumped is not believed when no other node can confirm it, in milliseconds: an operator can set it right
-/// meanwhile.
+/// Time for which retention distrusts a wall clock that jumped when no other node can confirm it, in milliseconds: an operator can correct
+/// the clock meanwhile.
 pub const CLOCK_DOUBT_MS: u64 = 3_600_000;
-/// Producers that a partition remembers: 10,000 with five batches each are about 1 MB of checkpoint.
+/// Maximum number of idempotent producers that a partition remembers: 10,000 with five batches each are about 1 MB of checkpoint.
 pub const PRODUCERS_PER_PARTITION_MAX: u32 = 10_000;
 /// Silence after which a partition forgets a producer, in milliseconds: 1 day, longer than any client retries.
 pub const PRODUCER_EXPIRY_MS: u64 = 24 * 3_600_000;
-/// A partition with no more producers than this forgets none: some Kafka clients never recover from being forgotten.
+/// Number of producers up to which a partition expires none: some Kafka clients never recover from being forgotten.
 pub const PRODUCERS_KEPT: u32 = 1_000;
 /// Batches of a producer whose offsets a partition remembers: as many as Kafka's clients have in flight.
 pub const PRODUCER_BATCHES_REMEMBERED: u32 = 5;
@@ -86,73 +87,74 @@ pub const SESSION_GRACE_MS_MIN: u64 = 1_000;
 pub const SESSION_GRACE_MS_MAX: u64 = 30 * 60_000;
 /// Time that a group without members keeps its offsets, in milliseconds: 7 days, as Kafka's users expect.
 pub const GROUP_RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
-/// Groups of one coordinator: each takes about 1 KiB of its checkpoint, and more for its offsets.
+/// Maximum number of consumer groups of one coordinator: each takes about 1 KiB of its checkpoint, and more for its offsets.
 pub const GROUPS_PER_COORDINATOR_MAX: u32 = 10_000;
-/// Topics that a member subscribes to.
+/// Maximum number of topics that a group member subscribes to.
 pub const TOPICS_PER_MEMBER_MAX: u32 = 1_000;
-/// Members of a group: an assignment names each.
+/// Maximum number of members of a consumer group: an assignment lists them all.
 pub const MEMBERS_PER_GROUP_MAX: u32 = 1_000;
-/// Bytes of the metadata beside a committed offset, as Kafka's.
+/// Maximum bytes of the metadata stored with a committed offset; the same as Kafka's limit.
 pub const COMMIT_METADATA_BYTES_MAX: u32 = 4 * KIB;
-/// Bytes of commit metadata that one coordinator keeps, of all its groups: they are in each of its checkpoints, which followers must get in
-/// time. Above it offsets are committed without metadata.
+/// Maximum bytes of commit metadata that one coordinator keeps for all its groups: they are in each of its checkpoints, which followers
+/// must get in time. Above it offsets are committed without metadata.
 pub const COORDINATOR_METADATA_BYTES_MAX: u64 = 64 * MIB as u64;
 
-/// Queues of a topic: each has a cursor in each of its partitions.
+/// Maximum number of work queues of a topic: each has a cursor in each of the topic's partitions.
 pub const QUEUES_PER_TOPIC_MAX: usize = 32;
-/// Runs of records that a queue keeps apart in a partition, up to about 150 bytes each: those settled out of order, and those that failed. Above
-/// it new records wait.
+/// Maximum number of runs (ranges of records that were settled out of order, or failed) that a queue tracks per partition, at up to about
+/// 150 bytes each. At the limit new records are not delivered.
 pub const QUEUE_RUNS_MAX: usize = 100_000;
-/// Records that the workers of a queue may have from a partition at a time.
+/// Maximum number of records that a queue leases to its workers from one partition at a time.
 pub const QUEUE_LEASED_MAX: usize = 100_000;
-/// Records that one request can settle or renew.
+/// Maximum number of records that one request can settle or renew.
 pub const QUEUE_SETTLED_MAX: usize = 10_000;
 /// Longest pause between two attempts at a record, in milliseconds: 10 minutes. Pauses double up to it, unless the first one is longer.
 pub const QUEUE_PAUSE_MS_MAX: u64 = 600_000;
-/// Dead records of a partition that wait to be copied to the dead-letter topic: above it the queue gives no others.
+/// Maximum number of a partition's dead records that wait to be copied to the dead-letter topic. At the limit the queue pauses deliveries.
 pub const QUEUE_DYING_MAX: u64 = 1_000;
-/// Records of a partition that wait behind others of their key, at most 16 bytes each: above it the records behind them are not looked at.
+/// Maximum number of a partition's records that wait behind an earlier one of their key, at most 16 bytes each. At the limit a keyed queue
+/// reads no further keys.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
-/// Bytes of decoded batches that a node keeps for its queues: two of the largest, or a usual one for each of a hundred partitions.
+/// Size of a node's cache of decoded batches for queues, in bytes: two of the largest, or a usual one for each of a hundred partitions.
 pub const QUEUE_TABLES_BYTES_MAX: usize = 32 << 20;
 /// Longest time for which a record is scheduled ahead, in milliseconds: ten years. A time beyond it is in the wrong unit.
 pub const SCHEDULE_AHEAD_MS_MAX: u64 = 3_653 * 86_400_000;
-/// Bytes that are kept of the reason why a record failed.
+/// Maximum bytes that are kept of the reason why a record failed.
 pub const QUEUE_REASON_BYTES_MAX: usize = 500;
 
 // ---- requests
 
-/// Bytes of a frame's head in the native protocol: names and numbers of one request, never records.
+/// Maximum bytes of a frame's head in the native protocol: names and numbers of one request, never records.
 pub const FRAME_HEAD_BYTES_MAX: u32 = MIB;
-/// Bytes of an answer's head to clients of protocol version 2 and later: lists of all topics or groups of a large cluster.
+/// Maximum bytes of an answer's head for clients of protocol version 2 and later: it may list all topics or groups of a large cluster.
 pub const ANSWER_HEAD_BYTES_MAX: u32 = 32 * MIB;
-/// Bytes of a frame's body: the batches of one request.
+/// Maximum bytes of a frame's body: the batches of one request.
 pub const FRAME_BODY_BYTES_MAX: u32 = 64 * MIB;
-/// Bytes of a fetch response.
+/// Maximum bytes of a fetch response.
 pub const FETCH_BYTES_MAX: u32 = 8 * MIB;
-/// Bytes that a fetch takes from one partition in one turn, so that no partition starves the others.
+/// Maximum bytes that a fetch takes from one partition in one turn, so that no partition starves the others.
 pub const FETCH_PARTITION_BYTES_MAX: u32 = MIB;
 /// Longest wait of a parked fetch, in milliseconds.
 pub const FETCH_WAIT_MS_MAX: u32 = 120_000;
-/// Partitions that one connection fetches from or is subscribed to.
+/// Maximum number of partitions that one connection fetches from or is subscribed to.
 pub const PARTITIONS_PER_SESSION_MAX: u32 = 10_000;
 /// Default limit on a node's connections: about 50 KB each when idle.
 pub const CONNECTIONS_DEFAULT: u32 = 10_000;
-/// Share of all connections, one in this many, that one program (an address with a client's name) can have once half of them are taken: one
-/// that forgets to close its clients locks out nobody else.
+/// Divisor of the connection limit that gives the most that one program (an IP address with a client name) may hold once half of all
+/// connections are taken: a program that leaks clients locks out nobody else.
 pub const CONNECTIONS_SHARE: u32 = 10;
-/// Share of all connections, one in this many, that is kept for clients on the node's own machine: an operator always gets in.
+/// Divisor of the connection limit that gives the number reserved for clients on the node's own machine: an operator always gets in.
 pub const CONNECTIONS_KEPT: u32 = 100;
-/// Bytes that may be under way to and from all clients together. Each new connection gets a part of them, from
+/// Flow-control budget of all client connections together, in bytes. Each new connection gets an equal share as its window, from
 /// [`CONNECTION_WINDOW_BYTES_MIN`] to [`CONNECTION_WINDOW_BYTES_MAX`].
 pub const CONNECTION_WINDOWS_BYTES: u32 = 256 * MIB;
 /// Smallest flow-control window of a connection, used when many are open: it still holds a whole batch.
 pub const CONNECTION_WINDOW_BYTES_MIN: u32 = MIB;
 /// Largest flow-control window of a connection, used when few are open: it fills a fast link between sites.
 pub const CONNECTION_WINDOW_BYTES_MAX: u32 = 16 * MIB;
-/// Connections of the HTTP listeners, each: monitors need a handful, and each takes an open file from the log.
+/// Maximum number of connections per HTTP listener: monitors need a handful, and each takes a file descriptor that the log may need.
 pub const HTTP_CONNECTIONS_MAX: usize = 128;
-/// Share of a byte pool, one part in this many, that one connection can have once half of the pool is taken.
+/// Divisor of a byte pool's size that gives the most that one connection may hold once half of the pool is taken.
 pub const POOL_SHARE: u64 = 8;
 
 /// Longest timeout that a client's program can set, in milliseconds: a year. A longer one means never, and could overflow a clock.
@@ -173,7 +175,7 @@ pub const REQUEST_BYTES_MIN: u32 = 1_024;
 
 /// Longest turn of an actor, in microseconds; then the other actors of its thread have theirs before it goes on.
 pub const TURN_US_MAX: u64 = 200;
-/// Waiters that one message to an arbiter wakes.
+/// Maximum number of watermark waiters that one message to an arbiter (a thread of actors) wakes.
 pub const FIRES_PER_MESSAGE_MAX: usize = 256;
 /// Bytes after which a response writer yields.
 pub const WRITER_YIELD_BYTES: usize = 256 * 1_024;
@@ -188,7 +190,7 @@ pub const DRAIN_MS_DEFAULT: u64 = 10_000;
 pub const WAL_FILE_BYTES_DEFAULT: u64 = 64 * MIB as u64;
 /// Bytes of a write-ahead log file of `dev`: zero-filled at start, so small.
 pub const WAL_FILE_BYTES_DEV: u64 = 8 * MIB as u64;
-/// Write-ahead log files before appends are slowed.
+/// Number of write-ahead log files above which appends are slowed.
 pub const WAL_FILES_MAX_DEFAULT: u32 = 4;
 /// Bytes of a segment: the unit of retention and of the Raft snapshot.
 pub const SEGMENT_BYTES_DEFAULT: u64 = 128 * MIB as u64;
@@ -210,7 +212,7 @@ pub const ELECTION_MS_MIN_DEFAULT: u64 = 500;
 pub const ELECTION_MS_MAX_DEFAULT: u64 = 800;
 /// Silence after which a node is suspected, in milliseconds.
 pub const SUSPICION_MS_DEFAULT: u64 = 500;
-/// The k-th live voter waits this long (k−1) times before it stands for election, in milliseconds.
+/// Stagger of elections, in milliseconds: the k-th live voter waits k−1 times this long before it stands.
 pub const RANK_STEP_MS_DEFAULT: u64 = 150;
 /// Timeout of a leadership transfer, in milliseconds.
 pub const TRANSFER_MS_DEFAULT: u64 = 500;
@@ -219,21 +221,21 @@ pub const TERM_MAX: u64 = i32::MAX as u64;
 
 // ---- nodes and ids
 
-/// Bound that no counter of a replicated machine reaches in the life of a cluster: a checkpoint with a larger one is damaged, and one can
-/// be added to any counter that was read.
+/// Exclusive upper bound of the counters of replicated machines, never reached in the life of a cluster. A checkpoint that reaches it is
+/// damaged, so incrementing a counter that was read from one cannot overflow.
 pub const COUNTER_END: u64 = 1 << 62;
-/// Bytes of a cluster's name, and of a client's: peers accept no more, and a certificate's common name, which has 64, carries it with `CA
-/// of ` before it.
+/// Maximum bytes of a cluster's or a client's name. Peers accept no more, and the CA's common name, `CA of NAME`, must fit into the 64
+/// bytes that a certificate allows.
 pub const CERTIFIED_NAME_BYTES_MAX: usize = 40;
 /// Exclusive upper bound of node ids. The first replica ids of seeds are their node ids; all later replica ids begin here.
 pub const NODE_ID_END: u32 = 1 << 16;
-/// Seeds of a cluster: the first voters of the controller group.
+/// Maximum number of a cluster's seeds: the first voters of the controller group.
 pub const SEEDS_MAX: usize = 7;
 /// Raft group of the controller.
 pub const CONTROLLER_GROUP: u64 = 0;
 /// Maximum number of consumer group coordinators; they are the Raft groups from 1 to this number.
 pub const COORDINATORS_MAX: u64 = 16;
-/// First Raft group of a partition.
+/// Lowest Raft group id that is given to a partition.
 pub const PARTITION_GROUP_MIN: u64 = 1_024;
 /// Counter bits of a producer id; above them are 23 bits of the cluster id, so that two clusters never give out the same.
 pub const PRODUCER_COUNTER_BITS: u32 = 40;

@@ -1,9 +1,9 @@
 //! A node's metrics, in Prometheus' text format (`/metrics`).
 //!
-//! Owned by the node and handed down; each field is written by the one place that its doc names. Counters and gauges
-//! without labels are single atomics: hot paths touch no lock, but for a read lock in what is counted by topic. Labels have few
-//! values, so a scrape stays small whatever users do: never a client, and of topics and groups
-//! [`limits::NAMED_IN_METRICS_MAX`] at most ([`Metrics::topic`]).
+//! The node owns the metrics and passes clones to its parts; each field's doc names its only writer. Counters and gauges without labels
+//! are single atomics, so hot paths take no lock, except a read lock for per-topic counters. Labels have few values, so that a scrape
+//! stays small whatever users do: no label names a client, and at most [`limits::NAMED_IN_METRICS_MAX`] topics, or pairs of group and
+//! topic, are named ([`Metrics::topic`]).
 
 use crate::{limits, types::NodeId};
 use prometheus_client::{
@@ -50,7 +50,7 @@ pub fn as_text(open_metrics: &str) -> String {
     open_metrics.lines().filter_map(line).collect()
 }
 
-/// All metrics of a node. Clones share.
+/// All metrics of a node. Clones share the same values.
 #[derive(Clone, Debug)]
 pub struct Metrics(Arc<Inner>);
 
@@ -130,18 +130,18 @@ pub struct Families {
 /// Why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Reason {
-    /// A refusal's code ([`Code::name`](crate::api::Code::name)); of a connection `too_many`, `handshake` or `hello`.
+    /// A refusal's code ([`Code::name`](crate::api::Code::name)); for a refused connection `too_many`, `handshake` or `hello`.
     pub reason: &'static str,
 }
 
-/// A listener, by the address that it is bound to.
+/// Metric label that names a listener by its bind address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OfListener {
     /// The bind address, as in the config.
     pub listener: String,
 }
 
-/// A topic, or [`OTHERS`].
+/// Metric label that names a topic, or is [`OTHERS`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OfTopic {
     /// The topic's name.
@@ -196,7 +196,7 @@ impl Metrics {
         OfTopic { topic: if is_named { name } else { OTHERS }.to_owned() }
     }
 
-    /// Forgets topics that are gone, which makes room for others.
+    /// Drops the series of deleted topics, which frees their labels for other topics.
     pub fn keep_topics(&self, exists: impl Fn(&str) -> bool) {
         let mut topics = self.0.topics.write().unwrap_or_else(PoisonError::into_inner);
         let gone: Vec<_> = topics.iter().filter(|topic| !exists(topic)).cloned().collect();
@@ -359,7 +359,7 @@ mod tests {
         let registered = names.len();
         names.sort_unstable();
         names.dedup();
-        // Families without a value yet are not shown: many have labels.
+        // Families with labels are not shown until they have a value, so they are not counted here.
         assert_eq!((names.len(), registered), (20, 20), "{names:#?}");
     }
 }

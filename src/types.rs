@@ -12,10 +12,10 @@ pub use queue::{
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 
-/// Deepest nesting of maps and lists that is accepted from others; the project's own messages have a few levels.
+/// Deepest nesting of maps and lists that is accepted in untrusted input; the project's own messages have a few levels.
 const NESTED_MAX: usize = 32;
 
-/// Decodes MessagePack from others with bounded recursion. Each level takes stack, even inside a field that is unknown here: the 1,024
+/// Decodes untrusted MessagePack with bounded recursion. Each level takes stack, even inside a field that is unknown here: the 1,024
 /// levels that rmp-serde allows take up to 128 KiB, and in a build without optimization more than the 2 MiB of a thread.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
@@ -196,7 +196,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// Value of a partition's `delivered` offset while it is unknown how far its previous member was given records.
+/// Sentinel for an assigned partition's `delivered` offset: it is unknown which records the previous group member received.
 pub const DELIVERED_UNKNOWN: u64 = u64::MAX;
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! Negative controls: each plants one bug in the product and runs the general checker on the histories. A bug that the checker misses
 //! counts as not found, even if something panicked; only a spent budget of polls counts by itself.
 //!
-//! A control is a script in `chaos/controls`, named like its bug: the storm that goes for the weakness, or the faults one by one. Seeds
-//! are tried until a history shows the bug, by the rule that the script names if it names one; that seed must be clean without it. A control runs in a process of its own, since a bug is
-//! planted in all of it. It says which run it begins, so that one without an end is killed, and fails the control.
+//! A control is a script in `chaos/controls`, named like its bug: a storm that targets the weakness, or an explicit list of faults. Seeds
+//! are tried until a history shows the bug, by the rule that the script names if it names one; that seed must be clean without the bug.
+//! Each control runs in its own process, since a planted bug affects the whole process. The process prints a status line before each
+//! run, so that a run that never ends can be killed, which fails the control.
 
 use crate::sim::{self, LIVELOCK, Options, Script};
 use anyhow::Context as _;
@@ -31,7 +32,7 @@ const SEARCH: &str = "100";
 /// Most seeds that a control tries.
 const TRIES: u64 = 40;
 
-/// Virtual seconds of storm of a control at most: two runs of it, without the bug and with it, take a few seconds.
+/// Maximum length of a control's storm in virtual seconds, so that its two runs, with and without the bug, take a few seconds.
 const SECONDS_MAX: u64 = 30;
 
 /// Wall-time limit of one run, since no poll budget catches an endless loop within one poll. The longest runs take a few seconds.
@@ -84,11 +85,11 @@ pub struct One {
 /// The status that a control's process prints before each run and at the end.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Found {
-    /// The run that begins; absent in the final status.
+    /// The run that is about to start; absent in the final status.
     run: Option<Run>,
     /// The seed whose history showed the bug, if any.
     seed: Option<u64>,
-    /// Seeds that were run.
+    /// Number of seeds that were run.
     runs: u64,
     /// The anomalies in the history, a line per kind.
     evidence: Vec<String>,
@@ -123,16 +124,16 @@ impl Found {
     fn without_end(self, Run { seed, planted }: Run) -> Self {
         let why = format!("{LIVELOCK}: no end within the wall limit of {} s, killed", RUN_MAX.as_secs());
         let found = Self { run: None, seconds: self.seconds + RUN_MAX.as_secs_f64(), ..self };
-        // Also with the bug it proves nothing: the run without it is never made.
+        // A killed run proves nothing even with the bug planted: the clean run of the same seed never happens.
         let run = if planted { "with" } else { "without" };
         Self { wrong: [found.wrong, vec![format!("{run} the bug, seed {seed}: {why}")]].concat(), ..found }
     }
 }
 
-/// Plants a bug in this process, for good.
+/// Plants a bug for the rest of this process's life.
 ///
 /// # Errors
-/// When there is none of this name.
+/// When no bug has this name.
 pub fn plant(name: &str) -> anyhow::Result<()> {
     switch(find(name)?, true);
     Ok(())
@@ -154,8 +155,8 @@ fn find(name: &str) -> anyhow::Result<Bug> {
     bug.with_context(|| format!("there is no bug {name}: there are {}", names()))
 }
 
-/// Runs one control in this process: seeds until a history shows the bug or `runs` are over, then that seed without the bug. Prints what
-/// was found.
+/// Runs one control in this process: tries up to `runs` seeds until a history shows the bug, then reruns that seed without the bug.
+/// Prints the result and returns whether the control passed.
 ///
 /// # Errors
 /// When there is no such control, or this build cannot replay.

@@ -17,9 +17,9 @@ const KEYS: u64 = 11;
 const HOPELESS: u64 = 5;
 /// Every n-th job is scheduled.
 const SCHEDULED: u64 = 3;
-/// Attempts outlast an election with a chance of one in this number.
+/// An attempt takes longer than an election with a chance of 1 in this number.
 const LONG: u64 = 60;
-/// Jobs that a worker has at a time.
+/// Maximum number of jobs that a worker holds at a time.
 const CREDIT: usize = 3;
 /// Process that sends jobs.
 pub(crate) const PRODUCER: u32 = 71;
@@ -30,11 +30,11 @@ const AUDITOR: u32 = 98;
 /// Lease time, after which a silent worker loses its jobs.
 const LEASE: Duration = Duration::from_secs(5);
 
-/// Run in which the queue takes part.
+/// The interface that the queue workload needs from a simulated or real run.
 pub(crate) trait Run: 'static {
     /// Adds an event to the history.
     fn note(&self, process: u32, what: What);
-    /// Tells what the run waits for, in case it does so for too long.
+    /// Records the condition that the run is waiting for, to be reported if the wait times out.
     fn waits(&self, what: String);
     /// Wall clock and randomness.
     fn env(&self) -> &Env;
@@ -46,7 +46,7 @@ pub(crate) trait Run: 'static {
     fn is_drained(&self) -> bool;
 }
 
-/// Mode of a run's queue in scripts and scenarios: by its name.
+/// Serde helpers that write a queue mode by its name, for scripts and scenarios.
 pub(crate) mod by_name {
     use highwater::types::QueueMode;
     use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer, de::Error as _};
@@ -77,7 +77,7 @@ fn workers() -> GroupName {
     "workers".parse().expect("a good name")
 }
 
-/// Makes the topic with its queue.
+/// Creates the queue's topic and its schedule, retrying until both exist.
 pub(crate) async fn create(run: &impl Run, client: &Client, mode: QueueMode) {
     let queue =
         NewQueue::new(workers(), [topic()]).mode(mode).lease(LEASE).backoff(Duration::from_millis(50)).attempts(3);
@@ -124,7 +124,7 @@ fn number(text: Option<&[u8]>) -> u64 {
     text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0)
 }
 
-/// Notes the end of a job, also when its worker vanishes.
+/// A guard that records the end of a job when dropped, so also when its worker vanishes.
 struct Open<R: Run> {
     run: Rc<R>,
     process: u32,
@@ -195,7 +195,7 @@ pub(crate) async fn work(run: Rc<impl Run>, process: u32) {
 pub(crate) async fn finish(run: &impl Run) {
     let client = run.connect(AUDITOR).await;
     let scheduled = drained(run, &client, &Admin::schedule_group(), schedule()).await;
-    // A schedule counts what it released as dead.
+    // A schedule counts the jobs that it released as dead.
     run.note(AUDITOR, What::ScheduleLeft { released: scheduled.iter().map(|it| it.state.dead).sum() });
     for QueueState { partition, state, .. } in drained(run, &client, &workers(), topic()).await {
         let settled = [state.accepted, state.dead, state.expired, state.purged];

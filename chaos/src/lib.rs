@@ -10,7 +10,7 @@
 #![deny(unsafe_code)]
 
 pub mod checker;
-// Its tests need no planted bug: they run in the build that has none.
+// The tests of `controls` need no planted bug, so they also run without the `sabotage` feature.
 #[cfg(any(test, feature = "sabotage"))]
 pub mod controls;
 pub mod history;

@@ -41,21 +41,21 @@ pub fn listen(sink: Option<Sink>) {
     SINK.replace(sink);
 }
 
-/// Sends logs to stderr as `RUST_LOG` says, and facts to whoever [listens](listen). Once per process; later calls do nothing.
+/// Sends logs to stderr as `RUST_LOG` says, and facts to the [sink](listen). Only the first call in a process has an effect.
 pub fn install() {
     let filter = EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| EnvFilter::new("error,openraft=off,highwater=off,highwater_raft=off"));
     let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_timer(Clock).with_filter(filter);
     let facts = Facts.with_filter(filter_fn(is_fact));
-    // A test may have come before.
+    // An earlier test may have installed the subscriber already.
     let _ = tracing_subscriber::registry().with(logs).with(facts).try_init();
 }
 
 /// Sends logs to stderr as a node does, and the facts of this process's one node into a new file, one line of JSON each:
 /// `{"at":81234567,"fact":"leads","group":7,"replica":2,"term":3}`, at microseconds of [`machine_us`].
 ///
-/// Each line is in the kernel's hands before the node goes on: SIGKILL takes at most the end of the last one, and nothing that
-/// others saw a node do is missing from its facts.
+/// Each line is handed to the kernel before the node continues: SIGKILL truncates at most the last line, and every action that
+/// others observed is in the node's facts.
 ///
 /// # Errors
 /// When the file cannot be made, or there is a subscriber already.
@@ -71,7 +71,7 @@ pub fn record(path: &Path) -> anyhow::Result<()> {
     Ok(tracing_subscriber::registry().with(logs).with(facts).try_init()?)
 }
 
-/// Microseconds of the clock that all processes of this machine share, whatever their wall clocks say.
+/// Returns the monotonic clock in microseconds. All processes of this machine share it, whatever their wall clocks say.
 pub fn machine_us() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     // Both are never negative.
@@ -82,7 +82,7 @@ fn is_fact(meta: &Metadata<'_>) -> bool {
     meta.target() == TARGET
 }
 
-/// Times of log lines: virtual in a simulation.
+/// Timestamp source for log lines: virtual time in a simulation.
 struct Clock;
 
 impl FormatTime for Clock {
@@ -141,10 +141,10 @@ impl<S: Subscriber> Layer<S> for Recorder {
         let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (file, line) = &mut *shared;
         line.clear();
-        // Under the lock: lines stand in the order of their times.
+        // The clock is read under the lock, so that lines are in time order.
         let _ = writeln!(line, "{{\"at\":{}{}}}", machine_us(), fields.0);
         if let Err(error) = file.write_all(line.as_bytes()) {
-            // A history that lacks facts accuses the innocent.
+            // With facts missing, the checker would report false anomalies.
             eprintln!("a fact could not be written: {error}");
             std::process::abort();
         }

@@ -1,5 +1,5 @@
-//! Long searches: seeds in blocks of eight, each block in a process of its own, so that nothing adds up in memory and a block that
-//! dies is told like any other that is wrong.
+//! Long searches: seeds run in blocks of eight, each block in its own process, so that memory use does not accumulate and a block that
+//! crashes is reported like any other failed block.
 
 use crate::sim;
 pub use crate::sim::Tally;
@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use std::process::{Child, Command, Stdio};
 use tokio::time::Instant;
 
-/// Seeds of one process.
+/// Number of seeds per process.
 pub const BLOCK: u64 = 8;
 
 /// Arguments of the `soak` command.
@@ -71,7 +71,7 @@ impl Seeds {
         for (name, number) in ["--seed", "--runs", "--jobs", "--seconds", "--full-every"].into_iter().zip(&numbers) {
             command.args([name, number]);
         }
-        // Panics are told in the lines on stdout.
+        // Panics are reported on stdout, so stderr is not needed.
         let child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().context("could not start a block")?;
         Ok(Block { seed, runs, child })
     }
@@ -105,7 +105,7 @@ impl Block {
     }
 }
 
-/// Runs seeds until there were enough. Gives whether all were clean.
+/// Runs seeds until the requested count or time is reached. Returns whether all were clean.
 ///
 /// # Errors
 /// When a process cannot be started.

@@ -11,11 +11,11 @@ use highwater::{
 use highwater_raft::observe::digest;
 use std::ops::Range;
 
-/// Bytes of a record: enough for frames of several records to cross sectors.
+/// Size of a record in bytes: large enough for frames of several records to cross sector boundaries.
 const BYTES: usize = 96;
 /// The padding byte after the value.
 const FILL: u8 = b'.';
-/// Bytes of one answer of a replica.
+/// Maximum size of a replica's fetch response, in bytes.
 const ANSWER_BYTES: u32 = 1 << 20;
 
 pub(crate) fn encode(value: Value) -> Vec<u8> {
@@ -53,10 +53,10 @@ pub(crate) fn told<T>(operation: Operation, answer: &Result<T, AdminError>) -> W
 /// A summary of a replica's content: first offset, next offset, and a hash over the bytes in between.
 pub(crate) type Served = (u64, u64, u64);
 
-/// Reads a range of one replica, as its node would serve it to a consumer nearby. `damaged` is told of a batch that does not verify.
+/// Reads a range from one replica, as a follower fetch would. `damaged` is called for a batch that fails verification.
 ///
 /// # Errors
-/// Why it cannot be read now.
+/// When the range cannot be read now; the text gives the reason.
 pub(crate) async fn read_replica(
     connection: &dyn Connection,
     node: NodeId,
@@ -91,7 +91,7 @@ pub(crate) async fn read_replica(
             })?;
             let base = batch.header().base_offset.try_into().unwrap_or(0u64);
             if base >= range.end {
-                // Of a send whose outcome nobody knew; others may not have it yet.
+                // This batch is from a send with an unknown outcome; other replicas may not have it yet.
                 break;
             }
             begins.get_or_insert(base);

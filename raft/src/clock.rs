@@ -1,7 +1,7 @@
 //! Monotonic time: all code here reads the clock through [`now`].
 //!
-//! Two readings of a real clock never agree. In virtual time they do, which hides bugs in code that decides by one reading and sleeps by
-//! another. So a simulation can make each reading advance its clock a little.
+//! Two readings of a real clock always differ. In virtual time they are equal, which hides bugs in code that decides by one reading and
+//! sleeps by another. So a simulation can make each reading advance its clock a little.
 
 use tokio::time::Instant;
 
@@ -41,10 +41,10 @@ mod passing {
 
     pub(super) fn step() {
         let Some((mut seed, most)) = STEP.get() else { return };
-        // Most looks are close together, and a few far apart.
+        // Most steps are short, and a few are long.
         let nanos = (crate::env::splitmix(&mut seed) % most) >> (crate::env::splitmix(&mut seed) % SHARES);
         STEP.set(Some((seed, most)));
-        // The clock moves when the future is polled first; what it waits for then is only that others have their turn.
+        // `advance` moves the clock at its first poll and then only yields to other tasks, so one poll is enough.
         let _ = pin!(tokio::time::advance(Duration::from_nanos(nanos))).poll(&mut Context::from_waker(Waker::noop()));
     }
 }

@@ -1,7 +1,7 @@
 //! The file system interface, where tests inject faults: everything that touches a file goes through [`Disk`].
 //!
 //! The real disk completes each call at once, blocking the calling thread (the WAL thread, a reader);
-//! the simulated one (`testing::disk`) waits in virtual time, loses unsynced bytes, tears, flips, fills up, stalls and fails.
+//! the simulated one (`testing::disk`) waits in virtual time, loses unsynced bytes, tears writes, flips bits, fills up, stalls and fails.
 //! Paths are relative to the data directory and use `/`.
 
 mod real;
@@ -20,7 +20,7 @@ use std::{io, sync::Arc};
 pub trait Disk: Send + Sync + 'static {
     /// Opens a file for reading and writing. With `create`, a missing file is created; its name is durable only after `sync_directory`.
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>>;
-    /// Names (no folders in front) of files and folders in `path`, sorted; empty when the folder does not exist.
+    /// Lists the files and folders in `path` by their bare names, sorted; empty when the folder does not exist.
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>>;
     /// Makes a folder and those above it.
     fn create_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
@@ -30,7 +30,7 @@ pub trait Disk: Send + Sync + 'static {
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Removes a file, or a folder with all its content.
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
-    /// Bytes that may still be written.
+    /// Returns the free space of the file system in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
 }
 

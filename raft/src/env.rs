@@ -147,7 +147,7 @@ impl Env {
         }
     }
 
-    /// Runs a long computation on a thread that no task needs; in simulation at once. Its panic is the caller's.
+    /// Runs a long computation on the blocking thread pool; in simulation inline. A panic in it is resumed in the caller.
     #[allow(clippy::disallowed_methods, reason = "the one place that uses the pool of the runtime")]
     pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         if self.is_simulated() {
@@ -161,8 +161,8 @@ impl Env {
         }
     }
 
-    /// Runs `start` on a thread of its own with a current-thread runtime; in simulation as a task. It waits for messages and
-    /// timers only: without sockets a wake-up costs half.
+    /// Runs `start` on a thread of its own with a current-thread runtime; in simulation as a task. The runtime has timers but no
+    /// I/O driver, so it cannot use sockets; that halves the cost of a wake-up.
     pub fn spawn_thread(
         &self,
         name: &str,
@@ -188,7 +188,7 @@ impl Env {
     ) -> std::io::Result<()> {
         match &*self.0 {
             Kind::Real(_) => {
-                // A local runtime stays on the thread that made it: whether it can be made is heard from there.
+                // A local runtime cannot leave the thread that builds it, so that thread reports whether building succeeded.
                 let (made, make) = std::sync::mpsc::channel();
                 std::thread::Builder::new().name(name.into()).spawn(move || match local_runtime(enable) {
                     Ok(runtime) => {
@@ -266,7 +266,7 @@ struct Tasks {
 }
 
 impl TaskSet {
-    /// An empty set that a simulation knows by this label.
+    /// Creates an empty set with a label by which a simulation identifies it.
     pub fn labelled(label: u64) -> TaskSet {
         TaskSet(Arc::new(Shared { label, ..Shared::default() }))
     }
@@ -345,7 +345,7 @@ impl TaskSet {
         }
     }
 
-    /// Drops all tasks of the set, and whatever they would still spawn.
+    /// Aborts all tasks of the set, and any task that is spawned into it later.
     pub fn crash(&self) {
         let (handles, waiting) = {
             let mut tasks = self.tasks();

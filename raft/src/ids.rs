@@ -19,7 +19,7 @@ macro_rules! id {
 }
 
 id!(
-    /// A node of the cluster, as its config names it. Seeds and all others are numbered from 1, below 2^16.
+    /// A node's id, set in its config. All nodes, seed nodes included, are numbered from 1 and below 2^16.
     NodeId(u32), "{}"
 );
 id!(

@@ -1,7 +1,7 @@
 //! A replicated, durable, ordered log.
 //!
 //! This crate knows groups, replicas, entries and disks. It knows no topic, client or protocol: what an entry means
-//! is the business of whoever owns the group's machine.
+//! is up to the code that owns the group's state machine.
 //!
 //! ```text
 //!  propose ─▶ proposer ─▶ openraft ─▶ log::Group ─▶ WAL thread ─▶ fdatasync ─▶ flushed
@@ -14,7 +14,7 @@
 //!
 //! Three counts that are never mixed:
 //! * **index**: Raft's position of an entry in its group (every entry has one);
-//! * **offset**: what clients see; made by the machine in apply, unknown here but for the sparse index of segments;
+//! * **offset**: a record's position for clients; assigned by the state machine in apply, and used here only to look up applied entries;
 //! * **sync_seq**: the count of flushes of one data directory.
 //!
 //! **Invariant:** an entry is reported flushed only after `fdatasync` of the frame that holds it and of all before it.

@@ -1,7 +1,7 @@
 //! The contract of a replicated machine, and the envelope in which its commands travel.
 //!
 //! A machine is a pure function of its log: no clock, no randomness, no I/O. Leaders execute its effects, followers
-//! drop them, and [`Machine::on_promoted`] derives again what an earlier leader may have left undone.
+//! drop them, and [`Machine::on_promoted`] recomputes the effects that an earlier leader may not have executed.
 //!
 //! ```text
 //! payload of an entry:  head_len u32 | head (see Head) | command 0 | command 1 | …

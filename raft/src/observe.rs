@@ -51,7 +51,7 @@ pub(crate) fn voters(group: GroupId, index: u64, sets: impl Iterator<Item = impl
     tracing::trace!(target: TARGET, fact = "voters", group = group.0, index, sets);
 }
 
-/// Reports a replica's start: its log ends before `end`, its state holds the entries below `state`.
+/// Reports a replica's start: its log ends before index `end`, and its state machine has applied the entries below `state`.
 #[inline]
 pub(crate) fn opened(group: GroupId, replica: ReplicaId, end: u64, state: u64) {
     tracing::trace!(target: TARGET, fact = "opened", group = group.0, replica = replica.0, end, state);

@@ -1,4 +1,4 @@
-//! Names that programs of earlier releases use. Each module here is re-exported by the module of the same name.
+//! Old type names, kept so that programs written for earlier releases compile. Each module here is re-exported by its namesake.
 
 pub(crate) mod group {
     pub use crate::group::RaftHost as Host;

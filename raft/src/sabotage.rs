@@ -32,10 +32,10 @@ bugs! {
     LeaderRestore = "leader-restore",
     /// A batch's offset is what the leader guessed when it proposed it.
     OffsetsAtPropose = "offsets-at-propose",
-    /// Apply accepts proposals whatever their number within the term. The proposal queue would hide this by pausing after a refusal, so it
-    /// stays open too, as it could if it relied on the proposal sequence alone.
+    /// Apply accepts proposals whatever their number within the term. The proposal queue also keeps proposing after a refusal, since its
+    /// usual pause would hide the bug.
     Unfenced = "unfenced-proposal",
-    /// A new term begins without its producers' sequences.
+    /// A partition forgets its producers' sequence numbers at each new term.
     ProducersDropped = "producers-dropped",
     /// A waiter is parked without checking whether its watermark is already reached.
     ParkBlind = "park-without-compare",
@@ -47,7 +47,7 @@ bugs! {
     CrcIgnored = "crc-ignored",
     /// A node with an empty disk keeps the replica ids that it had.
     WipedKeepsId = "wiped-keeps-id",
-    /// A restart checkpoint is written before the entries that it holds are.
+    /// A restart checkpoint is written before the entries that it covers are durable.
     CheckpointAhead = "checkpoint-ahead",
     /// A write-ahead log file is recycled before its live data is stored elsewhere.
     RecycledEarly = "recycled-early",
@@ -57,7 +57,7 @@ bugs! {
     CreditOvershot = "credit-overshot",
     /// Retention goes by the node's wall clock, whatever the other nodes' clocks say.
     ClockBelieved = "clock-believed",
-    /// Peers let in a node whose disk went back to an older copy.
+    /// Peers accept a node whose disk was replaced by an older copy.
     OldDiskVotes = "old-disk-votes",
     /// A lack of file descriptors counts as a failed disk.
     NoFilesFatal = "no-files-fatal",
@@ -67,7 +67,7 @@ bugs! {
     FetchCutShort = "fetch-cut-short",
     /// A consumer discards deliveries that begin before its fetch position.
     OverlapDropped = "overlap-dropped",
-    /// A leader that is cut off from its peers goes on as if it were one, and clients stay with it.
+    /// A leader that is cut off from its peers keeps acting as leader, and clients stay with it.
     CutLeaderKept = "cut-leader-kept",
     /// A client that was refused once avoids a new leader for seconds.
     FencedTooLong = "fenced-too-long",
@@ -81,11 +81,11 @@ bugs! {
     LateLeaderGivesUp = "late-leader-gives-up",
     /// Replication stays in back-off after a suspicion that began and ended unnoticed.
     SuspicionUnseen = "suspicion-unseen",
-    /// Leases of a queue that keeps an order are known to their leader alone.
+    /// Leases of an ordered queue are not written to the log, so they are lost with the leader.
     LeasesNotLogged = "leases-not-logged",
-    /// A settle is answered when it is proposed.
+    /// A worker's request to settle a job is answered when it is proposed, before it is committed.
     SettleNotAwaited = "settle-not-awaited",
-    /// A release with a delay of its own does not count as an attempt.
+    /// A job that its worker releases with an explicit delay is not charged an attempt.
     AttemptNotCounted = "attempt-not-counted",
     /// A record counts as dead-lettered though its copy failed.
     BuriedWithoutCopy = "buried-without-copy",

@@ -44,7 +44,7 @@ pub struct Metadata {
     /// Time that the node may hold back its answer until the metadata or a leader changes, in milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
-    /// `news` of the last answer that this node gave; when it has changed since, the node answers at once.
+    /// Value of `news` in this node's last answer to the client; if it has changed since, the node answers at once.
     #[serde(rename = "a", default)]
     pub after: u64,
 }
@@ -112,12 +112,12 @@ pub struct ClusterStatusAnswer {
     /// Number of partitions whose replicas are damaged on a majority.
     #[serde(rename = "o", default)]
     pub offline: u32,
-    /// Replicas that are not sound members of their Raft group, or not yet.
+    /// Replicas that are not healthy voters of their Raft group: damaged, failed, under repair or still catching up.
     #[serde(rename = "r", default)]
     pub replicas: Vec<ReplicaStatus>,
 }
 
-/// State of a replica that is not a sound member of its group.
+/// State of a replica that is not a healthy voter of its Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplicaStatus {
     /// Raft group of the replica.
@@ -140,7 +140,7 @@ pub struct ReplicaStatus {
     pub state: ReplicaState,
 }
 
-/// State of a replica that is not a sound member of its group.
+/// State of a replica that is not a healthy voter of its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum ReplicaState {
     /// The replica copies the log of its peers, to replace a faulty one.
@@ -152,7 +152,7 @@ pub enum ReplicaState {
     /// The replica's data are lost or damaged: it never votes or serves again.
     #[serde(rename = "d")]
     Faulty,
-    /// The replica failed more than once, and stays out for some minutes at most.
+    /// The replica has failed repeatedly, and waits up to some minutes before it is restarted.
     #[serde(rename = "f")]
     Failed,
     /// A damaged segment of the replica is being fetched from a peer.

@@ -30,7 +30,7 @@ pub struct Produced {
     /// Epoch of the partition's leader.
     #[serde(rename = "e", default)]
     pub leader_epoch: u64,
-    /// Acknowledgement level that the answer stands for.
+    /// Acknowledgement level that the records have reached.
     #[serde(rename = "a", default)]
     pub level: AckLevel,
     /// Number of disks that the records are on: with level `quorum` a majority of the voters.
@@ -174,8 +174,8 @@ pub struct ProducerReady {
     pub epoch: i16,
 }
 
-/// Starts a push subscription on this link, to partitions that the answering node leads. [`Delivery`] messages answer it, as far as credit
-/// goes; a partition that is refused gets one with `refused`.
+/// Starts a push subscription on this link, to partitions that the answering node leads. The node sends [`Delivery`] messages within the
+/// granted credit; a refused partition gets a delivery with `refused` set.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Subscribe {
     /// Partitions with the offsets to begin at.

@@ -47,7 +47,7 @@ pub struct Join {
     /// Topics to subscribe to.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicName>,
-    /// Session time: silence after which the member's partitions go to others, in milliseconds; 0: what the node's config says (`[groups]
+    /// Session timeout, in milliseconds: after this long a silence the member's partitions go to others. 0: the node's default (`[groups]
     /// session_grace_ms`).
     #[serde(rename = "w", default)]
     pub session_ms: u32,
@@ -65,7 +65,7 @@ pub struct Joined {
     /// Id of the member from now on.
     #[serde(rename = "m")]
     pub member: MemberId,
-    /// Session time, in milliseconds: what the member asked for, or what the node's config says.
+    /// Session timeout in effect, in milliseconds: the requested value, or the node's default.
     #[serde(rename = "w", default)]
     pub session_ms: u32,
     /// Whether this join created the group.
@@ -112,8 +112,8 @@ pub struct OwnedPartition {
     pub delivered: u64,
 }
 
-/// Answer to [`Heartbeat`]: the member's assignment. The member lets go of partitions that are not in the list *before* its next heartbeat
-/// leaves them out; only then others get them. A partition that is kept never pauses.
+/// Answer to [`Heartbeat`]: the member's assignment. The member stops consuming partitions that are not in the list *before* it omits them
+/// from a heartbeat; only then are they assigned to others. Partitions that it keeps are consumed without a pause.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HeartbeatAnswer {
     /// Generation of this assignment.
@@ -147,8 +147,8 @@ pub struct AssignedPartition {
     /// Number of times that the records from `committed` to `delivered` were given to members before.
     #[serde(rename = "x", default)]
     pub attempts: u32,
-    /// Generation in which the member got the partition. While it stays the same nobody else had the partition, and the member goes on
-    /// where it is. When it changes the member begins anew at `committed`.
+    /// Generation in which the member was given the partition. If it is unchanged, no other member has had the partition, and the member
+    /// keeps its position. If it has changed, the member restarts at `committed`.
     #[serde(rename = "e", default)]
     pub granted: Generation,
 }
@@ -170,7 +170,7 @@ pub struct Commit {
     /// Name of the group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Id of the member; absent for a commit from outside, which is accepted only while the group has no members.
+    /// Id of the member; absent for a commit by a non-member, which is accepted only while the group has no members.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
     /// Newest generation that the member knows.

@@ -1,5 +1,5 @@
 //! Requests and answers of a broker, whatever protocol carries them, and their encoding in native frames. Fields have one-letter names on
-//! the wire; a list is never trusted for its length.
+//! the wire; the announced length of a list is never trusted for allocation.
 
 mod cluster;
 mod data;
@@ -66,7 +66,7 @@ macro_rules! messages {
 fn why(error: &rmp_serde::decode::Error, len: usize) -> String {
     use rmp_serde::decode::Error;
     match error {
-        // The decoder words these errors for readers; a slice can only end too early.
+        // The decoder's messages for these are about I/O; with a slice the only cause is that it ends too early.
         Error::InvalidMarkerRead(_) | Error::InvalidDataRead(_) => {
             format!("it ends after {len} bytes, with more announced")
         }
@@ -107,7 +107,7 @@ messages! {
     Delivery = 15,
     /// Adds credit to a subscription.
     Grant = 16,
-    /// Ends a subscription; `Done` answers it behind the last delivery.
+    /// Ends a subscription; answered with `Done` after the last delivery.
     Unsubscribe = 17,
     /// Answer to a request that returns nothing.
     Done = 18,
@@ -163,7 +163,7 @@ messages! {
     Acquire = 43,
     /// Answer to `Acquire`.
     Acquired = 44,
-    /// Settles records of a work queue: says what became of them.
+    /// Reports a worker's verdicts on records of a work queue.
     Settle = 45,
     /// Answer to `Settle` and `Renew`.
     Settled = 46,

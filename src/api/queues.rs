@@ -1,4 +1,4 @@
-//! Work queues: records that workers are given one by one.
+//! Messages of work queues, which lease individual records to workers.
 
 use super::Refused;
 use crate::{
@@ -228,7 +228,7 @@ pub struct DescribeQueue {
     pub with_settled: bool,
 }
 
-/// Removes records from a queue by hand: nobody will work on them.
+/// Removes records from a queue at an operator's request, so that they are not delivered any more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeQueue {
     /// The group that owns the queue.
@@ -243,7 +243,7 @@ pub struct PurgeQueue {
     /// Offset ranges of the records to remove, each `first .. end`.
     #[serde(rename = "r", default)]
     pub records: Vec<(u64, u64)>,
-    /// Whether to spare records that the queue has given up already.
+    /// Whether to skip records that the queue has already given up on, which are on their way to the dead-letter topic.
     #[serde(rename = "c", default)]
     pub cancel: bool,
 }
@@ -303,7 +303,7 @@ pub struct QueuePartition {
     /// Number of records that an operator has purged so far.
     #[serde(rename = "p", default)]
     pub purged: u64,
-    /// Keys whose first record has failed and holds up others, where there are any.
+    /// Keys whose oldest record has failed and blocks their later records; absent if there are none.
     #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Blocked>,
     /// Reason why dead records are not in the dead-letter topic yet.
@@ -317,7 +317,7 @@ pub struct QueuePartition {
     pub settled: Vec<(u64, u64)>,
 }
 
-/// Keys of a partition that wait for a record that failed, as far as its leader has read ahead.
+/// Summary of a partition's keys that are blocked by a failed record, among the records that its leader has read ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Blocked {
     /// Number of keys.

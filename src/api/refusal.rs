@@ -77,7 +77,7 @@ impl From<Code> for u16 {
 }
 
 impl From<u16> for Code {
-    /// Finds the code with this number; one of a later release is [`Code::Internal`], and the refusal's message says what it means.
+    /// Finds the code with this number. A number from a later release gives [`Code::Internal`]; the refusal's message explains it.
     fn from(n: u16) -> Self {
         Self::ALL.iter().copied().find(|code| *code as u16 == n).unwrap_or(Self::Internal)
     }
@@ -207,7 +207,7 @@ impl Refused {
         Self::new(Code::BadName, said)
     }
 
-    /// Refuses a partition that is offline: of its `copies` replicas those on the `damaged` nodes are damaged or lost.
+    /// Builds the refusal for an offline partition that has `copies` replicas, of which those on the `damaged` nodes are damaged or lost.
     pub fn offline(damaged: &[NodeId], copies: usize) -> Self {
         let nodes = damaged.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ");
         let said = format!(

@@ -84,7 +84,7 @@ impl Codec {
     }
 }
 
-/// Error for the codecs that [`RecordsError::Compressed`] cannot name.
+/// Builds the error for damaged gzip or snappy data: [`RecordsError::Compressed`] can name only the native codecs.
 const fn corrupt(what: &'static str) -> RecordsError {
     RecordsError::Malformed { index: 0, position: 0, what }
 }
@@ -130,7 +130,7 @@ pub(super) fn decompress(codec: Compression, records: &Bytes) -> Result<Bytes, R
             RecordsError::Compressed { codec, why: source.to_string() }
         }),
         Compression::Zstd => match zstd_stream(records) {
-            // Into one piece, where a window takes no memory of its own: the highest levels ask for large ones.
+            // Retries in one shot, which needs no window buffer: the highest levels ask for larger windows than streaming allows.
             Err(error @ RecordsError::Compressed { .. }) => {
                 let whole = zstd::bulk::decompress(records, limits::RECORDS_BYTES_MAX as usize);
                 whole.map(Bytes::from).map_err(|_| error)

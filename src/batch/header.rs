@@ -149,7 +149,7 @@ impl Header {
         self.attributes & CONTROL != 0
     }
 
-    /// Attribute bits that no stored batch has.
+    /// Returns the attribute bits that are set although stored batches must not have them: all but codec and timestamp type.
     pub(super) const fn foreign_attributes(&self) -> u16 {
         self.attributes & !(CODEC_MASK | LOG_APPEND_TIME)
     }

@@ -52,7 +52,7 @@ impl Batch {
             compression::Codec::NONE => batch.bytes_len() - u32::try_from(HEADER_LEN).expect("some bytes"),
             _ => limits::RECORDS_BYTES_MAX,
         };
-        // Offsets count by what the header says.
+        // Offsets are assigned from the header's count, so it must not exceed what the bytes can hold.
         let (count, most) = (batch.count(), held / limits::RECORD_BYTES_MIN);
         if count > most {
             return Err(BatchError::Records { count, most });
@@ -64,8 +64,8 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Like [`parse`](Self::parse) for bytes that were checked at admission and are under another checksum since
-    /// (the log's, a frame's): the shape only, no CRC.
+    /// Checks only magic and length, unlike [`parse`](Self::parse). Meant for bytes that were validated at admission and have been
+    /// protected by another checksum since (the log's or a frame's).
     pub fn trusted(bytes: Bytes) -> Result<Self, BatchError> {
         let (header, len) = measure(&bytes)?;
         match bytes.len() - len {

@@ -57,7 +57,7 @@ fn reads_what_kafka_clients_write() {
 
 #[test]
 fn writes_the_same_bytes_as_kafka_clients() {
-    // Theirs says leader epoch 0, ours −1 as Java's: outside the checksum, and set when served.
+    // kafka-python writes leader epoch 0, the builder −1 like Java's client. The field is outside the checksum, and set when served.
     for (golden, producer) in [(golden!("plain"), None), (golden!("idempotent"), Some(PRODUCER))] {
         let built = build(&golden_records(), Compression::None, producer);
         assert_eq!(place(built.bytes(), 0, 0), place(&golden, 0, 0));

@@ -1,8 +1,8 @@
 //! Requests about consumer groups that need more than their coordinator.
 //!
-//! **Invariant:** a Kafka member that joined with a client certificate is known to its coordinator by an id that ends in a digest of the
-//! certificate's name, and only callers of that name can use such an id. The ids of native members must stay valid through an upgrade,
-//! so their coordinator keeps their owners beside them.
+//! **Invariant:** the id of a Kafka member that joined with a client certificate ends in a digest of the certificate's name, and only
+//! callers with that name can use the id. Ids of native members must stay valid through an upgrade, so they have no such suffix: their
+//! coordinator stores the owner separately.
 
 use super::Broker;
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
 };
 use std::time::Duration;
 
-/// Time for which a list of groups waits for coordinators that elect a leader, and the pause between two looks.
+/// Longest time that listing groups waits for coordinators to elect a leader, and the pause between two checks.
 const COORDINATORS_WAIT: Duration = Duration::from_secs(3);
 const COORDINATORS_AGAIN: Duration = Duration::from_millis(100);
 /// Longest wait for the controller to raise the feature level.
@@ -41,7 +41,7 @@ impl Broker {
         !has_owner(member) || self.owner_suffix().is_some_and(|suffix| member.ends_with(suffix.as_str()))
     }
 
-    /// Gives a member that names no session time the config's.
+    /// Fills in the configured session timeout if the join request specifies none.
     pub(super) fn with_session(&self, mut join: api::Join) -> api::Join {
         if join.session_ms == 0 {
             join.session_ms = u32::try_from(self.config.groups.session_grace_ms).unwrap_or(u32::MAX);
@@ -49,7 +49,7 @@ impl Broker {
         join
     }
 
-    /// Refuses a member that would read a topic as the group of a work queue there: it would see all records, and settle none.
+    /// Returns a refusal if the group is a work queue of one of the join's topics: the member would read all records and settle none.
     pub(super) fn is_queue(&self, join: &api::Join) -> Option<Refused> {
         let has_queue = |topic: &&TopicName| {
             self.topic_named(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group))
@@ -101,8 +101,8 @@ impl Broker {
         api::GroupFound { node, address: address.unwrap_or_default() }
     }
 
-    /// Lists the groups whose coordinators are led by this node. Coordinators that elect a leader are waited for: an empty list says that
-    /// there are no groups here, which is known only once it is known where all coordinators are.
+    /// Lists the groups whose coordinators are led by this node. Waits for coordinators that are electing a leader: an empty list means
+    /// that there are no groups here, which is certain only once every coordinator's leader is known.
     pub(super) async fn list_groups(&self) -> Result<api::GroupList, Refused> {
         let until = clock::now() + COORDINATORS_WAIT;
         let is_elsewhere =

@@ -81,7 +81,7 @@ impl Broker {
         self.controller.replica_health().note_rack(self.node(), rack);
     }
 
-    /// Value of a setting that a topic has set.
+    /// Returns the value of a topic's setting; `None` if the topic does not set it.
     pub fn setting(&self, topic: TopicId, name: &str) -> Option<String> {
         let metadata = self.controller.metadata();
         metadata.topic(topic)?.settings.iter().find(|(set, _)| *set == name).map(|(_, value)| value.to_owned())

@@ -36,10 +36,10 @@ use std::{
     time::Duration,
 };
 
-/// Longest time that a command of the controller takes, with its effects. It is shorter than clients wait, so that they do not give up what
-/// succeeds.
+/// Timeout for a controller command, including the wait for its effects. It is shorter than the clients' request timeout, so that they do
+/// not give up on a command that succeeds.
 const COMMAND_WAIT: Duration = Duration::from_secs(8);
-// One second more is for the way between client and node.
+// The extra second allows for the round trip between client and node.
 #[cfg(test)]
 const _: () = assert!(COMMAND_WAIT.as_secs() + 1 < crate::client::REQUEST_TIMEOUT.as_secs());
 
@@ -61,14 +61,14 @@ pub struct Broker {
     pub(super) peer_client: Arc<dyn PeerClient>,
     /// Byte pool for answers.
     pub(super) responses: BytePool,
-    /// Last token that was given out for work queues: one names a connection whose workers hold records, or a wait for records.
+    /// Node-wide counter for unique ids: of leaseholders, of waits for queue records, of sessions and of parked waiters.
     pub(super) tokens: Arc<AtomicU64>,
-    /// Number of clients that wait for news of the metadata.
+    /// Number of clients that are long-polling for a metadata change.
     pub(super) waiting: Arc<AtomicU32>,
 }
 
 impl Broker {
-    /// Makes the handle; all parts are those of this node.
+    /// Creates the handle from this node's components. Its caller is the in-process one.
     pub fn new(
         env: Env,
         config: &Config,
@@ -92,14 +92,14 @@ impl Broker {
         }
     }
 
-    /// Makes the handle for one client, once its handshake has told who it is.
+    /// Creates the handle for one client, once the handshake has identified it.
     #[must_use]
     pub fn for_caller(&self, caller: Caller) -> Self {
         let groups = self.groups.for_certificate(caller.certificate.as_deref());
         Self { caller: Arc::new(caller), groups, ..self.clone() }
     }
 
-    /// Client that this handle asks for.
+    /// Returns the client on whose behalf this handle makes its calls.
     pub fn caller(&self) -> &Caller {
         &self.caller
     }
@@ -129,7 +129,7 @@ impl Broker {
         node == self.node() || self.peer_client.others().contains(&node)
     }
 
-    /// Finds the replica of a partition that is hosted here and serves.
+    /// Finds this node's running replica of a partition, or returns the refusal that explains why there is none.
     pub(super) fn find(&self, partition: TopicPartition) -> Result<Handle, Refused> {
         match self.partitions.find(partition) {
             Some(handle) if handle.marks().role != Role::Gone => Ok(handle),
@@ -192,7 +192,7 @@ impl Broker {
 }
 
 impl Broker {
-    /// Answers a request that is neither for a partition's log nor for a session. Dropping the future gives it up.
+    /// Answers a control request: metadata, topics, groups, queue administration or cluster status. Dropping the future cancels it.
     /// The caller's rights are checked, and an administrative request leaves a line in the log.
     pub async fn ask(self, request: Message) -> Result<Message, Refused> {
         self.allow(&request)?;

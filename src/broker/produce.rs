@@ -59,8 +59,8 @@ impl Load {
 }
 
 impl Broker {
-    /// Hands batches to the partition's leader before it returns, so that calls keep their order. The future is the answer; the permit is
-    /// held until then.
+    /// Hands batches to the partition's leader before returning, so that calls keep their order. The future resolves to the answer; the
+    /// permit is held until then.
     pub fn produce(
         &self,
         produce: &api::Produce,
@@ -70,7 +70,7 @@ impl Broker {
         self.produce_at(produce, batches, permit, self.log_append_time(produce.topic))
     }
 
-    /// Time that records of a topic with `LogAppendTime` get now, in milliseconds since 1970; `None` for other topics.
+    /// Returns the timestamp for records appended now to a `LogAppendTime` topic, in milliseconds since 1970; `None` for other topics.
     pub fn log_append_time(&self, topic: TopicId) -> Option<i64> {
         let stamps = self.controller.metadata().topic(topic)?.settings.has_log_append_time();
         stamps.then(|| i64::try_from(self.env.now_ms()).unwrap_or(i64::MAX))
@@ -116,12 +116,12 @@ impl Broker {
         if let Ok(handle) = checked.and_then(|()| self.find(partition)) {
             handle.propose(machine::resume(stamped[0].bytes().clone()));
         }
-        // The ordinary produce behind it is a duplicate, and so is answered with the batch's offset, or else with the refusal.
+        // The ordinary produce that follows is a duplicate, so it is answered with the batch's offset, or else with the refusal.
         self.produce_at(produce, vec![batch], permit, log_append_time)
     }
 
-    /// Whether the partition's leader here can never commit, because most of its replicas are damaged. A leader that was just elected is
-    /// not sure of its log either, but will be.
+    /// Whether this node leads the partition but can never commit, because most replicas are damaged. A newly elected leader of a healthy
+    /// partition is not ready either, but soon will be.
     fn is_stranded(&self, partition: TopicPartition, marks: &Marks) -> bool {
         marks.role == Role::Leader && !marks.ready && self.offline(partition, marks.leader).is_some()
     }
@@ -208,7 +208,7 @@ impl Broker {
         }
         let ack = produce.ack;
         if ack == AckLevel::None {
-            // The producer does not learn the outcome: only the leader can be answered.
+            // The producer does not learn the outcome, so only a ready leader may accept the batches.
             let marks = handle.marks();
             let answer = match marks.role {
                 Role::Leader if marks.ready => {

@@ -218,7 +218,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Leases and reads records of one partition; returns with them the bytes of credit that they take.
+    /// Leases and reads records of one partition. Also returns the bytes that they count against the request's `bytes_max`.
     async fn take(
         &self,
         holder: &Leaseholder,
@@ -246,7 +246,7 @@ impl Broker {
                 Ok(packed) => packed,
                 Err(refused) => {
                     give_back(holder, queue, grant.given);
-                    // Retention was faster: they have left the queue.
+                    // Retention has removed the records meanwhile, so they have left the queue.
                     return if refused.code == Code::OffsetOutOfRange { Ok(None) } else { Err(refused) };
                 }
             };
@@ -397,7 +397,7 @@ fn give_back(holder: &Leaseholder, queue: &Queue, leases: Vec<Lease>) {
     withhold(holder, queue, leases, &Verdict::Return);
 }
 
-/// Settles leased records that their worker does not get to see.
+/// Settles records that were leased but are not sent to the worker.
 fn withhold(holder: &Leaseholder, queue: &Queue, leases: Vec<Lease>, verdict: &Verdict) {
     if !leases.is_empty() {
         let settled = leases.into_iter().map(|lease| (lease, verdict.clone())).collect();

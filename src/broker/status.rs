@@ -1,4 +1,4 @@
-//! State of the cluster, and leaderships that an operator moves.
+//! Cluster status, and leadership transfers at an operator's request.
 
 use super::Broker;
 use crate::{
@@ -58,7 +58,7 @@ impl Broker {
         }
     }
 
-    /// Lists replicas that are not sound members of their groups, by the metadata and by the reports of their nodes.
+    /// Lists the unhealthy and catching-up replicas, from the metadata and from the health reports of their nodes.
     pub(super) fn unwell(&self, metadata: &Metadata) -> Vec<api::ReplicaStatus> {
         let about = |group: &GroupId, node: NodeId, replica: u64, state| {
             let purpose = metadata.groups.get(group).map(|placement| placement.purpose);
@@ -85,7 +85,7 @@ impl Broker {
                 let state = match how {
                     ReplicaTrouble::Failed => api::ReplicaState::Failed,
                     ReplicaTrouble::Repairing => api::ReplicaState::Mending,
-                    // Once the controller has heard of it, the metadata say more.
+                    // Once the controller has recorded the damage, the replica is listed from the metadata above.
                     ReplicaTrouble::Damaged if hosted.is_some_and(|r| r.state != ReplicaState::Voter) => continue,
                     ReplicaTrouble::Damaged => api::ReplicaState::Faulty,
                 };

@@ -35,7 +35,7 @@ impl Broker {
 
     /// Waits for a change of metadata or leaders that the client has not seen, up to the request's `wait_ms`.
     pub(super) async fn news_after(&self, wanted: &api::Metadata) {
-        // A client that has heard nothing gets an answer at once; so does any client of a node that knows nothing yet.
+        // Answer at once if the client has no earlier answer, or if this node has no metadata yet.
         if wanted.wait_ms == 0 || wanted.after == 0 || *self.controller.changed().borrow() == 0 {
             return;
         }
@@ -52,7 +52,7 @@ impl Broker {
         let wait = Duration::from_millis(wanted.wait_ms.into()).min(NEWS_WAIT_MAX);
         let waiting = Waiting::one_more(&self.waiting);
         if tokio::time::timeout(wait, news).await.is_ok() {
-            // A new term is soon followed by its leader, and one moved leadership by others of the same node.
+            // Changes come in bursts: a new term is followed by its leader, and a node's leaderships move together.
             let others = waiting.0.load(Ordering::Relaxed).saturating_sub(1);
             tokio::time::sleep((NEWS_GATHER + NEWS_GATHER_EACH * others).min(NEWS_GATHER_MAX)).await;
         }
@@ -108,7 +108,7 @@ impl Broker {
         }
     }
 
-    /// Registered nodes that this one does not hear.
+    /// Returns the registered nodes that this node considers unreachable.
     pub(super) fn silent(&self) -> BTreeSet<NodeId> {
         let alive = self.alive();
         self.controller.metadata().nodes.keys().copied().filter(|node| !alive.contains(node)).collect()

@@ -130,7 +130,7 @@ fn make(command: Command) -> Result<Vec<Made>, TlsError> {
 /// which clients reach a node, in addition to this machine's own names.
 ///
 /// # Errors
-/// When the folder cannot be written, or what is there is of another cluster.
+/// When the folder cannot be written, or the CA in it belongs to another cluster.
 pub fn make_certificates(
     directory: &Path,
     cluster: &str,
@@ -250,7 +250,7 @@ mod tests {
         said(node("b", "b"), "named \"b\"", "give the cluster's name");
         said(node("a", "b c"), "\"b c\"", "give a host name");
         said(Command::Client { place: place(&out, "a"), name: "B".into() }, "\"B\"", "choose a client name");
-        // A folder that cannot be one.
+        // A folder below a regular file cannot be created.
         let below = place(&out.join("ca.pem/below"), "a");
         said(Command::Ca { place: below }, "ca.pem/below", "may be written");
         let said = make_certificates(&out, "b", 1, |_| None).unwrap_err().to_string();

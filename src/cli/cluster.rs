@@ -48,7 +48,7 @@ impl Row for NodeRow {
     }
 }
 
-/// A replica that is not, or not yet, a sound member of its group.
+/// Table row for a replica that is damaged, failed, or still catching up with its Raft group.
 #[derive(Serialize)]
 struct ReplicaRow {
     of: String,

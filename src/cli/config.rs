@@ -29,7 +29,7 @@ pub(super) enum Command {
     Template,
 }
 
-/// Free bytes below which `dev` refuses to produce.
+/// Free disk space, in bytes, below which the nodes of `dev` refuse produce requests.
 const DEV_FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// The result of checking a file.

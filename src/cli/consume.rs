@@ -74,7 +74,7 @@ const READING_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::heard()?;
-    // Only a signal ends `--follow`; any other end was to come by itself.
+    // A signal is the normal end of `--follow` without `--count`; any other run was cut short by it.
     let stopped = |code| if args.follow && args.count.is_none() { ExitCode::SUCCESS } else { ExitCode::from(code) };
     let begun = async {
         let client = context.client().await?;
@@ -178,7 +178,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     async fn begin(context: &Context, client: &Client, args: &'a Args) -> anyhow::Result<Self> {
-        // A group takes topics that are yet to be made: it would wait for this one.
+        // Fails early for an unknown topic: a group may subscribe to one, and would wait until it is created.
         let topic = client.topic(&args.topic).await.map_err(super::advise)?;
         let admin = client.admin();
         let mut left: BTreeMap<u32, u64> = match args.follow || args.count.is_some() {
@@ -245,7 +245,7 @@ impl<'a> Reader<'a> {
             let mut records = match records {
                 Ok(records) if records.is_empty() => continue,
                 Ok(records) => records,
-                // The others go on, and so does this one should it come back.
+                // The other partitions are still read, and the failed one resumes if it comes back.
                 Err(error) if args.follow && error.goes_on() => {
                     output::tell(super::advise(error));
                     continue;
@@ -292,7 +292,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Moves a member back to the lines that the reader of a pipe has left in it. Returns whether the reader ended before the output.
+    /// Seeks a group member back to the records left unread in the stdout pipe. Returns whether the pipe's reader quit early.
     async fn leave_unread(&mut self, ended: &mut anyhow::Result<Option<u8>>, signals: &mut Signals) -> bool {
         let unread = match ended {
             Err(error) if super::is_broken_pipe(error) => unseen::PIPE_BYTES,
@@ -311,7 +311,7 @@ impl<'a> Reader<'a> {
             },
         };
         for (partition, offset) in self.unseen.firsts(unread) {
-            // A partition that another member has by now goes on there.
+            // The seek fails if the partition was reassigned meanwhile; its new owner goes on with it.
             let _ = self.consumer.seek(&self.args.topic, partition, Position::Offset(offset));
         }
         unread > 0

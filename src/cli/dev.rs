@@ -96,14 +96,14 @@ async fn keep(args: &Args, cluster: &ClusterFile, path: &Path, nodes: &mut Vec<N
     }
     write(path, cluster, nodes)?;
     wait_ready(&args.data_dir, nodes).await?;
-    // Nobody may read this: the cluster runs all the same.
+    // A closed stdout must not stop the cluster.
     let _ = say_hello(args, cluster, begun.elapsed());
     let (mut is_written, mut trouble) = (true, Trouble::default());
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         is_written &= !supervise(args, nodes);
         if !is_written {
-            // A full disk, say: the nodes that run are not stopped for it.
+            // A failed write (a full disk, say) is retried and does not stop the running nodes.
             is_written = trouble.told(write(path, cluster, nodes)).is_some();
         }
     }
@@ -187,7 +187,7 @@ fn prepare(args: &Args) -> anyhow::Result<ClusterFile> {
     Ok(cluster)
 }
 
-/// Where clients of Apache Kafka reach each node of a new cluster.
+/// Chooses the port of each node's Kafka listener in a new cluster.
 fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
     let next_to_each_other = |first: u16| first.checked_add(args.nodes).map(|end| (first..end).collect::<Vec<_>>());
     let ports = match (args.kafka_port, args.port) {
@@ -195,7 +195,7 @@ fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
         // An explicit port suggests a second cluster on this machine, so the Kafka ports derive from it.
         (None, Some(port)) => (0..args.nodes).map(|node| port.checked_add(4 + node * limits::PORT_STEP)).collect(),
         (None, None) => {
-            // Where Kafka itself runs, this cluster takes other ports and says so.
+            // If the default ports are taken, by Kafka itself for example, the next free hundred is used.
             let is_free = |ports: &Vec<u16>| ports.iter().all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
             let all = (0..10).filter_map(|hundred| next_to_each_other(limits::PORT_KAFKA + 100 * hundred));
             all.into_iter().find(is_free).or_else(|| next_to_each_other(limits::PORT_KAFKA))
@@ -258,8 +258,8 @@ fn start(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
     let log = std::fs::File::options().create(true).append(true).mode(0o600).open(&path);
     let log = log.with_context(|| format!("could not write {}", path.display()))?;
     let config = node.config.file_name().context("a config file has a name")?;
-    // A process group of its own: Ctrl-C in the terminal reaches the supervisor alone. The pipe to its stdin ends with the
-    // supervisor, also by SIGKILL, and the node with the pipe.
+    // The node gets its own process group, so that Ctrl-C in the terminal reaches only the supervisor. Its stdin pipe closes when the
+    // supervisor ends, even by SIGKILL, and the node then stops.
     Command::new(std::env::current_exe()?)
         .arg("serve")
         .arg("--config")
@@ -274,7 +274,7 @@ fn start(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
         .with_context(|| format!("could not start node {}", node.id))
 }
 
-/// Starts dead nodes again. Says whether a process id changed.
+/// Restarts nodes that died. Returns whether a process id changed.
 fn supervise(args: &Args, nodes: &mut [Node]) -> bool {
     let mut changed = false;
     for node in nodes {
@@ -345,7 +345,7 @@ fn tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
 
-/// Asks a node's health endpoint, `host:port`.
+/// Returns whether the node whose HTTP listener is at `address` (`host:port`) reports itself ready within a second.
 pub async fn is_ready(address: &str) -> bool {
     let ask = async {
         let mut stream = tokio::net::TcpStream::connect(address).await?;
@@ -393,7 +393,7 @@ fn say_hello(args: &Args, cluster: &ClusterFile, took: Duration) -> anyhow::Resu
         .map(|node| vec![format!("node {}", node.id), node.native.clone(), format!("http://{}/metrics", node.http)]);
     let table = output::table(&["", "CLIENTS", "METRICS"], rows);
     let kafka: Vec<_> = cluster.nodes.iter().map(|node| node.kafka.as_str()).filter(|it| !it.is_empty()).collect();
-    // As bootstrap.servers takes it.
+    // Comma-separated, as Kafka's `bootstrap.servers` takes it.
     let kafka = if kafka.is_empty() { String::new() } else { format!("\nkafka {}", kafka.join(",")) };
     let flag = if args.data_dir == Path::new("highwater-dev") {
         String::new()
@@ -435,7 +435,7 @@ mod tests {
             let at = |n: u16| ("127.0.0.1", port + n);
             (0..5).all(|n| UdpSocket::bind(at(n)).is_ok() && TcpListener::bind(at(n)).is_ok())
         };
-        // Tests run side by side: each looks elsewhere.
+        // Tests run in parallel, so each call searches its own port range.
         static CALLS: AtomicU16 = AtomicU16::new(0);
         let from = 14_000 + u16::try_from(std::process::id() % 100).unwrap() * 100;
         let from = from + CALLS.fetch_add(1, Relaxed) * 2_000;

@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use std::{collections::BTreeMap, io::Write as _, process::ExitCode};
 
-/// The queue that tracks which records of a dead-letter topic remain.
+/// Name of the work queue on a dead-letter topic that tracks which of its records are not yet replayed or purged.
 pub(super) const DLQ: &str = "dlq";
 /// The prefix of the headers that describe a dead record's history.
 const PREFIX: &str = "dead-letter-";
@@ -86,7 +86,7 @@ impl Which {
     }
 }
 
-/// A dead record, as its headers tell.
+/// Summary of a dead-lettered record, parsed from its headers.
 #[derive(Serialize)]
 pub(super) struct Letter {
     n: u64,
@@ -101,7 +101,7 @@ pub(super) struct Letter {
 }
 
 impl Letter {
-    /// Whether this queue gave the record up: several may share a dead-letter topic.
+    /// Whether the record was given up by the queue of `group` on `topic`: several queues may share a dead-letter topic.
     pub(super) fn is_from(&self, topic: &TopicName, group: &GroupName) -> bool {
         self.group == group.as_str() && self.from.split('/').next() == Some(topic.as_str())
     }
@@ -151,7 +151,7 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     done.map(|()| ExitCode::SUCCESS)
 }
 
-/// The topic with the dead records of a queue, if there is one.
+/// Returns the queue's dead-letter topic; `None` if that topic does not exist yet.
 pub(super) async fn topic_of(
     client: &Client,
     topic: &TopicName,
@@ -195,7 +195,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
             let mut letters = Vec::new();
             while let Some(page) = left.read().await? {
                 if context.output == Output::Json {
-                    // A line for each: there may be many.
+                    // JSON is streamed with one record per line, since there may be many.
                     page.iter().try_for_each(|(letter, _)| output::say(serde_json::to_string(letter)?))?;
                     continue;
                 }
@@ -232,7 +232,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
                 for receipt in receipts {
                     receipt.await.map_err(super::advise)?;
                 }
-                // Behind the acknowledgements: what is off the list is surely there.
+                // Records leave the list only after their copies are acknowledged, so that a crash loses none.
                 forget(client, &page).await?;
             }
             let said = || format!("{} produced to {to} again", output::counted(left.count, "record"));

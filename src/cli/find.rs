@@ -106,8 +106,8 @@ pub fn find(given: Option<&Path>) -> anyhow::Result<ClusterFile> {
     Ok(cluster)
 }
 
-/// The authority's certificate that a node's config names. The node looks for it below the folder that it runs in, which may be
-/// neither the client's nor the file's.
+/// Locates the CA certificate that a node's config names: relative to the working directory, else to the config file. The node resolves
+/// the path from its own working directory, which may be neither of these.
 fn authority(ca: &Path, config: &Path) -> anyhow::Result<PathBuf> {
     let beside = config.parent().unwrap_or(Path::new(".")).join(ca);
     if let Some(found) = [ca, &beside].into_iter().find(|path| path.exists()) {

@@ -149,7 +149,7 @@ struct QueueRow {
     dead: u64,
     expired: u64,
     purged: u64,
-    /// Number of keys blocked by a failed record. The next two fields are the records waiting, and the failed record that blocks most.
+    /// Number of keys blocked by a failed record. The next two fields: the records that wait, and the offset of the worst blocker.
     blocked_keys: u64,
     blocked_records: u64,
     blocked_most_by: Option<u64>,

@@ -54,7 +54,7 @@ impl<W: Write + AsFd> Lines<'_, W> {
 impl<W: Write + AsFd> Write for Lines<'_, W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let missing = self.missing.swap(0, Relaxed);
-        // The line before may have been cut.
+        // The notice begins with a line feed, because the previous line may have been written only in part.
         let said = format!("\n{missing} lines of this log are missing: stderr did not take them\n");
         let written = if missing == 0 { Ok(()) } else { self.offer(said.as_bytes()) };
         if written.and_then(|()| self.offer(line)).is_err() {

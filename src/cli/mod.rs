@@ -237,7 +237,7 @@ fn start_logging(default: &str) {
     logs::start(default);
 }
 
-/// `highwater chaos …` is `highwater-chaos run …`: a crate of its own, because it needs the test kit.
+/// Executes `highwater-chaos run …` for `highwater chaos …`. That program is a separate crate, because it needs the test kit.
 fn chaos(context: Context, args: &[std::ffi::OsString]) -> anyhow::Result<ExitCode> {
     let name = "highwater-chaos";
     let beside = std::env::current_exe()?.with_file_name(name);
@@ -251,7 +251,7 @@ fn chaos(context: Context, args: &[std::ffi::OsString]) -> anyhow::Result<ExitCo
     for (name, file) in files.into_iter().filter_map(|(name, file)| Some((name, file?))) {
         command.arg(name).arg(file);
     }
-    // It takes this process's place: whoever stops the one stops the other.
+    // `exec` replaces this process, so that signals sent to it reach `highwater-chaos`.
     let error = command.exec();
     if error.kind() == std::io::ErrorKind::NotFound {
         anyhow::bail!(

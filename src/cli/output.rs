@@ -25,7 +25,7 @@ pub(crate) trait Row: Serialize {
 }
 
 impl Output {
-    /// Prints rows; a table without rows says `empty`.
+    /// Prints rows. For a table without rows, the text `empty` goes to stderr instead.
     pub(crate) fn rows<R: Row>(self, rows: &[R], empty: &str) -> anyhow::Result<()> {
         match self {
             Self::Json => self.value(&rows, String::new),

@@ -139,7 +139,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<ExitCode> {
     args.file = args.file.filter(|file| file.as_os_str() != "-");
     let client = context.client().await?;
-    // Before the first line is typed.
+    // The topic is looked up first, so that an unknown one fails before the user types a line.
     let looked_up =
         told(|| Some(format!("waits for what the nodes know of topic {}", args.topic)), client.topic(&args.topic));
     looked_up.await.map_err(super::advise)?;
@@ -161,7 +161,7 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
         producer = producer.compression(codec.into());
     }
     let producer = producer.build();
-    // Opening a named pipe may wait, and a signal ends that. Once lines are taken, a signal must be heard.
+    // Opening a named pipe may block, so the signal handlers are installed after it, but before any line is read.
     let open = |path: &PathBuf| std::fs::File::open(path).with_context(|| format!("could not read {}", path.display()));
     let input: Box<dyn Read + Send> = match &args.file {
         Some(path) => Box::new(open(path)?),
@@ -296,7 +296,7 @@ impl Load {
                 match record.and_then(|line| self.record(args, line)) {
                     Ok(Some(record)) => match producer.send(record).await {
                         Ok(receipt) => self.open.push_back((self.lines, receipt)),
-                        // Of this record alone; the next one may do.
+                        // These errors concern only this record; the next one may succeed.
                         Err(error @ (SendError::Record(_) | SendError::TooLarge { .. })) => {
                             self.fail(self.lines, &super::advise(error).to_string());
                         }

@@ -46,7 +46,7 @@ pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let config = super::config::load(&args.config)?;
     super::start_logging(LOGS);
-    // The nodes of `dev` share a machine, and its folder of certificates.
+    // Supervised nodes get no warning: those of `dev` share one machine and one folder of certificates.
     if let Some(keys) = strange_keys(&config).filter(|_| !args.supervised) {
         tracing::warn!(
             keys,
@@ -54,7 +54,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
              `highwater cert node` names for this node, when the nodes are on machines of their own"
         );
     }
-    // The file's group is left alone: keys are commonly shared with a service's account by it.
+    // Group permissions are not checked: keys are commonly shared with a service account through the file's group.
     if std::fs::metadata(&config.tls.key).is_ok_and(|key| key.permissions().mode() & 0o004 != 0) {
         let path = config.tls.key.display();
         tracing::warn!(%path, "every account of this machine may read the private key: chmod 600 keeps them out");
@@ -102,7 +102,7 @@ fn strange_keys(config: &Config) -> Option<String> {
     (!others.is_empty()).then(|| others.join(", "))
 }
 
-/// Opens stdin as the pipe that the supervisor holds. This works where a parent's death sends no signal, and needs no thread.
+/// Opens stdin as a pipe whose closing shows that the supervisor has ended. It needs neither a parent-death signal nor a thread.
 fn lifeline() -> anyhow::Result<pipe::Receiver> {
     let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
     pipe::Receiver::from_owned_fd(stdin).context("with --supervised, stdin has to be a pipe")
@@ -122,7 +122,7 @@ async fn shut_down(node: &Node, hurry: impl Future<Output = ()>) -> Result<(), N
         () = hurry => {}
         ended = &mut drained => return ended,
     }
-    // Draining goes on beside: what it has begun to close, it alone can close.
+    // The drain is still polled beside the stop: only it can finish closing what it has begun to close.
     tokio::select! {
         biased;
         ended = drained => ended,

@@ -73,7 +73,7 @@ pub(super) fn to_come(text: &str) -> Result<u64, String> {
     Ok(at.unsigned_abs())
 }
 
-/// The value of a topic's setting, as the broker takes it: one that counts milliseconds may be typed as `7d`.
+/// Converts a topic setting's value to the broker's form: for a `.ms` setting, a duration such as `7d` becomes milliseconds.
 pub(super) fn setting(name: &str, value: &str) -> Result<String, String> {
     let is_time = name.ends_with(".ms") && value.starts_with(|c: char| c.is_ascii_digit());
     if !is_time || value.parse::<u64>().is_ok() {
@@ -100,7 +100,7 @@ pub(super) fn ahead(position: Position) -> Option<String> {
     (ms > now_ms()).then(|| format!("{} is still to come: that is the end of what is there", spelled(position)))
 }
 
-/// Formats a duration with at most two units: `7 days`, `10 min 4.8 s`.
+/// Formats a duration with at most two units: `7 d`, `10 min 4 s`.
 pub(super) fn length(ms: u64) -> String {
     const UNITS: [(u64, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
     let mut left = ms;

@@ -326,7 +326,7 @@ fn left_behind(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
     said
 }
 
-/// Changes the limits of a queue that are named, and keeps the others; `NAME=` brings back a default.
+/// Merges the `NAME=VALUE` words of `changes` into a queue's `old` settings; `NAME=` restores a default.
 fn merged(old: &str, changes: &str) -> String {
     let changes: Vec<&str> = changes.split(|c: char| c.is_whitespace() || c == ',').collect();
     let kept = old.split(' ').filter(|word| changes.iter().all(|new| new.split('=').next() != word.split('=').next()));

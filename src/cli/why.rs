@@ -47,7 +47,7 @@ struct Life {
     group: String,
     kind: &'static str,
     state: &'static str,
-    /// Failed attempts; a queue forgets them with a record that is not dead.
+    /// Number of failed attempts; absent for consumer groups, and for settled records unless they were dead-lettered.
     attempts: Option<u32>,
     said: String,
 }
@@ -125,13 +125,13 @@ async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: Queu
         }
         Stage::Failed => life("failed", attempts, format!("{}; it is given again {}", last(), ago(not_before_ms))),
         Stage::Dying => life("dead", attempts, format!("{}; on its way to the dead letters", last())),
-        // Letters that name this record are then of an earlier topic or queue with the same name.
+        // This queue has no dead records, so a dead letter that names this one is from an earlier topic or queue of the same name.
         Stage::Settled if queue.dead == 0 => settled(),
         Stage::Settled => match dead(client, record, &group).await? {
             Some(dead) => {
                 let letter = Letter::from(&dead);
                 let place = Place { topic: dead.topic, partition: dead.partition, offset: dead.offset };
-                // A dead-letter topic that a person made may have no such queue.
+                // A dead-letter topic that the user created may lack the `dlq` queue.
                 let listed = state_of(client, &place, &dlq::DLQ.parse()?).await.ok().and_then(|list| list.record);
                 let then = match listed.map(|listed| listed.stage) {
                     Some(Stage::Settled) => "it was replayed or purged since".to_owned(),
@@ -161,7 +161,7 @@ fn way_out(queue: &QueuePartition, offset: u64) -> String {
     }
 }
 
-/// The newest dead letter of a record, also one that was replayed or purged.
+/// Finds the newest dead letter of a record, even if it was replayed or purged.
 async fn dead(client: &Client, record: &Place, group: &GroupName) -> anyhow::Result<Option<Delivery>> {
     let Some(dead) = dlq::topic_of(client, &record.topic, group).await? else { return Ok(None) };
     let from = format!("{}/{}:{}", record.topic, record.partition, record.offset);

@@ -39,9 +39,9 @@ const GRACE: Duration = Duration::from_millis(500);
 const LAST_WORDS: Duration = Duration::from_millis(100);
 /// Longest wait for the cluster to take back the records of commands that a signal ended.
 const GIVE_BACK: Duration = Duration::from_secs(2);
-/// How often `--drain` looks whether anything is left.
+/// Interval at which `--drain` checks whether the queue is empty.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How often a worker without `--drain` looks whether the queue is held up.
+/// Interval at which a worker without `--drain` checks whether the queue is stalled.
 const LOOK_SELDOM: Duration = Duration::from_secs(10);
 /// Consecutive checks that must find dead records waiting before the user is told: a new dead-letter topic first has to elect a leader.
 const LOOKS_STUCK: u64 = 5;
@@ -197,9 +197,9 @@ impl Task<'_> {
                 drained = &mut drained => break drained,
             }
         };
-        // A look that is left in the middle of a dial would keep settles from that node.
+        // A queue check left suspended while it connects to a node would block the reports of job outcomes to that node.
         drop(drained);
-        // Nothing more is taken: what waits in the client goes to others.
+        // No more jobs are taken; those buffered in the client go to other workers.
         let closed = jobs.close();
         if !running.is_empty() {
             let left = output::counted(running.len() as u64, "command");
@@ -354,14 +354,14 @@ impl Task<'_> {
         let headers = record.headers.iter().map(|header| (variable(&header.name), header.value.as_deref()));
         let key = std::iter::once(("HIGHWATER_KEY".to_owned(), record.key.as_deref()));
         for (name, value) in headers.chain(key) {
-            // The environment knows no byte 0.
+            // Environment variables cannot contain a NUL byte.
             if let Some(value) = value.filter(|value| !value.contains(&0)) {
                 command.env(name, OsStr::from_bytes(value));
             }
         }
         // The command's output would garble the progress line on a terminal.
         let stdout = if io::stdout().is_terminal() { Stdio::piped() } else { Stdio::inherit() };
-        // A process group of its own: Ctrl-C ends the worker when the command is done.
+        // The command gets its own process group, so that Ctrl-C reaches only the worker, which lets the command finish.
         command.process_group(0).stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
         command.spawn().map_err(|error| {
             let program = Path::new(program);

@@ -92,7 +92,7 @@ pub struct GroupDetails {
 }
 
 impl GroupDetails {
-    /// Sum of the lag of all partitions, except of deleted topics; absent when that of one is unknown.
+    /// Returns the total lag of all partitions, except those of deleted topics; `None` when the lag of any partition is unknown.
     pub fn lag(&self) -> Option<u64> {
         self.partitions.iter().filter(|partition| !partition.topic.is_empty()).map(|partition| partition.lag).sum()
     }
@@ -111,8 +111,8 @@ pub struct GroupLag {
     pub committed: Option<u64>,
     /// High watermark of the partition; absent when its leader did not answer.
     pub high_watermark: Option<u64>,
-    /// Records that are still there between the committed offset and the high watermark; without a committed offset, from where the group
-    /// starts.
+    /// Number of retained records between the committed offset and the high watermark; without a committed offset, counted from the group's
+    /// start position.
     pub lag: Option<u64>,
     /// Member that the partition is assigned to.
     pub member: Option<MemberId>,
@@ -276,7 +276,7 @@ impl Admin {
         found.ok_or_else(|| LookupError::UnknownTopic { topic: name.clone() }.into())
     }
 
-    /// Asks for topics until a node answers that is not behind what this client has seen or changed; when the time is up, takes the last
+    /// Requests topic metadata until an answer is at least as new as this client's own view; after the request time-out, returns the last
     /// answer.
     async fn metadata(&self, topics: Option<Vec<TopicName>>) -> Result<Vec<TopicMetadata>, AdminError> {
         let cluster = &self.inner.cluster;
@@ -295,8 +295,8 @@ impl Admin {
         }
     }
 
-    /// Looks up the offset at a position in each partition of a topic. Leaders answer, so offsets are up to date; one that does not answer
-    /// fails the call.
+    /// Looks up the offset at a position in each partition of a topic. Leaders answer, so offsets are up to date; the call fails if any
+    /// leader does not answer.
     pub async fn list_offsets(&self, name: &TopicName, at: Position) -> Result<BTreeMap<u32, u64>, AdminError> {
         let (found, failed) = self.offsets_of(name, at).await?;
         failed.map_or(Ok(found), Err)
@@ -319,7 +319,7 @@ impl Admin {
         Ok((found.into_iter().map(|(partition, offset)| (partition.partition, offset)).collect(), failed))
     }
 
-    /// Asks each leader for its partitions' offsets, and again where it could not answer. Returns the offsets that were found, and the
+    /// Asks each leader for its partitions' offsets, and retries those without an answer. Returns the offsets that were found, and the
     /// first error.
     async fn offsets(
         &self,
@@ -452,7 +452,7 @@ impl Admin {
         let partitions = description.partitions.into_iter().map(|p| {
             let at = TopicPartition { topic: p.topic, partition: p.partition };
             let high_watermark = ends.get(&at).copied();
-            // Records that were removed meanwhile can no longer be read: they are no lag.
+            // Records that were removed meanwhile can no longer be read, so they do not count as lag.
             let from = p.committed.max(starts.get(&at).copied());
             GroupLag {
                 topic_id: p.topic,
@@ -502,8 +502,8 @@ impl Admin {
         }
     }
 
-    /// Moves the group's committed offsets in these topics (in all that it knows when empty); the group must have no members. Returns the
-    /// new offsets.
+    /// Moves the group's committed offsets in these topics, or in all of the group's topics when `topics` is empty. The group must have no
+    /// members. Returns the new offsets.
     pub async fn reset_group(
         &self,
         group: &GroupName,

@@ -25,7 +25,7 @@ struct Part {
 }
 
 impl Client {
-    /// Reads the records of a topic that a work queue has not settled, those that workers have now included.
+    /// Reads the records of a topic that a work queue has not settled, including those that are leased to workers now.
     pub async fn browse(&self, group: &GroupName, topic: &TopicName) -> Result<Browse, WorkError> {
         let states = self.admin().queue_states(group, std::slice::from_ref(topic), None, true).await;
         let part = |state: super::QueueState| {

@@ -2,11 +2,11 @@
 //!
 //! Invariants:
 //! - a partition's leader epoch never goes back, whatever node is asked;
-//! - after a node refused a request for a partition as its leader of epoch e, the route is empty until a later epoch (or another
-//!   node of at least e) is known: nothing new goes to the old node ([`Cluster::refused`]). But the news that it leads may have
-//!   overtaken the node's own: it is tried again, after a while that doubles;
-//! - of a topic that is gone nothing is known any more, and no node that lags behind brings it back;
-//! - one refresh is under way at a time ([`super::refresher`]); who waits for one gets one that began after the question.
+//! - after a node refused a request as a partition's leader of epoch e, the route is empty until a later epoch (or another node of at
+//!   least e) is known: nothing new goes to the old node ([`Cluster::refused`]). The client may have learned of an election before the
+//!   winner did, so the node is tried again after a pause that doubles;
+//! - a deleted topic is forgotten completely, and metadata of a lagging node do not bring it back;
+//! - one refresh is under way at a time ([`super::refresher`]); a caller that waits for a refresh gets one that began after its call.
 
 use super::{
     error::{LookupError, RequestError},
@@ -45,10 +45,10 @@ const LEARN_MAX: Duration = Duration::from_secs(1);
 /// Shortest and longest pause between attempts.
 pub(super) const PACE_MIN: Duration = Duration::from_millis(20);
 pub(super) const PACE_MAX: Duration = Duration::from_millis(250);
-/// Time after which a leader that refused is tried again while no other is known; doubled each time, up to the longest.
+/// Duration of the ban on a leader that refused while no other is known: starts at the minimum and doubles up to the maximum.
 const FENCE_MIN: Duration = Duration::from_millis(50);
 const FENCE_MAX: Duration = Duration::from_secs(3);
-/// Time for which an answer that a partition is offline is taken for true; waiting requests ask again sooner.
+/// Time for which a report that a partition is offline stays valid; waiting requests refresh it sooner.
 const OFFLINE_FRESH: Duration = Duration::from_secs(1);
 /// Time for which a topic that no node knows is asked for again: a node that lags behind may not have heard of it yet.
 const UNKNOWN_TOPIC_PATIENCE: Duration = Duration::from_millis(600);
@@ -75,7 +75,7 @@ pub(super) struct Route {
     pub(super) epoch: u64,
 }
 
-/// Ban on a leader that refused: no request goes to it, or to one of an earlier epoch, until the time is up.
+/// Ban on a leader that refused: no request goes to it, or to a leader of an earlier epoch, until the time is up.
 #[derive(Clone, Copy)]
 struct Fence {
     banned: Route,
@@ -101,7 +101,7 @@ impl Known {
         fence.is_none_or(|fence| fence.until <= clock::now()).then_some(route)
     }
 
-    /// Ban that applies to this leader, be it over or not.
+    /// Returns the ban that applies to this leader, even if it has expired.
     fn fence(&self, route: Route) -> Option<Fence> {
         self.fence.filter(|fence| route == fence.banned || route.epoch < fence.banned.epoch)
     }
@@ -124,12 +124,12 @@ impl Known {
         self.fence = Some(Fence { banned: by, until: now + lasts, lasts, again: before.is_some() });
     }
 
-    /// Whether this leader is tried again after it refused. Another one may be known by the time of its answer.
+    /// Whether requests to this leader are retries after an expired ban. That holds even if a newer leader is known when the answer comes.
     fn is_retried(&self, route: Route) -> bool {
         self.fence(route).is_some_and(|fence| fence.again || fence.until <= clock::now())
     }
 
-    /// Takes a leader and epoch unless they are older than the known ones; returns whether the leader changed.
+    /// Stores a leader and epoch unless they are older than the known ones; returns whether the leader changed.
     fn learn(&mut self, leader: Option<NodeId>, epoch: u64) -> bool {
         let news = leader.is_some() && (epoch > self.epoch || self.leader.is_none() && epoch == self.epoch);
         // A first leader may be known before its epoch is.
@@ -148,7 +148,7 @@ struct State {
     topics: BTreeMap<TopicName, Arc<Topic>>,
     /// Topics to refresh regularly.
     interest: BTreeSet<TopicName>,
-    /// Number of searches for each topic that is not known yet.
+    /// Number of look-ups in progress for each topic that is not known yet.
     sought: BTreeMap<TopicName, usize>,
     /// Last value of each node's metadata change counter (`MetadataAnswer::news`).
     heard: BTreeMap<NodeId, u64>,
@@ -169,7 +169,7 @@ impl State {
     }
 }
 
-/// Search for a topic that is not known yet: refreshes ask for it as long as one such value exists.
+/// Guard for the look-up of a topic that is not known yet: refreshes ask for the topic as long as such a guard exists.
 struct Search<'a>(&'a Cluster, &'a TopicName);
 
 impl<'a> Search<'a> {
@@ -198,7 +198,7 @@ pub(super) struct Cluster {
     counters: Arc<Counters>,
     state: Mutex<State>,
     changed: watch::Sender<u64>,
-    /// Counts requests, so that each begins at another node.
+    /// Request counter, which rotates the node that is asked first.
     turn: AtomicUsize,
     pub(super) asked: AtomicU64,
     pub(super) answered: watch::Sender<(u64, Option<RequestError>)>,
@@ -210,7 +210,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Makes the view, and the task that refreshes it.
+    /// Creates the client's view of the cluster, and the task that refreshes it.
     pub(super) fn new(
         pool: Pool,
         bootstrap: Vec<String>,
@@ -262,7 +262,7 @@ impl Cluster {
         lock(&self.state).has(topic)
     }
 
-    /// Refusal for a partition where waiting does not help: it is offline and not just between two leaders, or its topic was deleted.
+    /// Returns the refusal for a partition that is offline (not just between two leaders) or deleted, where waiting does not help.
     pub(super) fn offline(&self, partition: TopicPartition) -> Option<Refused> {
         let state = lock(&self.state);
         if !state.routes.contains_key(&partition) && !state.has(partition.topic) {
@@ -274,8 +274,8 @@ impl Cluster {
         (since.elapsed() < OFFLINE_FRESH).then(|| refused.clone())
     }
 
-    /// Notes that a node refused to lead the partition: no request goes there until newer leader information arrives, such as a hint in the
-    /// refusal.
+    /// Handles a leader's refusal of a partition: bans that leader until the ban expires or a newer leader is known, and follows the
+    /// refusal's leader hint if it has one.
     pub(super) fn refused(&self, partition: TopicPartition, by: Route, refused: &Refused) {
         let changed = {
             let mut state = lock(&self.state);
@@ -283,7 +283,7 @@ impl Cluster {
             state.routes.get_mut(&partition).is_some_and(|known| {
                 known.refuse(by, refused.code);
                 let hint = refused.leader.filter(|node| *node != by.node || refused.leader_epoch > by.epoch);
-                // A node's hint at a later leader needs no metadata; without an epoch it is only a rumour.
+                // A hint at a later leader is used without a metadata refresh, but only if it has an epoch.
                 hint.is_some() && refused.leader_epoch > 0 && known.learn(hint, refused.leader_epoch)
             })
         };
@@ -303,7 +303,7 @@ impl Cluster {
         let _ = self.wake.try_send(());
     }
 
-    /// Asks the refresher for an answer without delay; returns the ticket that the answer will have reached.
+    /// Requests an immediate refresh; returns a ticket, which `answered` reaches when that refresh is done.
     fn hurry(&self) -> u64 {
         let ticket = self.asked.fetch_add(1, Relaxed) + 1;
         self.hurried.notify_one();
@@ -326,7 +326,7 @@ impl Cluster {
         }
     }
 
-    /// Looks up a topic, in the newest metadata or at the nodes.
+    /// Looks up a topic in the cached metadata, and asks the nodes if it is not there.
     pub(super) async fn topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
         if let Some(topic) = self.known(name) {
             return Ok(topic);
@@ -350,7 +350,7 @@ impl Cluster {
         }
     }
 
-    /// Looks up a topic, and again when it has no such partition: partitions may have been added.
+    /// Looks up a topic, and refreshes the metadata once if it lacks this partition: partitions may have been added.
     pub(super) async fn topic_with(&self, name: &TopicName, partition: u32) -> Result<Arc<Topic>, LookupError> {
         let topic = self.topic(name).await?;
         if partition < topic.partitions {
@@ -388,8 +388,8 @@ impl Cluster {
         Ok((live.node(), frame))
     }
 
-    /// Sends a request that changes something to one node, and to another when it does not answer, so it may be carried out twice. The
-    /// newest metadata contain the change when this returns.
+    /// Sends a request that changes something to one node, and to another when the first does not answer, so it may be carried out twice.
+    /// Then refreshes the cached metadata from the node that answered, so that they contain the change.
     pub(super) async fn one(&self, message: impl Into<Message>) -> Result<Frame, RequestError> {
         let (live, frame) = self.insist(NEXT_AFTER, message.into()).await?;
         self.learn_from(&live).await;
@@ -417,7 +417,7 @@ impl Cluster {
         }
     }
 
-    /// Takes the metadata of the node that made a change, so that older metadata of other nodes are recognized as such.
+    /// Merges the metadata of the node that made a change, so that older metadata of other nodes are recognized as stale.
     async fn learn_from(&self, live: &Live) {
         let (topics, _) = self.heard();
         let asked = live.call(Metadata { topics: Some(topics.clone()), ..Metadata::default() }, LEARN_MAX).await;
@@ -432,8 +432,8 @@ impl Cluster {
         lock(&self.state).version
     }
 
-    /// Asks nodes one after the other, each after a pause, without waiting for slow ones. A node that refuses for the moment is asked again
-    /// while others have still to answer.
+    /// Sends a hedged request: asks one more node after each `pause` or failure, and returns the first answer. A node with a retriable
+    /// refusal is asked again while others have still to answer.
     pub(super) async fn hedged(
         &self,
         targets: Vec<Target>,
@@ -502,7 +502,7 @@ impl Cluster {
         }
     }
 
-    /// Nodes to ask, beginning with another one each time, so that one that lags or hangs is not asked for ever.
+    /// Returns the nodes to ask, starting with a different one each time, so that a node that lags or hangs is not always first.
     pub(super) fn targets(&self) -> Vec<Target> {
         self.targets_from(self.turn.fetch_add(1, Relaxed))
     }
@@ -524,7 +524,7 @@ impl Cluster {
         (state.interest.iter().chain(state.sought.keys()).cloned().collect(), state.heard.clone())
     }
 
-    /// Takes a node's metadata; returns whether any of it was new.
+    /// Merges a node's metadata into the cached view; returns whether any of it was new.
     pub(super) fn merge(&self, from: NodeId, answer: MetadataAnswer, asked: &[TopicName]) -> bool {
         Counters::one(&self.counters.metadata_answers);
         let mut leaders = 0;
@@ -593,7 +593,7 @@ impl Cluster {
         lock(&self.state).nodes.clone()
     }
 
-    /// Connection to a node; made when there is none.
+    /// Returns the connection to a node, and dials it when there is none.
     pub(super) async fn connection(&self, node: NodeId) -> Result<Arc<Live>, RequestError> {
         self.pool.connection(node).await
     }

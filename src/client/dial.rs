@@ -19,14 +19,14 @@ pub trait Dialer: Send + Sync + 'static {
     /// is empty for a node without a listener, which only a dialer in the same process reaches.
     fn dial(&self, node: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>>;
 
-    /// Waits until the nodes have heard of all connections that were closed, for a dialer whose network takes time for that.
+    /// Waits until the nodes have been notified of all closed connections. Returns at once unless the dialer's network needs time for that.
     fn told(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Dials addresses in order and returns the first connection, or all errors. An address that does not answer holds up the next one only for
-/// a moment, and is waited for beside it (RFC 8305).
+/// Dials addresses in order and returns the first connection, or all errors. An address that does not answer delays the next one only by
+/// `NEXT_DIAL`; then both attempts run in parallel (RFC 8305).
 pub(super) async fn first_of<A, T, E, F: Future<Output = Result<T, E>>>(
     addresses: impl IntoIterator<Item = A>,
     dial: impl Fn(A) -> F,

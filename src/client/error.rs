@@ -246,7 +246,7 @@ pub enum ProduceError {
         maybe_appended: bool,
     },
     /// An attempt may have succeeded, and sending again could store the batch twice: the producer is not idempotent, or the partition has
-    /// forgotten it.
+    /// forgotten the producer.
     #[error("a batch for {topic}/{partition} may or may not be in the log (last: {last})")]
     OutcomeUnknown {
         /// Topic of the batch.
@@ -352,7 +352,7 @@ pub enum ConsumeError {
         /// Failure, in words.
         why: String,
     },
-    /// The partition's leader refused to be read.
+    /// The partition's leader refused the fetch or offset look-up.
     #[error("{topic}/{partition}: {}", refused.message)]
     Refused {
         /// Topic of the partition.

@@ -12,9 +12,9 @@ use crate::{
 const SCHEDULE: &str = "schedule";
 
 impl Record {
-    /// Delivers the record at this time, in milliseconds since 1970; it has no offset in its topic before. `schedule` is the topic that
-    /// [`Admin::ensure_schedule`] returned for the record's topic. A time that is past means at once; the broker refuses one that
-    /// is more than ten years ahead.
+    /// Schedules the record for this time, in milliseconds since 1970; it has no offset in its topic before. `schedule` is the topic that
+    /// [`Admin::ensure_schedule`] returned for the record's topic. A time in the past means at once; the broker refuses a time that is more
+    /// than ten years ahead.
     pub fn deliver_at(mut self, schedule: &TopicName, at_ms: u64) -> Self {
         self.topic = schedule.clone();
         self.headers.retain(|header| header.name != SCHEDULE_HEADER);
@@ -24,7 +24,7 @@ impl Record {
 }
 
 impl Admin {
-    /// Group whose work queue says which records of a schedule still wait, for [`Client::browse`](super::Client::browse).
+    /// Returns the group whose work queue tracks the waiting records of a schedule, for [`Client::browse`](super::Client::browse).
     pub fn schedule_group() -> GroupName {
         SCHEDULE.parse().expect("a good name")
     }
@@ -47,7 +47,7 @@ impl Admin {
         let new = NewTopic::new(schedule.clone())
             .partitions(partitions)
             .replication_factor(described.replication_factor)
-            // The queue holds what still waits; what was delivered or cancelled goes after an hour.
+            // The queue keeps waiting records from retention; delivered or cancelled ones are removed after an hour.
             .setting("retention.ms", "3600000")
             .setting("retention.hold.bytes", "unlimited")
             .setting(format!("{QUEUE_SETTING}{SCHEDULE}"), spec.to_string());
@@ -76,8 +76,8 @@ impl Admin {
         Ok(schedule)
     }
 
-    /// Cancels a scheduled record; `false` when it was delivered, is about to be, or was cancelled before, also by a try of this
-    /// call whose answer got lost.
+    /// Cancels a scheduled record. Returns `false` when it was delivered, is about to be, or was cancelled before, possibly by an earlier
+    /// attempt of this call whose answer got lost.
     pub async fn cancel(&self, schedule: &TopicName, partition: u32, offset: u64) -> Result<bool, AdminError> {
         let group = Self::schedule_group();
         let cancelled =
@@ -85,7 +85,7 @@ impl Admin {
         if cancelled > 0 {
             return Ok(true);
         }
-        // A repeated request finds the record cancelled already: only a record that exists can be too late.
+        // Nothing was cancelled: that is `false` for a record that exists, and an error for an offset without a record.
         let states = self.describe_queue(&group, std::slice::from_ref(schedule), Some(offset)).await?;
         let state = states.into_iter().find(|state| state.partition == partition).and_then(|state| state.state.record);
         match state.map(|state| state.stage) {

@@ -6,11 +6,11 @@
 //!  Worker ─ jobs ───────────────────┤
 //!  Admin ───────────────────────────┘                        └ link per push subscription
 //! ```
-//! The rules are in machines without a runtime ([`producer`]'s window, [`consumer`]'s cursors); tasks only carry out.
+//! The rules are in state machines without a runtime ([`producer`]'s window, [`consumer`]'s cursors); tasks only carry out their decisions.
 //!
 //! **Invariants**
 //! - A request in flight is refused at most once per change of leader, and after the first refusal nothing new goes to the
-//!   old node; [`Stats`] counts what would contradict it.
+//!   old node; [`Stats`] counts violations.
 //! - Records of one producer to one partition are acknowledged in the order in which they were sent, and never twice in the log.
 //! - A consumer holds no more than its prefetch budget, a subscription no more than its credit.
 //!
@@ -66,16 +66,16 @@ use dial::first_of;
 use pool::Pool;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-/// Default time that a request waits for its answer. Nodes give up earlier on what they ask other nodes for it (asserted in
+/// Default time that a request waits for its answer. A node that asks other nodes on the request's behalf times out earlier (asserted in
 /// `broker/mod.rs`).
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that one node has to answer for offsets; then the leader is looked for again, as it may have changed.
+/// Time-out of one offset look-up at one node; then the leader is looked for again, as it may have changed.
 const OFFSETS_WAIT: Duration = Duration::from_secs(2);
 /// Default time in which a connection must be made.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time that a setting of the client can have; longer ones are cut to it.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(limits::PATIENCE_MS_MAX);
-/// Time that nodes have to hear that a connection is closed. A node that misses it finds out when the connection is silent.
+/// Longest wait for nodes to be notified of closed connections. A node that misses it finds out when the connection stays silent.
 const GOODBYE_MAX: Duration = Duration::from_millis(100);
 
 /// A connection to a cluster. Clones share everything.
@@ -105,7 +105,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Adds an address (`host:port`) at which a node of the cluster may answer first.
+    /// Adds a bootstrap address (`host:port`): a node that may be contacted first, to learn of the others.
     pub fn bootstrap(mut self, address: impl Into<String>) -> Self {
         self.bootstrap.push(address.into());
         self
@@ -156,8 +156,8 @@ impl Builder {
     /// Connects to the cluster; returns when one node has answered.
     ///
     /// The client's background tasks run on the current tokio runtime, unless it has a [`host`](Self::host). While that runtime does not
-    /// run, as between two `block_on` of a runtime with one thread, nothing is sent, and groups go on without this member. When it is
-    /// dropped the client ends.
+    /// run, as between two `block_on` of a runtime with one thread, nothing is sent, and groups go on without the client's members. The
+    /// client is closed when the runtime is dropped.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         if self.bootstrap.is_empty() {
             return Err(ConnectError::NoBootstrap);

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - each request's answer is given exactly once: the broker's, or [`Lost`] when the pipeline ends before it;
-//! - a pipeline without an answer ends in time, but not because the line is slow: the time counts from its last answer, and what is
-//!   under way on the connection may take its own.
+//! - a pipeline that gets no answer times out, but not because the network is slow: the time counts from its last answer, and is
+//!   extended by the time needed to transmit the bytes in flight on the connection.
 
 use crate::{
     api::Message,
@@ -52,8 +52,8 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    /// Makes a pipeline over a link of `connection`, and the task that drives it. `patience` is the time that a node has to answer on a
-    /// free line; `unanswered` counts the bytes under way on the connection.
+    /// Makes a pipeline over a link of `connection`, and the task that drives it. `patience` is the time that a node has to answer, not
+    /// counting transmission; `unanswered` counts the bytes in flight on the connection; `ended` is called with the reason for the end.
     pub(super) fn new(
         connection: Arc<dyn Connection>,
         patience: Duration,
@@ -209,7 +209,7 @@ async fn silence(pending: &Mutex<Pending>, begun: &Notify, patience: Duration, u
         if clock::now() >= until {
             return "a produce request stays without an answer".into();
         }
-        // Requests that came later may be answered by then, so the time is looked at again.
+        // Bytes in flight on other pipelines may be answered meanwhile, which shortens the deadline, so it is computed again.
         sleep_until(until.min(clock::now() + patience)).await;
     }
 }

@@ -1,11 +1,10 @@
 //! Connections of a client, one per node, which are made again with back-off when they break.
 //!
 //! Invariants:
-//! - at most one attempt per node is under way, and the next one waits for its back-off: a request that needs the connection meanwhile
-//!   fails
-//!   at once;
-//! - a link is used by one request at a time, except by pipelines; a request that is given up takes its link with it;
-//! - a node may take its time to begin an answer, and the line to carry it: an answer that is arriving is not given up;
+//! - at most one dial per node is under way, and the next one waits for its back-off: a request that needs the connection during the
+//!   back-off fails at once;
+//! - a link is used by one request at a time, except by pipelines; the link of a cancelled request is dropped, not reused;
+//! - a request's time-out covers only the start of its answer: an answer that is arriving is not given up;
 //! - all connections are to one cluster, the first that answered;
 //! - a connection on which anything broke is never used again.
 
@@ -94,7 +93,7 @@ impl Pool {
         self.keep(&peer, live)
     }
 
-    /// Keeps a new connection, unless there is one already or the client was closed meanwhile; it is closed then.
+    /// Stores a new connection and returns the one to use: a working older one wins. Fails, and closes it, if the client was closed.
     fn keep(&self, peer: &Peer, live: Arc<Live>) -> Result<Arc<Live>, RequestError> {
         let mut current = lock(&peer.live);
         if self.is_closed() {
@@ -108,7 +107,7 @@ impl Pool {
         Ok(live)
     }
 
-    /// Takes the addresses that metadata have for the nodes.
+    /// Updates the nodes' addresses from metadata; an empty address replaces no known one.
     pub(super) fn set_addresses(&self, nodes: &BTreeMap<NodeId, String>) {
         for (node, address) in nodes {
             let peer = self.peer(*node, address);
@@ -118,7 +117,7 @@ impl Pool {
         }
     }
 
-    /// Connection to a node; made when there is none.
+    /// Returns the connection to a node, and dials it when there is none.
     pub(super) async fn connection(&self, node: NodeId) -> Result<Arc<Live>, RequestError> {
         if self.is_closed() {
             return Err(RequestError::Closed);
@@ -285,7 +284,7 @@ impl Live {
         }
     }
 
-    /// Notes that the connection broke, unless it ended with the client.
+    /// Marks the connection as broken, and returns the error for the request: `Closed` if the client itself was closed.
     fn lost(&self, LinkClosed(why): &LinkClosed) -> RequestError {
         self.break_off(why);
         if self.ended.load(Relaxed) { RequestError::Closed } else { unreachable(&self.node(), why) }
@@ -297,10 +296,10 @@ impl Live {
         let message = message.into();
         let until = clock::now() + wait;
         let timed_out = || RequestError::TimedOut { node: format!("node {}", self.node()), waited: wait };
-        // While all links are taken by other requests, the node is not to blame for the wait.
+        // A time-out while all links are taken by other requests does not count as silence of the node.
         let link = timeout_at(until, self.link()).await.map_err(|_| timed_out())?;
         let mut link = link.map_err(|closed| self.lost(&closed))?;
-        // Nor is it while the line has not taken the request yet.
+        // Nor does a time-out while the request is still being sent.
         let sent = timeout_at(until, link.sender.send(vec![Frame::new(0, message)])).await.map_err(|_| timed_out())?;
         let answer = match sent {
             Ok(()) => self.answer(link, until).await,

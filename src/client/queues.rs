@@ -1,4 +1,4 @@
-//! Work queues as operators and set-up code see them.
+//! Administration of work queues: creates, describes and purges them.
 
 use super::{Admin, AdminError, RequestError, cluster::Route, pool::unexpected};
 use crate::{
@@ -72,7 +72,7 @@ impl NewQueue {
         self
     }
 
-    /// The setting of a topic that makes this queue: for [`NewTopic::setting`](super::NewTopic::setting).
+    /// Returns the name and value of the topic setting that creates this queue, for [`NewTopic::setting`](super::NewTopic::setting).
     pub fn setting(&self) -> (String, String) {
         (format!("{QUEUE_SETTING}{}", self.group), self.spec.to_string())
     }
@@ -94,7 +94,7 @@ pub struct QueueState {
 }
 
 impl Admin {
-    /// Makes a work queue in topics that have none for the group. Those that have one keep it as it is.
+    /// Creates the work queue in each of its topics that has none for the group. Existing queues are left unchanged.
     pub async fn ensure_queue(&self, queue: NewQueue) -> Result<(), AdminError> {
         let (name, spec) = queue.setting();
         for topic in &queue.topics {
@@ -126,8 +126,8 @@ impl Admin {
         self.queue_states(group, topics, record, false).await
     }
 
-    /// Removes records from a work queue by hand, each `first .. end`: no worker gets them any more. They stay in the topic. Returns the
-    /// number removed.
+    /// Removes ranges of offsets, each `first .. end`, from a work queue: no worker gets those records any more. They stay in the topic.
+    /// Returns the number removed.
     pub async fn purge_queue(
         &self,
         group: &GroupName,

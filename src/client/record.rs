@@ -12,7 +12,7 @@ use bytes::Bytes;
 pub struct Record {
     /// Topic that the record is for.
     pub topic: TopicName,
-    /// Partition; absent: chosen by the key, or without a key by load.
+    /// Partition; absent: chosen by the key, or without a key at random for each batch.
     pub partition: Option<u32>,
     /// Timestamp in milliseconds since 1970; absent: now.
     pub timestamp: Option<i64>,

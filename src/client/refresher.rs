@@ -1,9 +1,9 @@
 //! Refreshes a client's metadata: decides when nodes are asked, which ones, and how long they may hold back the answer.
 //!
 //! Invariants:
-//! - a node that had no news is asked to answer when it has some, so that a client that waits for a leader does not ask again and again;
-//! - a caller that needs an answer, not news, gets one without delay;
-//! - answers without delay make the pauses between requests longer: a little when they bring many news, much when they bring none.
+//! - while a client waits for a leader, nodes hold its request until their metadata change (a long poll), so it does not ask in a loop;
+//! - a caller that needs the current metadata, not a change, gets them without delay;
+//! - immediate answers lengthen the pause between requests: a little when many in a row bring changes, much when they bring none.
 
 use super::{
     cluster::{Cluster, HEDGE_AFTER, PACE_MAX, PACE_MIN, Target},
@@ -22,7 +22,7 @@ use std::{
 };
 use tokio::{sync::mpsc, time::timeout};
 
-/// Longest time that a node holds a metadata request while nothing changes; shorter than a report of an offline partition stays valid.
+/// Longest time that a node holds a metadata request while nothing changes; less than the validity of a report of an offline partition.
 pub(super) const NEWS_WAIT: Duration = Duration::from_millis(750);
 /// Number of consecutive answers with changes above which requests are paced by `NEWS_PACE`. While many leaders move every answer has
 /// changes, and its cost to the node grows with the topics that the client follows.
@@ -47,7 +47,7 @@ impl Cluster {
         let (targets, wait, pause) = match first {
             First::Answer => (self.targets(), Duration::ZERO, HEDGE_AFTER),
             First::News { of } => {
-                // The same two nodes are asked for a while: to a node that is asked for the first time everything is news.
+                // The same two nodes are asked for a while, as a node that is asked for the first time answers at once.
                 let mut targets = self.targets_from(usize::try_from(self.asked.load(Relaxed)).unwrap_or(0));
                 // Bootstrap addresses are for a client that knows no node. The sort is stable.
                 targets.retain(|target| matches!(target, Target::Node(_)));
@@ -63,7 +63,7 @@ impl Cluster {
         };
         let asked = self.hedged(targets, pause, message);
         let (live, answer) = match first {
-            // Requests without an answer end by themselves, which shows that a connection is broken.
+            // Unanswered requests are left to time out by themselves, which is how a broken connection is detected.
             First::Answer => asked.await?,
             First::News { of } => {
                 let asked = timeout(wait + HEDGE_AFTER, asked).await;
@@ -119,7 +119,7 @@ async fn refresh(cluster: &Weak<Cluster>, mut asked: mpsc::Receiver<()>) {
                 cluster.fetch_metadata(First::Answer).await
             }
         };
-        // Answers without delay and without news repeat, when a node has much to tell or does not hold back its answer.
+        // Quick answers slow the pace: a node with many changes, or one that does not hold requests, would be asked in a tight loop.
         let is_quick = begun.elapsed() < PACE_MAX;
         let failed = match fetched {
             Ok((of, news)) => {

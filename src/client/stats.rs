@@ -43,8 +43,8 @@ counters! {
     /// Requests (a batch, or a request for a partition's records or offsets) that the same leader refused twice in one epoch: 0, or routing
     /// is broken.
     refused_twice,
-    /// Requests that a producer or consumer sent to a node after it refused one of its own for the same partition and epoch: 0,
-    /// or routing is broken.
+    /// Requests that a producer or consumer sent to a leader that had already refused it for the same partition and epoch: 0, or routing is
+    /// broken.
     sent_after_refusal,
     /// Long polls for records.
     fetch_requests,

@@ -125,7 +125,7 @@ impl Config {
     }
 }
 
-/// Decodes the bytes of a file as UTF-8, or says why they are no text, with the line where there is one.
+/// Decodes a file's bytes as UTF-8 text. The error has the offending line, if known, and a message.
 fn text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
     let error = match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains('\0') => return Ok(text),
@@ -237,7 +237,7 @@ impl KnownKeys {
 
     /// Explains an unknown key: the nearest known one, or the table that it belongs in.
     fn advise(&self, path: &str) -> String {
-        // In paths `?` stands for a value that may be left out, a number for a place in a list; a key may be a number too.
+        // In these paths `?` stands for an `Option` and a number for a list index; an unknown key may be a number too.
         let path = path.trim_end_matches(".?");
         let (parents, key) = path.rsplit_once('.').unwrap_or(("", path));
         let named = |part: &&str| !part.is_empty() && part.parse::<usize>().is_err() && *part != "?";

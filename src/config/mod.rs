@@ -9,7 +9,7 @@
 //! ```
 //!
 //! **Invariants**
-//! - A [`Config`] that [`Config::parse`] returned holds what `check` asks: no port twice, no listener open to the
+//! - A [`Config`] that [`Config::parse`] returned has passed the rules in `check`: no port twice, no listener open to the
 //!   network by accident, timings that can work.
 //! - Every key has a default ([`Config::default`], for listeners [`Listeners::of_a_file`]) and stands in `config/highwater.toml`; a test
 //!   compares the two.
@@ -60,19 +60,19 @@ pub struct Config {
     pub groups: Groups,
 }
 
-/// `[cluster]`: identical on all nodes, which compare it by [`digest`](Self::digest) before they found the cluster.
+/// `[cluster]`: identical on all nodes, which compare it by [`digest`](Self::digest) before they bootstrap the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Cluster {
     /// Name of the cluster; certificates carry it.
     pub name: String,
-    /// Nodes that found the cluster and are its first controllers. Others join later and name the same seeds.
+    /// Nodes that bootstrap the cluster and are its first controllers. Others join later and name the same seeds.
     pub seeds: Vec<Seed>,
     /// Number of coordinators (Raft groups) that share the consumer groups between them.
     pub home_groups: u64,
 }
 
-/// Node that founds the cluster together with the other seeds.
+/// Node that bootstraps the cluster together with the other seeds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seed {
     /// Id of the node.
@@ -83,7 +83,7 @@ pub struct Seed {
     pub control: Address,
 }
 
-/// `[node]`: what differs from node to node.
+/// `[node]`: the settings that differ from node to node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Node {
@@ -182,7 +182,7 @@ pub struct Tls {
 pub struct Log {
     /// Bytes of a write-ahead log file.
     pub wal_file_bytes: u64,
-    /// Write-ahead log files before appends are slowed.
+    /// Number of write-ahead log files above which appends are slowed.
     pub wal_files_max: u32,
     /// Bytes of a segment; retention by size removes whole ones.
     pub segment_bytes: u64,
@@ -220,7 +220,7 @@ pub struct Raft {
     pub election_ms_min: u64,
     /// Longest election timeout, in milliseconds: also a leader's lease, which no other leader is elected within.
     pub election_ms_max: u64,
-    /// Time that each voter waits for the one before it in rank to be elected, in milliseconds.
+    /// Stagger of elections, in milliseconds: each voter stands this much later than the voter ranked before it.
     pub rank_step_ms: u64,
     /// Time after which a transfer of leadership has failed, in milliseconds.
     pub transfer_ms: u64,
@@ -475,7 +475,7 @@ fn hash(canonical: &str) -> u64 {
 }
 
 impl Cluster {
-    /// Whether this node is the only seed.
+    /// Whether `node` is the only seed.
     pub fn is_only(&self, node: NodeId) -> bool {
         self.seeds.len() == 1 && self.seeds[0].id == node
     }
@@ -556,7 +556,7 @@ mod digests {
             }),
             Some("[cluster] and [raft]")
         );
-        // Sent between versions: it may only change together with a leading version number.
+        // Nodes of different releases exchange the digest: it may change only with the version number that leads the hashed text.
         assert_eq!(format!("{:016x}", Config::local(1, 3).digest()), "fb289f62ae30d267");
     }
 }

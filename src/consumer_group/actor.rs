@@ -1,13 +1,13 @@
 //! The leader's side of a consumer group coordinator, outside the state machine. Members' timers and parked heartbeats live here
 //! and are dropped when the term ends.
 //!
-//! **Invariant:** a heartbeat is answered at once when the member's assignment is news to it; else it is parked until
-//! an entry makes it so, its wait has passed, or the term ends.
-//! **Invariant:** a heartbeat is answered only when this leader was the leader after it came: by an entry, or by a round of
-//! the quorum. So no other coordinator has begun to count the member's silence before it was sent, and the member may trust its
-//! session from then on.
-//! **Invariant:** a member expires only by an entry, proposed when it was silent for its whole session *at this leader*, in
-//! which the leader could hear it all the time.
+//! **Invariant:** a heartbeat is answered at once if the member does not know its current assignment; else it is parked until
+//! an entry changes the assignment, its wait has passed, or the term ends.
+//! **Invariant:** a heartbeat succeeds only if leadership was confirmed after it arrived, by an applied entry or a barrier.
+//! So no other leader started the member's session timer before the heartbeat was sent, and the member may count its
+//! session from the time of sending.
+//! **Invariant:** a member expires only by an entry, which is proposed after the member was silent for a whole session timeout
+//! *at this leader*, during all of which the leader was able to receive heartbeats.
 
 use super::{
     classic::{self, Classic},
@@ -64,7 +64,7 @@ pub(super) enum Request {
     /// Removes groups that have been unused since `before_ms`.
     ForgetIdle {
         before_ms: u64,
-        /// Groups whose use leaves no trace in the log get an entry if their last one is older than this time.
+        /// Groups in use by Kafka members, who may write no entries, get an entry if their last recorded use is before this time.
         renew_ms: u64,
     },
 }
@@ -77,7 +77,7 @@ pub(super) enum Slot {
     Commit(AnswerSlot<api::Committed>),
     /// A heartbeat, which continues once leadership is confirmed and the member's report is in the log.
     Heard(Beat),
-    /// Carries the members that speak Kafka's protocol.
+    /// A description of a group; it carries the group's Kafka members, which the machine does not have.
     Describe(GroupName, Option<classic::Description>, AnswerSlot<api::GroupDescription>),
     List(Vec<classic::Overview>, AnswerSlot<Vec<api::GroupSummary>>),
     CommitClassic(classic::Reply<api::Committed>),
@@ -103,19 +103,19 @@ pub(super) struct Beat {
 #[derive(Default)]
 pub(super) struct Term {
     watches: BTreeMap<Key, Watch>,
-    /// The certificate name, or its absence, of each member's first request in this term after its join.
+    /// Each member's certificate name (`None` without a certificate), taken from its first request in this term after it joined.
     owners: BTreeMap<Key, Option<Arc<str>>>,
     expiries: BTreeSet<(Instant, Key)>,
     parked: BTreeMap<Key, Beat>,
     waits: BTreeSet<(Instant, Key)>,
-    /// Members whose parked heartbeats are to be looked at in this turn.
+    /// Members whose parked heartbeats must be checked in this turn, because their assignment changed or they were removed.
     news: BTreeSet<Key>,
     topics_proposed: u64,
-    /// Groups without members for which a command was proposed recently and may not be applied yet.
+    /// Groups without native members that have a recent commit or reset, perhaps not applied yet; the next `forget_idle` skips them.
     told: BTreeSet<GroupName>,
     /// Members that speak Kafka's protocol.
     classic: Classic,
-    /// Whether this leader can hear from members.
+    /// Whether this leader was ready to receive heartbeats in its last turn. When it becomes ready again, all sessions restart.
     hears: bool,
     /// When the next turn is wanted.
     due: Option<Instant>,
@@ -156,7 +156,7 @@ impl Term {
                 self.news.extend(members.into_iter().map(|member| (group.clone(), member)));
             }
             Effect::Watch { group, member, session, session_ms } => {
-                // They came while this one was on its way.
+                // Kafka members may have joined while this native member's join was in flight.
                 self.classic.dismiss(&group);
                 let key = (group, member);
                 self.forget(&key);
@@ -172,7 +172,7 @@ impl Term {
         }
     }
 
-    /// Refuses a request in the name of another client's member: ids are listed by `group describe`, so they are no credentials.
+    /// Refuses a request for a member that belongs to another certificate. `group describe` lists member ids, so they are not secret.
     fn impersonates(&mut self, request: &Request, certificate: Option<Arc<str>>) -> Option<Refused> {
         let (Request::Join(api::Join { group, member: Some(member), .. }, _)
         | Request::Commit(api::Commit { group, member: Some(member), .. }, _)
@@ -253,7 +253,7 @@ impl CoordinatorLogic {
     ) {
         let told = std::mem::take(&mut term.told);
         for (group, state) in machine.groups().iter().filter(|(group, _)| !told.contains(*group)) {
-            // Members that speak Kafka's protocol may have no roster: the next leader then goes by the time in the log.
+            // Kafka members may have no stored roster; the next leader then judges the group by its last time of use in the log.
             let is_used = term.classic.members(group) > 0;
             let command = match state.idle_since_ms() {
                 Some(since) if since == 0 || (is_used && since < renew_ms) => {
@@ -381,7 +381,7 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Answers a heartbeat when there is news, or its wait is over; else gives it back.
+    /// Answers a heartbeat if the member's assignment has changed, the member is gone, or the wait is over; else returns it for parking.
     fn try_answer(machine: &CoordinatorMachine, beat: Beat, now: Instant) -> Option<Beat> {
         let (name, member) = &beat.key;
         let group = machine.group(name);
@@ -403,7 +403,7 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Handles the deadlines of Kafka's members, and proposes what has changed in their groups.
+    /// Handles the deadlines of Kafka members, and proposes changed rosters and the last use of groups that became empty.
     fn settle_classic(
         &mut self,
         classic: &mut Classic,
@@ -419,7 +419,7 @@ impl CoordinatorLogic {
             out.propose(Command::StoreRoster(store).encode(), slot);
         }
         for group in classic.take_emptied().into_iter().filter(|group| machine.group(group).is_some()) {
-            // An entry says that it was in use up to now.
+            // An empty reset records in the log that the group was in use until now.
             out.propose(Command::Reset(machine::Reset { group, offsets: Vec::new() }).encode(), Slot::Own);
         }
     }
@@ -437,7 +437,7 @@ impl CoordinatorLogic {
             match Self::try_answer(machine, beat, now) {
                 None => term.touch(&key, now),
                 Some(waits) => {
-                    // A second heartbeat of a member takes the place of the first, which is told what is true now.
+                    // A member's second heartbeat replaces its parked one, which is answered with the current assignment.
                     if let Some(mut older) = term.unpark(&key) {
                         older.until = now;
                         Self::try_answer(machine, older, now);
@@ -629,7 +629,7 @@ impl ReplicaLogic for CoordinatorLogic {
             return None;
         };
         if !status.ready {
-            // Nobody is listened to, and another coordinator may be: who waits is to look for it.
+            // This leader cannot serve and may have been replaced: tell waiting members to look up their coordinator again.
             term.hears = false;
             term.classic = Classic::default();
             term.waits.clear();
@@ -656,7 +656,7 @@ impl ReplicaLogic for CoordinatorLogic {
             let session = term.watches.get(&key).map_or(0, |watch| watch.session);
             let command = machine::Expire { group: key.0.clone(), member: key.1.clone(), session };
             out.propose(Command::Expire(command).encode(), Slot::Own);
-            // Asked again after a whole session, should this proposal be lost.
+            // Restart the timer, so that the expiry is proposed again after another session timeout if this proposal is lost.
             term.touch(&key, now);
         }
         let expiry = term.expiries.first().filter(|_| status.ready).map(|(at, _)| *at);

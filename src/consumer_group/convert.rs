@@ -145,7 +145,7 @@ pub(super) fn description(
 ) -> Result<api::GroupDescription, Refused> {
     let members = classic.map(members_of).unwrap_or_default();
     let Some(group) = machine.group(name) else {
-        // Its members have committed nothing yet.
+        // A group of Kafka members may be missing from the machine until its first commit.
         let (kind, start) = (api::GroupKind::Offset, crate::types::Position::Latest);
         let generation = crate::types::Generation::default();
         let found = api::GroupDescription { kind, start, generation, members, partitions: Vec::new() };
@@ -222,7 +222,7 @@ pub(super) fn summaries(machine: &CoordinatorMachine, classic: Vec<classic::Over
         generation: group.generation(),
     };
     let mut all: Vec<_> = machine.groups().iter().map(summary).collect();
-    // Their members have committed nothing yet.
+    // The remaining groups have Kafka members but are not in the machine yet.
     all.extend(classic.into_iter().map(|(group, members)| api::GroupSummary {
         group,
         kind: api::GroupKind::Offset,

@@ -21,7 +21,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// How long a request of a group may take at its coordinator, beyond what it asked to be parked.
+/// Timeout of a request at the coordinator, in addition to the time that the request asks to be parked.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long a member of Kafka's protocol waits for its leader's assignments.
@@ -31,7 +31,7 @@ const SYNC_WAIT_MAX: Duration = Duration::from_secs(300);
 #[derive(Clone)]
 pub struct Groups {
     shared: Arc<Shared>,
-    /// The name in the certificate of the client that this handle asks for.
+    /// The certificate name of the client on whose behalf this handle sends requests.
     certificate: Option<Arc<str>>,
 }
 
@@ -45,20 +45,20 @@ pub trait ClusterView: Send + Sync + 'static {
     fn leaders(&self) -> &Leaders;
     /// The cluster's feature level.
     fn feature_level(&self) -> u32;
-    /// The version of what [`ClusterView::topics`] gives now.
+    /// Returns the metadata version of the topics that [`ClusterView::topics`] would return now.
     fn version(&self) -> u64;
-    /// All topics, with that version.
+    /// Returns the metadata version and all topics.
     fn topics(&self) -> (u64, BTreeMap<TopicId, machine::TopicFacts>);
     /// Subscribes to new versions.
     fn changed(&self) -> watch::Receiver<u64>;
 }
 
-/// The groups on one node.
+/// The result of listing the consumer groups on one node.
 #[derive(Debug)]
 pub struct Listed {
     /// The groups that this node coordinates, sorted by name.
     pub groups: Vec<api::GroupSummary>,
-    /// Coordinators with a replica here that gave no list here, each with its leader as far as known.
+    /// The coordinators whose local replica returned no list, each with its leader if known.
     pub elsewhere: Vec<(GroupId, Option<NodeId>)>,
 }
 
@@ -96,7 +96,7 @@ pub struct CommittedOffset {
     pub at: TopicPartition,
     /// The next offset to consume.
     pub offset: u64,
-    /// Epoch of the leader that the last record came from; 0 when nobody said.
+    /// The leader epoch of the last consumed record; 0 if the client gave none.
     pub leader_epoch: u64,
     /// Opaque metadata from the client.
     pub metadata: String,
@@ -128,7 +128,7 @@ impl Groups {
         Self { shared: Arc::new(shared), certificate: None }
     }
 
-    /// Makes the handle for a client with this name in its certificate. Only clients of that name can act as its native members.
+    /// Returns a handle for a client with this certificate name. Only clients of the same name can act as the native members it owns.
     #[must_use]
     pub fn for_certificate(&self, name: Option<&str>) -> Self {
         Self { shared: self.shared.clone(), certificate: name.map(Arc::from) }
@@ -225,13 +225,13 @@ impl Groups {
         }
     }
 
-    /// Becomes a member, or renews a subscription.
+    /// Adds a member to a group, or changes its subscription.
     pub async fn join(&self, join: api::Join) -> Result<api::Joined, Refused> {
         let group = join.group.clone();
         self.ask(&group, Duration::ZERO, |slot| Request::Join(join, slot)).await
     }
 
-    /// Says that a member is alive and what it holds; parked until there is news for it or its wait has passed.
+    /// Reports that a member is alive and which partitions it holds. Answered when its assignment changes or its wait has passed.
     pub async fn heartbeat(&self, beat: api::Heartbeat) -> Result<api::HeartbeatAnswer, Refused> {
         let group = beat.group.clone();
         let wait = Duration::from_millis(beat.wait_ms.into());
@@ -280,7 +280,7 @@ impl Groups {
         self.ask(&group.clone(), Duration::ZERO, |slot| Request::Delete(group, slot)).await
     }
 
-    /// A member that speaks Kafka's protocol joins; answered when all others have.
+    /// Joins a member by Kafka's protocol; answered when the rebalance has gathered the group's members.
     pub async fn join_classic(&self, join: classic::Join) -> Result<Result<classic::Joined, classic::Wrong>, Refused> {
         let (group, wait) = (join.group.clone(), join.rebalance.max(join.session));
         self.ask(&group, wait, |slot| Request::Classic(classic::Request::Join(join, slot))).await
@@ -298,7 +298,7 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Classic(classic::Request::Heartbeat(who, slot))).await
     }
 
-    /// Members leave, each by its id or its instance.
+    /// Removes Kafka members, each named by its member id or its instance id.
     pub async fn leave_classic(
         &self,
         group: GroupName,
@@ -308,7 +308,7 @@ impl Groups {
         self.ask(&of, Duration::ZERO, |slot| Request::Classic(classic::Request::Leave(group, members, slot))).await
     }
 
-    /// Commits offsets for a member that speaks Kafka's protocol, or for nobody while the group has no members.
+    /// Commits offsets for a member that speaks Kafka's protocol, or for a non-member while the group has no members.
     pub async fn commit_classic(
         &self,
         who: classic::Who,
@@ -335,13 +335,13 @@ impl Groups {
         self.ask(&of, Duration::ZERO, |slot| Request::Classic(classic::Request::Offsets(group, slot))).await
     }
 
-    /// A group as Kafka's clients see it.
+    /// Describes a group for Kafka clients; `None` if it does not exist.
     pub async fn describe_classic(&self, group: GroupName) -> Result<Option<classic::Description>, Refused> {
         let of = group.clone();
         self.ask(&of, Duration::ZERO, |slot| Request::Classic(classic::Request::Describe(group, slot))).await
     }
 
-    /// The groups whose coordinator this node is now, as Kafka's clients see them.
+    /// Lists, for Kafka clients, the groups that this node currently coordinates.
     pub async fn overview(&self) -> Vec<classic::Overview> {
         let coordinators = self.shared.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {
@@ -365,7 +365,7 @@ impl Groups {
         answers.into_iter().filter_map(|answer| answer.ok()?.0.ok()).flatten().collect()
     }
 
-    /// The groups whose coordinator this node is now.
+    /// Lists the groups that this node currently coordinates.
     pub async fn list(&self) -> Listed {
         let coordinators = self.shared.coordinators.load_full();
         let asked: Vec<_> = coordinators.values().map(|address| list_of(address.clone())).collect();

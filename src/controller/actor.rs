@@ -92,7 +92,7 @@ impl ReplicaLogic for ControllerLogic {
         };
         let objection = || machine.objection(&command, |node| replica_health.room_of(node), level);
         match self.came_late(machine, &command).or_else(objection) {
-            // A node that has just started reports its level in a moment.
+            // A node that has just started has not reported its level yet, so the refusal is retriable.
             Some(refusal @ Refusal::OlderNode { node, .. }) if replica_health.level_of(node).is_none() => {
                 slot.answer(Err(ExecuteError::Refused(Refused { code: Code::NotReady, ..refused(&refusal) })));
             }

@@ -65,7 +65,7 @@ impl Shared {
 }
 
 impl Controller {
-    /// The controller of `node`; its replica comes with `Controller::host`.
+    /// Creates the controller handle of `node`. The node's replica is started later, by `Controller::host`.
     pub fn new(node: NodeId, leaders: Leaders, peer_client: Arc<dyn PeerClient>) -> Self {
         Self(Arc::new(Shared {
             node,
@@ -105,7 +105,7 @@ impl Controller {
         if self.feature_level() >= level {
             return Ok(());
         }
-        // The leader cannot be left to check: one of the first release proposes any command.
+        // The check cannot be left to the leader: a leader of the first release proposes any command unchecked.
         let is_older = |node: &NodeId| *node != self.0.node && self.0.replica_health.level_of(*node) < Some(level);
         if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
             let said =
@@ -162,7 +162,7 @@ impl Controller {
             match attempt {
                 Ok(Executed { answer, version }) => {
                     let mut seen = self.changed();
-                    // Without the snapshot in time the answer is true nevertheless: it only is not visible here yet.
+                    // If the snapshot lags past the deadline, the answer still holds: its effect is only not visible here yet.
                     let _ = tokio::time::timeout_at(until, seen.wait_for(|seen| *seen >= version)).await;
                     return Ok(answer);
                 }
@@ -216,7 +216,7 @@ impl Controller {
 
     /// Allocates a producer id that was never given out before.
     pub async fn take_producer(&self, deadline: Duration) -> Result<ProducerId, ExecuteError> {
-        // Held over the request: whoever comes meanwhile wants an id of the same block.
+        // The lock is held across the request, so that concurrent callers share the new block.
         let mut block =
             tokio::time::timeout(deadline, self.0.producers.lock()).await.map_err(|_| ExecuteError::TimedOut)?;
         if block.1 == 0 {

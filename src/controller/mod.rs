@@ -1,6 +1,6 @@
 //! The controller: one Raft group of metadata. Nodes, topics, placement, replica ids, producer ids.
 //!
-//! Entry points: [`Controller`] for everybody; [`machine`] for the rules; [`placement`] for where replicas go.
+//! Entry points: [`Controller`] is a node's handle; [`machine`] has the rules; [`placement`] decides where replicas go.
 
 mod actor;
 mod answer;

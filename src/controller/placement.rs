@@ -19,10 +19,10 @@ pub struct Load {
     pub avoid: bool,
 }
 
-/// Nodes for each of `count` new groups, the preferred leader first. `None` when there are fewer nodes than copies.
+/// Chooses the nodes for each of `count` new groups, the preferred leader first. `None` if there are fewer nodes than replicas.
 ///
-/// A group takes the nodes with the fewest replicas; the one of them with the fewest leaderships leads. Leaders and
-/// replicas of equal nodes differ by at most one after each group, wherever that is possible.
+/// The node with the fewest leaderships leads a group, and the nodes with the fewest replicas follow. Equally loaded nodes stay even as far
+/// as possible: within one leadership and two replicas of each other.
 pub fn place(nodes: &BTreeMap<NodeId, Load>, count: u32, replication_factor: u32) -> Option<Vec<Vec<NodeId>>> {
     let copies = usize::try_from(replication_factor).ok()?;
     if copies == 0 || copies > nodes.len() {

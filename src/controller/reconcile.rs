@@ -1,8 +1,8 @@
 //! Reconciliation of a node's replicas with the metadata: a pure comparison that yields steps.
 //!
-//! A snapshot may be older than one that this node has acted on before it restarted: the caller compares only snapshots
-//! that are at least as new, else a group with data would look deleted. Of the controller's own replica the snapshot may be
-//! older all the same, when another one took its place: replica ids only grow, and a lower one never replaces a higher one.
+//! After a restart, a snapshot may be older than one that this node has already acted on. The caller must skip such snapshots, or a group
+//! with data would look deleted. Even then a snapshot may name an outdated replica of the controller group, if this node's was replaced
+//! meanwhile. That is harmless: replica ids only grow, and a lower one never replaces a higher one.
 
 use super::machine::{Metadata, Placement, Purpose, Replica, ReplicaState};
 use crate::types::NodeId;

@@ -21,8 +21,8 @@ impl Message for Work {
     type Result = Result<(), Failure>;
 }
 
-/// Sends a worker's records to an actor, as many at a time as the worker's concurrency. Ends with an error, or when it
-/// is dropped.
+/// Sends a worker's records to an actor, as many at a time as the worker's concurrency. Runs until the worker fails or the future is
+/// dropped.
 pub async fn work_for(worker: Worker, recipient: Recipient<Work>) -> Result<(), WorkError> {
     let hand = move |record| {
         let handled = recipient.send(Work(record));
@@ -46,10 +46,10 @@ impl Listener for Bridge {
     }
 }
 
-/// Sends records to an actor, one after the other; never more than `credit` are on their way to it. Ends when the actor
-/// does, and when the handle is dropped: keep it.
+/// Sends records to an actor, one after the other; never more than `credit` are on their way to it. Delivery ends when the actor stops or
+/// the returned handle is dropped, so keep the handle.
 ///
-/// A handler cannot refuse a record: once it is through, whatever came of it, the record is done and is committed.
+/// A handler cannot refuse a record: once it has returned, the record is done and will be committed.
 pub fn deliver_to(consumer: Consumer, credit: Credit, recipient: Recipient<Delivery>) -> Listening {
     consumer.listen(credit, Bridge(recipient))
 }

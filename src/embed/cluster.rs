@@ -43,8 +43,8 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Opens the cluster of `nodes` nodes that the folder holds, and resolves when all of them serve. At the first start certificates
-    /// are made, and ports on 127.0.0.1 chosen, which stay.
+    /// Opens the cluster of `nodes` nodes that the folder holds, and resolves when all of them serve. The first start creates certificates
+    /// and chooses ports on 127.0.0.1, which later starts reuse.
     ///
     /// # Errors
     /// When the folder cannot be written, a port is in use, or a node does not start. Nodes that had started have stopped then.
@@ -108,7 +108,7 @@ impl LocalCluster {
             Box::pin(async move {
                 match node.run().await {
                     Err(error) => error,
-                    // It was told to stop.
+                    // A node that was stopped on purpose has not failed.
                     Ok(()) => std::future::pending().await,
                 }
             })
@@ -163,7 +163,7 @@ fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
         config.tls.certificate = folder.join(format!("certs/node-{id}.pem"));
         config.tls.key = folder.join(format!("certs/node-{id}.key"));
     }
-    // The first one last: where it is, all are.
+    // The config of node 1 is written last, so that its presence means that all configs exist.
     for (id, config) in (1..=nodes).zip(&configs).rev() {
         write(&file(id), &config.to_toml()).map_err(|error| unusable(folder, &error))?;
     }
@@ -197,9 +197,9 @@ fn config(id: u16, ports: &[[u16; 4]]) -> Config {
     config
 }
 
-/// Ports that nobody uses now: native, peer and control (UDP), HTTP (TCP).
+/// Finds unused ports for each node: native, peer and control (UDP), HTTP (TCP).
 fn free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
-    // All are held until the last is chosen, so that none comes twice.
+    // The UDP sockets stay bound until the last port is chosen, so that none is chosen twice.
     let mut held = Vec::new();
     let mut ports = Vec::new();
     for _ in 0..nodes {
@@ -225,7 +225,7 @@ fn certificates(folder: &Path, configs: &[Config]) -> Result<(), TlsError> {
         Authority::read(&certs, NAME, now_ms)?
     } else {
         let made = Authority::create(NAME, FOR_DAYS_DEFAULT, now_ms)?;
-        // Of an authority that was half made: it has signed nothing.
+        // A key without its certificate is left from an interrupted start, and has signed nothing.
         let _ = std::fs::remove_file(certs.join("ca.key"));
         made.write(&certs)?;
         made
@@ -271,7 +271,7 @@ mod tests {
         configs(folder, 3).unwrap_err();
         std::fs::remove_dir(in_the_way).unwrap();
         let made = configs(folder, 3).unwrap();
-        // The key is there first.
+        // The CA's key is written before its certificate, so an interrupted start can leave only the key.
         std::fs::create_dir(folder.join("certs")).unwrap();
         std::fs::write(folder.join("certs/ca.key"), "of nothing").unwrap();
         certificates(folder, &made).unwrap();

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 type Connect = dyn Fn() -> MemoryConnection + Send + Sync;
 
-/// Dials nodes of this process over channels, all others as `elsewhere` does.
+/// Dialer that reaches nodes of this process over channels, and all others through the dialer given to `elsewhere`.
 #[derive(Default)]
 pub struct LocalDialer {
     here: BTreeMap<NodeId, Box<Connect>>,
@@ -74,9 +74,9 @@ impl Dialer for LocalDialer {
 }
 
 impl Client {
-    /// A client of nodes of this process, without a port. Name **all** nodes of the cluster, or build the client with a
-    /// [`LocalDialer`] that knows how to reach the [others](LocalDialer::elsewhere): partitions that a node leads which this
-    /// client does not reach take no records and give none.
+    /// Connects a client to nodes of this process, without a port. Name **all** nodes of the cluster, or build the client with a
+    /// [`LocalDialer`] that can reach the [others](LocalDialer::elsewhere): the client can neither produce to nor consume from a partition
+    /// whose leader it does not reach.
     pub async fn in_process<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Result<Self, ConnectError> {
         let mut dialer = LocalDialer::new();
         let mut builder = Client::builder().name("in-process");

@@ -6,9 +6,9 @@
 //!   takes [`Delivery`](crate::client::Delivery) messages, and asks for more when it has handled them. [`work_for`] does the same with
 //!   records of a work queue, of which a handler says whether they are done.
 //!
-//! A node that fails leaves its host alive, and **the failure shows only in [`Node::run`](crate::node::Node::run)**: await it
-//! beside the program's own work from the node's start, for as long as it is needed. It also resolves for a node that never
-//! gets to serve, while `serving` alone would wait for ever:
+//! A node that fails leaves the program alive, and **the failure shows only in [`Node::run`](crate::node::Node::run)**: await that future
+//! beside the program's own work, from the node's start and for as long as the node is needed. It also resolves for a node that never gets
+//! to serve, while `serving` alone would wait for ever:
 //!
 //! ```no_run
 //! # async fn example(node: highwater::node::Node) -> Result<(), Box<dyn std::error::Error>> {
@@ -19,7 +19,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Deliberately not here: rules. They are the client's.
+//! Deliberately not here: the rules of producing and consuming, which are in `client`.
 
 #![deny(missing_debug_implementations)]
 

@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-/// Publishes a record; answered when it is acknowledged.
+/// Message that publishes a record; answered when the record is acknowledged or has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publish(pub Record);
 
@@ -126,10 +126,10 @@ async fn feed(producer: Producer, mut queue: mpsc::UnboundedReceiver<Waiting>) {
 }
 
 async fn publish(producer: &Producer, topic: &Arc<Topic>, Waiting { record, permit, answer }: Waiting) {
-    // Not looked for again: of a partition that is not there each record would be.
+    // The topic is not looked up again: otherwise each record for a missing partition would cost a metadata refresh.
     let receipt = producer.send_to(topic.clone(), record).await;
     drop(permit);
-    // Nobody may wait for it: the record is under way all the same.
+    // The sender of the message may have stopped waiting; the record is sent all the same.
     let _ = answer.send(receipt);
 }
 

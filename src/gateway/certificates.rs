@@ -1,9 +1,9 @@
 //! The certificates that listeners present and trust: given as texts, or in files that are reloaded when they change.
 //!
 //! **Invariants**
-//! - A new certificate is used from the next handshake on; connections that are there go on.
-//! - Files that cannot be used change nothing: the node goes on with what it has, and says so.
-//! - Weeks before a certificate ends the log says so once a day; a metric has the date.
+//! - A new certificate is used from the next handshake on; existing connections stay open.
+//! - Unusable files change nothing: the node keeps its current certificates and logs a warning.
+//! - From 30 days before a certificate expires, a warning is logged once a day; a metric has the expiry time.
 
 use super::Gateway;
 use crate::{
@@ -100,7 +100,7 @@ impl Gateway {
         listener: Listener,
         take: impl Fn(ServerConfig),
     ) -> impl Future<Output = ()> {
-        // In a simulation time stands still while another thread reads.
+        // No files are watched in a simulation: virtual time stands still while another thread reads them.
         let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.files(&listener) };
         self.renew_from(Watch::new(files), certificates, listener, take)
     }

@@ -2,9 +2,9 @@
 //!
 //! **Invariants**
 //! - A connection counts from its first packet: a rush of handshakes is bounded like connections that are served.
-//! - Once half of all connections are taken, one program has [`limits::CONNECTIONS_SHARE`] of them at most.
-//! - The last ones are for this machine: an operator gets in.
-//! - Refusals cannot fill a disk: the log has a line every ten seconds, the rest is in a metric.
+//! - Once half of all slots are taken, a program (address and client name) may hold one in [`limits::CONNECTIONS_SHARE`] at most.
+//! - The last slots are reserved for clients on this machine, so that an operator can connect.
+//! - Refusals cannot fill a disk: at most one line is logged every ten seconds, and a metric counts them all.
 
 use crate::{
     api::{Code, Refused},
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 /// The minimum interval between log lines about refusals.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
-/// Letters of a client's name that are kept.
+/// Length to which a client's name is truncated, in characters.
 const NAME_CHARS_MAX: usize = 100;
 
 /// All connections of a node. Clones share.
@@ -122,7 +122,7 @@ impl Clients {
         tracing::warn!(refused, connections, last = from, why, most, "connections refused");
     }
 
-    /// The programs that hold the most connections.
+    /// Describes the three programs that hold the most connections, for the log.
     pub(super) fn most(&self) -> String {
         let mut held: Vec<_> = self.table().held.clone().into_iter().collect();
         held.sort_by_key(|(_, held)| Reverse(*held));

@@ -3,11 +3,11 @@
 //!
 //! | path | answer |
 //! |---|---|
-//! | `/` | what there is |
-//! | `/health` | a line for each of the two below; 200 when both are well, else 503 |
+//! | `/` | an index of the pages |
+//! | `/health` | a line for each of the two checks below; 200 when both pass, else 503 |
 //! | `/health/live` | 503 with the reason when the process cannot go on and must be restarted |
-//! | `/health/ready` | 503 with the reason when it does not serve now |
-//! | `/metrics` | for Prometheus: OpenMetrics for whoever accepts it, else its older text, which browsers show |
+//! | `/health/ready` | 503 with the reason when the node does not serve clients now |
+//! | `/metrics` | for Prometheus: OpenMetrics if the client accepts it, else the classic text format, which browsers show |
 
 use super::{ListenError, incoming::Incoming};
 use crate::{
@@ -32,7 +32,7 @@ pub trait Health: Send + Sync + 'static {
     fn live(&self) -> Result<(), String>;
     /// Whether the node serves clients; the error says why not.
     fn ready(&self) -> Result<(), String>;
-    /// Metrics as [`metrics::CONTENT_TYPE`] says.
+    /// Returns the metrics in the format of [`metrics::CONTENT_TYPE`].
     fn metrics(&self) -> String;
 }
 
@@ -214,7 +214,7 @@ mod tests {
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         for oldest in &mut idle[..10] {
-            // An open connection would answer; silence alone would end it too, later.
+            // Send a request: an open connection would answer it, whereas an idle one would be closed by its timeout anyway.
             let _ = oldest.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n").await;
             assert!(matches!(oldest.read(&mut [0; 1]).await, Ok(0) | Err(_)), "it made room");
         }

@@ -1,7 +1,7 @@
 //! Connections of an HTTP listener, limited in number and in idle time.
 //!
-//! **Invariant:** however many connections monitors leave open, [`limits::HTTP_CONNECTIONS_MAX`] files are open for them at
-//! most, and whoever comes next is answered: the oldest connection makes room.
+//! **Invariant:** however many connections monitors leave open, they hold at most [`limits::HTTP_CONNECTIONS_MAX`] file descriptors, and a
+//! new connection is always served: at the limit the oldest one is closed.
 
 use crate::{clock, limits};
 use std::{
@@ -59,7 +59,7 @@ impl axum::serve::Listener for Incoming {
     }
 }
 
-/// A stream that ends when its client takes too long, or has to make room.
+/// A stream that fails when its client exceeds a timeout, or when it is evicted for a newer connection.
 pub(super) struct Timed<S> {
     stream: S,
     closed: Option<oneshot::Receiver<()>>,
@@ -144,7 +144,7 @@ mod tests {
         server.read_exact(&mut [0; 5]).await.unwrap();
         server.write_all(b"ok").await.unwrap();
         tokio::time::sleep(Duration::from_secs(60)).await;
-        // One letter at a time does not make it longer.
+        // Sending one byte at a time does not extend the request's timeout.
         let slow = async {
             for _ in 0..5 {
                 client.write_all(b"G").await.unwrap();

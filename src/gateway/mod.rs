@@ -8,8 +8,8 @@
 //!  admin (HTTP): health and metrics, and never more
 //! ```
 //! **Invariants**
-//! - Answers of a link leave in the order of its requests; deliveries that were made before an answer leave before it.
-//! - A request's bytes are admitted to a pool before they are kept, and held to its answer.
+//! - A link's answers are sent in the order of its requests; deliveries that were queued before an answer are sent before it.
+//! - A request's bytes are admitted to a pool before they are buffered, and held until its answer; long polls release them earlier.
 //! - Malformed input gets an explanation, a refusal or a closed connection; it never ends the node.
 //! - A client that does not read what it asked for is cut off: it cannot hold the pools for ever.
 //!
@@ -129,10 +129,10 @@ impl Gateway {
         &self.0.pools
     }
 
-    /// Starts a connection on the next arbiter. Without arbiters of its own a node does so in the current `LocalSet`.
+    /// Runs a connection's task on the next arbiter, or in the current `LocalSet` if the node has no arbiters of its own.
     fn start<F: Future<Output = ()> + 'static>(&self, serve: impl FnOnce() -> F + Send + 'static) {
         let arbiter = self.0.arbiters.of(self.0.next.fetch_add(1, Ordering::Relaxed));
-        // The first poll hands it over; nobody waits for its end. A stopped arbiter drops it, which closes the connection.
+        // The first poll hands the task over, and it is not awaited. A stopped arbiter drops it, which closes the connection.
         let _ = self.0.arbiters.run(&self.0.env, arbiter, serve).now_or_never();
     }
 }

@@ -52,7 +52,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// A Raft of one, that commits what it is told at once.
+/// A stand-in for a single-voter Raft group, which commits every proposal at once.
 struct SingleVoter {
     replica_handle: ReplicaHandle,
     index: AtomicU64,
@@ -171,7 +171,7 @@ impl World {
         Self { gateway, controller, phases, replica_handles, topic }
     }
 
-    /// A connection that was welcomed.
+    /// Opens an in-process connection and completes its `Hello` handshake.
     async fn client(&self) -> Client {
         let connection = Arc::new(self.gateway.connect());
         let mut link = Client { link: connection.open().await.unwrap(), next: 0, connection };
@@ -314,7 +314,7 @@ async fn what_is_produced_is_fetched_and_a_parked_fetch_wakes_for_it() {
     .await;
 }
 
-/// Also to one that fetches in turn with another: of all fetches of the connection every second one is its own.
+/// Partitions must rotate on each link, also when two links of a connection take turns to fetch.
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() {
     local(async {
@@ -486,7 +486,7 @@ async fn what_was_read_for_a_listener_that_left_meanwhile_holds_no_bytes() {
         client.ask(world.produce(1), Some(batch(3))).await;
         let partitions = vec![world.want(0, 0), world.want(1, 0)];
         let subscribe = || api::Subscribe { partitions: partitions.clone(), records: 10, bytes: 1 << 20 };
-        // In one write, so that it is read for the subscription as it ends; then for a partition as that leaves.
+        // Both frames go in one write, so that a read is under way when the subscription ends, or (second case) loses a partition.
         for left in [vec![], vec![(world.topic, 0)]] {
             let mut listener = client.open().await;
             let unsubscribe = api::Unsubscribe { partitions: left };
@@ -730,7 +730,7 @@ async fn the_same_over_quic_and_garbage_ends_only_its_own_connection() {
         let whole = crate::wire::tests::samples();
         for message in &whole {
             let mut bytes = Frame::new(1, message.clone()).encode_head().to_vec();
-            // A map that says one field more than there is.
+            // Makes the head's map announce one more field than it has.
             bytes[16] += 1;
             let (_, bad) = dial().await;
             let (mut send, _receive) = bad.quinn().open_bi().await.unwrap();

@@ -7,9 +7,9 @@
 //!                                           the same first membership into its log, and goes on without the lowest
 //!  else ─▶ register at the cluster: a new replica id
 //! ```
-//! **Invariant:** a seed takes its first replica id (its node id) only with the directory that the founding names, and only
-//! until it has joined. A wiped seed has another directory: it registers like a new node. So does a seed that stopped when its
-//! first replica was removed and the next one was not made yet.
+//! **Invariant:** a seed takes its first replica id (its node id) only with the directory that the founding record names, and only until it
+//! has joined. A wiped seed has another directory, so it registers like a new node. So does a seed that stopped between the removal of its
+//! first replica and the creation of the successor.
 
 use super::error::NodeError;
 use crate::{
@@ -46,7 +46,7 @@ pub(crate) struct Founding {
     pub(crate) founders: BTreeMap<NodeId, DirectoryId>,
 }
 
-/// Question and answer of [`Service::Seed`].
+/// The request and the answer of [`Service::Seed`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seeding {
     #[serde(rename = "h")]
@@ -95,7 +95,7 @@ impl Seeds {
         Some(*owner.0).filter(|owner| *owner != self.node)
     }
 
-    /// A founder's first replica of the controller group.
+    /// Returns the id of this node's first replica of the controller group, if it is a founder: its node id.
     pub(super) fn first(&self) -> ReplicaId {
         ReplicaId(self.node.0.into())
     }
@@ -112,7 +112,7 @@ impl Seeds {
         rmp_serde::to_vec_named(&said).expect("plain values in memory always encode").into()
     }
 
-    /// The replica of the controller group that this node is to open.
+    /// Finds or founds the cluster, and returns the replica of the controller group that this node is to open.
     pub(super) async fn find(&self, register: machine::RegisterNode) -> Result<ReplicaId, NodeError> {
         let here = self.directory.groups().into_iter().find(|(group, ..)| *group == crate::controller::GROUP);
         match here {
@@ -125,7 +125,7 @@ impl Seeds {
         }
         let is_seed = self.cluster.seeds.iter().any(|seed| seed.id == self.node);
         if !is_seed {
-            // Every seed that answers must have the same config; registering waits for one that does.
+            // Every seed that answers must have the same config. If none answers, registration waits for one.
             self.ask_seeds().await?;
             return self.register(register).await;
         }
@@ -169,7 +169,7 @@ impl Seeds {
         tracing::error!(why, "the controller's replica is damaged: another one takes its place");
         let known = self.register(register.clone()).await?;
         if damaged != Some(known) {
-            // The directory as a whole is another one by now, and registering it has said so.
+            // The controller already assigns this node another replica, as it does when the directory's id has changed.
             return Ok(known);
         }
         let faulty = machine::ReplicaFaulty { group: crate::controller::GROUP, replica: known };

@@ -101,7 +101,7 @@ impl Builder {
         self
     }
 
-    /// Certificates and key instead of the files that the config names.
+    /// Uses these certificates and key instead of the files that the config names.
     pub fn certificates(mut self, pem: tls::Pem) -> Self {
         self.certificates = Some(pem);
         self
@@ -114,8 +114,8 @@ impl Builder {
         self
     }
 
-    /// Forgets, durably, the known starts of peers and any refusal of this node's directory, so that older copies are let in. For one
-    /// start of all nodes of a cluster that was restored from backups: records that were acknowledged since the backups may be lost.
+    /// Lets older copies of data directories join: durably forgets the peers' recorded starts and any refusal of this node's directory. Use
+    /// it for one start of all nodes after a restore from backups; records acknowledged since the backups may be lost.
     pub fn accept_older_copies(mut self, accept: bool) -> Self {
         self.accept_older_copies = accept;
         self
@@ -384,7 +384,7 @@ async fn dial(
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, NodeError> {
-    // Relative paths begin at the folder in which the node was started: where that is shows best in an absolute one.
+    // A relative path depends on the working directory, so the error shows the absolute one.
     let cannot = |error| {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         NodeError::Identity(format!("cannot read {}: {error}", path.display()))

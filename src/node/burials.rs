@@ -3,10 +3,10 @@
 //! ```text
 //!  dying (entry) ─▶ appended there by the cursor's own idempotent producer ─▶ settled (entry)
 //! ```
-//! Records of a schedule (`TOPIC.later`) go the same way when they are due.
+//! Scheduled records (in the topic `TOPIC.later`) are copied to their topic in the same way when they are due.
 //!
-//! A cursor's n-th dead record always has the same sequence. The next leader resumes where the log says, and the target
-//! recognises earlier appends as duplicates. Until a record is appended it stays where it is, and its queue reports why.
+//! The n-th dead record of a queue's cursor always has the same producer sequence, so a new leader resumes from the log and the target
+//! recognises earlier appends as duplicates. A record stays in its partition until it is appended, and its queue reports why it waits.
 
 use super::replicas::ReplicaManager;
 use crate::{
@@ -81,7 +81,7 @@ pub(super) async fn run(
         for handle in manager.all().into_values().filter_map(|hosted| hosted.handle) {
             let (marks, partition) = (handle.marks(), handle.partition());
             let queues = || metadata.topic(partition.topic).into_iter().flat_map(|topic| topic.settings.queues());
-            // Also as a follower, and before the queue is attached: nothing tells this task when either changes.
+            // Followers and partitions whose queue is not attached yet scan often too: this task is not notified when either changes.
             if queues().next().is_some() {
                 pause = pause.min(LOOK_EVERY);
             }
@@ -154,7 +154,7 @@ impl Agenda {
                 Read::Empty | Read::Refused(_) => Vec::new(),
             };
             if served.is_empty() {
-                // It is looked at again at once, and may not be there for long.
+                // The caller would retry at once, and the records may stay unreadable for a long time.
                 tokio::time::sleep(LOOK_EVERY).await;
                 break;
             }
@@ -180,7 +180,7 @@ impl Agenda {
             steps.push(Step { first: offset, end: offset + 1, change: Change::Reject { reason: "it was due".into() } });
         }
         if !steps.is_empty() && handle.enter(Steps { queue, steps }.command()).await.is_err() {
-            // The leader, this node or a later one, scans all scheduled records again.
+            // Resetting the epoch makes the next call scan all scheduled records again, as a new leader does.
             self.epoch = 0;
         }
     }
@@ -253,7 +253,7 @@ impl Undertaker {
                 let step = Step { first: dying.offset, end: dying.offset + 1, change: Change::Buried };
                 handle.enter(Steps { queue: *queue, steps: vec![step] }.command()).await.map(drop).map_err(Err)
             }
-            // Surely not appended: others in between were purged, or the topic has forgotten this producer.
+            // The record was certainly not appended: records before it were purged, or the target has forgotten this producer.
             Err(Refused { code: Code::OutOfOrderSequence | Code::UnknownProducer | Code::ProducerFenced, .. }) => {
                 self.begin(handle, *queue, dying, to).await
             }
@@ -358,7 +358,7 @@ async fn append_here(
 ) -> Result<(), Refused> {
     let handle = partitions.find(to).ok_or_else(|| Refused::new(Code::NotLeader, "its leader has moved"))?;
     if handle.unsettled().is_none() {
-        // As for a producer's records: a new partition's queues come first.
+        // As for a produce request: a new partition must get its queues before its first records.
         super::queues::tell(&handle, metadata);
     }
     let (slot, answer) = ReplySlot::channel();
@@ -412,7 +412,7 @@ async fn letter(
     if !is_readable {
         facts.push(("lost", "the record cannot be read".into()));
     }
-    // Of a record that died before, what happened to it now counts. Its expiry goes, or a replay would reach no worker.
+    // A record that died before keeps only its latest history. Its expiry is removed, or a replay would reach no worker.
     record.headers.retain(|header| !header.name.starts_with(PREFIX) && header.name != EXPIRY_HEADER);
     record.headers.truncate(limits::RECORD_HEADERS_MAX as usize - facts.len() - 1);
     let fact = |(name, value): (&str, String)| RecordHeader::new(format!("{PREFIX}{name}"), value);

@@ -68,7 +68,7 @@ impl Advice for NodeError {
         match self {
             Self::Log(error) => error.reaction(),
             Self::Network(error) => error.reaction(),
-            // While it runs the node tries again by itself: for whoever gets this it has ended.
+            // A running node retries a replica that does not open; a caller sees that error only when the node has ended.
             Self::Replica(_)
             | Self::Directory(_)
             | Self::Storage(_)

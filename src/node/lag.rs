@@ -1,5 +1,5 @@
 //! Lag of consumer groups, for metrics: the coordinator of a group compares its committed offsets with the partitions' marks.
-//! Records that retention removed are no lag.
+//! Records that retention has removed do not count as lag.
 
 use crate::{
     clock,
@@ -33,7 +33,7 @@ impl Course {
     fn note(&mut self, now: Instant, high_watermark: u64) {
         self.0.push_back((now, high_watermark));
         if self.0.len() > LOOKS_MAX {
-            // Without it the looks beside it are closest, for their age.
+            // Removes the sample whose two neighbours are closest together, relative to their age.
             let age = |place: usize| (now - self.0[place].0).as_secs_f64();
             let gap = |place: &usize| age(place - 1) / age(place + 1);
             let dense = (1..self.0.len() - 2).min_by(|a, b| gap(a).total_cmp(&gap(b)));

@@ -46,10 +46,10 @@ async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
     if sabotage::on(Bug::CutLeaderKept) {
         return;
     }
-    // It may begin anew, and leaders that were told of silence wait to hear that it is over.
+    // This task may have been restarted: leaders that it told of a lost majority must still be told when the majority is back.
     let (mut lives, mut deaf) = (manager.liveness(), controller.leaders().doubted());
     loop {
-        // Roles and members change too.
+        // The timeout catches changes of roles and members, which send no notification here.
         if let Ok(Err(_)) = tokio::time::timeout(EVERY, lives.changed()).await {
             return;
         }

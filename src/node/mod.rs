@@ -109,7 +109,7 @@ impl Failure {
         let why = error.to_string();
         self.note(error);
         self.0.1.send_replace(true);
-        // Last: with the disk the log may have failed, too.
+        // Logged last: if the disk has failed, logging may fail too.
         tracing::error!(error = why, "the node cannot go on");
     }
 
@@ -216,10 +216,10 @@ impl Node {
         &self.0.listeners
     }
 
-    /// Drains, then stops: leaderships go to other nodes, what is in flight is answered, the log is sealed.
+    /// Drains the node, then stops it: leaderships go to other nodes, requests in flight are answered, and the log is sealed.
     ///
     /// # Errors
-    /// When the node failed meanwhile, as [`Node::run`] would say it; it has stopped all the same.
+    /// Returns the node's failure, as [`Node::run`] would, if it failed meanwhile. The node has stopped in either case.
     pub async fn shutdown(&self) -> Result<(), NodeError> {
         let inner = &self.0;
         inner.phases.enter(Phase::Draining);
@@ -234,7 +234,7 @@ impl Node {
     /// Stops the node without transferring leaderships: flushes and seals the log.
     ///
     /// # Errors
-    /// As those of [`Node::shutdown`].
+    /// The same as for [`Node::shutdown`].
     pub async fn stop(&self) -> Result<(), NodeError> {
         self.0.phases.enter(Phase::Draining);
         self.close().await

@@ -1,15 +1,15 @@
 //! Durable state for refusing data directories that were rolled back to an older copy; the transport compares starts in each HELLO.
 //!
 //! **Invariants**
-//! - A node remembers its peers' newest starts over its own restarts. Raft alone may never notice an older copy: it can elect a second
-//!   leader in a term, whose entries pass for those of the first.
-//! - Restarts do not make an older copy a new one: a boot id is durable before a peer hears it, and peers look for the one they know
-//!   among the last ones.
-//! - A refused node that joins no majority ends, and its directory does not start again. Its records stay on disk: they may be the
-//!   only ones of their history, so emptying it is left to the operator.
-//! - A copy that is started beside its node ends. If it stayed, a short silence of the node would let it in, and the node would then
-//!   count as the older copy.
-//! - A node that a majority has let in is never ended by a refusal: the peer that refuses may be the one with the wrong directory.
+//! - A node remembers its peers' newest starts across its own restarts. Raft alone may never notice an older copy: the copy can help elect
+//!   a second leader in a term, whose entries are mistaken for those of the first.
+//! - Restarting an older copy does not make it look current: a boot id is durable before a peer hears it, and each peer looks for the boot
+//!   id it knows among the directory's recent ones.
+//! - A refused node that joins no majority stops, and its directory does not start again. Its records stay on disk: they may exist nowhere
+//!   else, so emptying the directory is left to the operator.
+//! - A copy that is started while the original node runs stops. If it kept running, a short silence of the original would let it in, and
+//!   the original would then count as the older copy.
+//! - A node that a majority has admitted is never stopped by a refusal: the refusing peer may be the one with the wrong directory.
 
 use super::{Failure, NodeError};
 use crate::{
@@ -94,7 +94,8 @@ pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Ph
     tokio::join!(of_peers, own, double);
 }
 
-/// Resolves when peers go on refusing this node as a double. A node that only moved is refused until its former process counts as silent.
+/// Resolves when peers keep refusing this node because another process has its id. A node that merely moved is refused only until its
+/// former process counts as silent.
 async fn runs_twice(quic: &QuicNetwork) {
     quic.refused_as_double().await;
     let first = clock::now();

@@ -1,8 +1,8 @@
 //! Tells the partitions that are led here which queues their topics have.
 //!
-//! The controller decides on queues, as settings of their topics: so a queue is made in one step with its topic, and goes with it.
-//! Each leader hears of them from its own node's metadata, and writes what is new into the partition's log. Nothing has to be sent
-//! to all partitions, and one that is added later is told by its first leader.
+//! Queues are topic settings in the controller, so a queue can be created in one step with its topic, and is deleted with it. Each
+//! partition leader reads the queues from its own node's metadata and writes changes into the partition's log. No broadcast to all
+//! partitions is needed, and a partition that is added later gets its queues from its first leader.
 
 use super::replicas::ReplicaManager;
 use crate::{

@@ -1,8 +1,8 @@
 //! The replicas of this node: opened, made and removed as the metadata says.
 //!
-//! **Invariant:** the node ignores a snapshot older than one it has acted on: it stores a version durably before acting on it. (After a
-//! restart the snapshot is at first as old as the last checkpoint.) It also ignores one that lists another directory for this node: the
-//! replicas that it names were made in that one, and are lost.
+//! **Invariant:** the node ignores a metadata snapshot older than one it has acted on: it stores a version durably before acting on it.
+//! (After a restart the snapshot is at first as old as the last checkpoint.) It also ignores a snapshot that lists another directory for
+//! this node: the replicas named there were created in that directory, and are lost.
 //! **Invariant:** the task that removes the controller's replica also creates its successor, which is opened whatever the snapshot says.
 
 use super::{error::NodeError, restart_backoff::Restarts};
@@ -193,7 +193,7 @@ impl ReplicaManager {
         let _ = self.0.failures.send(failed_replica);
     }
 
-    /// Why the replica of a group that is or was open here cannot be trusted.
+    /// Returns the reason why a group's local replica, open or closed, is faulty, if it is.
     pub(super) fn fault(&self, group: GroupId) -> Option<String> {
         self.0.directory.group(group).and_then(|log| log.fault())
     }
@@ -253,7 +253,7 @@ impl ReplicaManager {
         }
         self.restarts().closing.insert(group);
         hosted.replica_handle.close();
-        // By itself: whoever waits for it may be gone before, and a replica that is half closed opens never again.
+        // A separate task does the closing: the caller may be cancelled, and a half-closed replica could never be opened again.
         let (this, (done, closed)) = (self.clone(), oneshot::channel::<()>());
         self.0.env.spawn(async move {
             hosted.raft.close().await;
@@ -352,7 +352,7 @@ impl ReplicaManager {
             // A replica whose back-off ended during the step was not part of that step.
             let looked = if sabotage::on(Bug::PauseForgotten) { now } else { begun };
             let again = match stepped {
-                // The damage is told until it is heard.
+                // Damage is reported repeatedly, until the controller replaces the replica.
                 Ok(()) if !self.restarts().damaged.is_empty() => now + EXECUTE,
                 Ok(()) => self.restarts().next(looked).unwrap_or(now + LOOK_ANYWAY),
                 Err(NodeError::Storage(error)) => return Err(NodeError::Storage(error)),
@@ -402,7 +402,7 @@ impl ReplicaManager {
             let version = Bytes::copy_from_slice(&metadata.version.to_be_bytes());
             self.0.directory.note(SEEN, version).await.map_err(NodeError::Storage)?;
         }
-        // Nobody waits for what goes; only a replica that another one replaces must be gone before.
+        // Removals can wait until the end, except that a replaced replica must be gone before its successor is created.
         let hosts = |group| reopen.iter().any(|step| matches!(step, Step::Host { group: it, .. } if *it == group));
         let gone = steps.iter().filter_map(|step| match step {
             Step::Remove { group } => Some(*group),
@@ -415,7 +415,8 @@ impl ReplicaManager {
         let mut begins = Vec::new();
         for step in reopen {
             let Step::Host { group, replica, purpose, initial } = step else { continue };
-            // The metadata may be those of a replica that is gone: it would come back empty under the id that it has voted with.
+            // The snapshot may come from a controller replica that is gone. Creating that one again would bring it back empty, under an id
+            // that has already voted.
             if group == controller::GROUP && !replaced.contains(&group) {
                 waiting.extend(self.waits(group).then_some(group));
                 continue;
@@ -451,7 +452,7 @@ impl ReplicaManager {
                 Ok(None)
             });
         }
-        // One replica that cannot be opened keeps no other from it.
+        // A replica that cannot be opened does not keep the others from opening.
         let begun: Vec<_> = stream::iter(begins).buffered(OPENED_AT_ONCE).collect().await;
         let mut result = Ok(());
         for begun in begun {

@@ -1,14 +1,14 @@
-//! Retention and expiry: leaders propose, every replica removes the files behind what was trimmed.
+//! Retention and expiry: leaders propose a new log start, and every replica removes the files below it.
 //!
 //! - By time: entries older than the topic's `retention.ms` leave the log at the next check. Their age comes from the
 //!   stamp that the leader gave the entry, not from the timestamps that producers write.
-//! - By bytes: the oldest segments go, as long as those behind them hold `retention.bytes`.
+//! - By bytes: the oldest segments are removed, as long as the newer ones hold `retention.bytes`.
 //! - Records that a queue of the topic has not settled stay, up to `retention.hold.bytes`, unless `retention.hold` is `none`.
-//! - Files go whole, on each replica by itself: a segment goes when all of it lies below the log start.
+//! - Each replica removes whole files independently: a segment is removed when all of it lies below the log start.
 //! - The logs of the controller and of group coordinators keep nothing below their newest checkpoint at a segment's boundary.
 //!
-//! **Invariant:** nothing expires by a clock that is in doubt: one that most other nodes contradict, that no other node of the cluster
-//! can confirm, or that has just jumped.
+//! **Invariant:** nothing expires by an untrusted clock: a clock that most other nodes contradict, that no other node of the cluster can
+//! confirm, or that has just jumped.
 
 mod doubt;
 
@@ -58,7 +58,7 @@ pub(super) async fn run(
     }
 }
 
-/// Finds the partition whose last entry has the stamp that lies farthest in the future, beyond what clocks may differ.
+/// Finds the partition whose last entry is stamped farthest in the future, if by more than the allowed clock skew.
 fn stamped_ahead(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
     let handles = manager.all().into_values().filter_map(|hosted| hosted.handle);
     let latest = handles.map(|handle| (handle.partition(), handle.stamp_ms())).max_by_key(|(_, stamp_ms)| *stamp_ms);
@@ -85,7 +85,7 @@ async fn look(
             handle.propose(Trim { offset }.command());
         }
     }
-    // Also when the start did not move: what lay in the write-ahead log then may be in a segment by now.
+    // Compacts even if the log start did not move: entries that were still in the write-ahead log may be in a segment by now.
     if marks.log_start > 0 { hosted.raft.compact(marks.log_start).await } else { Ok(()) }
 }
 
@@ -102,7 +102,7 @@ async fn expire(hosted: &Hosted, handle: &Handle, metadata: &Metadata, now_ms: O
     Ok(())
 }
 
-/// The offset below which the topic keeps nothing; 0 when it keeps all.
+/// Returns the offset below which retention removes the partition's records; 0 if it keeps all.
 async fn trim_to(
     hosted: &Hosted,
     handle: &Handle,
@@ -111,7 +111,7 @@ async fn trim_to(
     now_ms: Option<u64>,
 ) -> io::Result<u64> {
     let Some(topic) = metadata.topic(handle.partition().topic) else { return Ok(0) };
-    // Taken before the search: what it does not find is below.
+    // Read before the search, so that records appended meanwhile are not trimmed if the search finds nothing to keep.
     let end = handle.marks().high_watermark;
     let log = hosted.raft.log();
     let mut offset = 0;
@@ -124,7 +124,7 @@ async fn trim_to(
         offset = offset.max(log.offset_within(bytes).await?);
     }
     if topic.settings.queues().next().is_some() && topic.settings.holds_for_queues() {
-        // A partition that has not heard of its queues yet keeps all.
+        // A partition whose queues are not attached yet holds all its records.
         let held = offset.min(handle.unsettled().unwrap_or(0));
         offset = match topic.settings.retention_hold_bytes() {
             Some(bytes) => held.max(offset.min(log.offset_within(bytes).await?)),

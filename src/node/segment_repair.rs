@@ -1,14 +1,13 @@
-//! Damage that is found while the node runs: a segment is fetched from a peer, anything else makes the replica faulty.
+//! Repair of damage found while the node runs: a damaged segment is fetched from a peer; any other damage makes the replica faulty.
 //!
 //! ```text
 //!  read ─▶ does not verify ─┬─ sealed segment: set aside; all its entries from a peer ─▶ in its place, served again
 //!                           └─ anything else: the replica is faulty ─▶ ReplicaManager::fail ─▶ another replica id
 //! ```
-//! A replica that cannot be opened without such a segment waits for it, closed; when all other nodes of the group say that
-//! they have let go of those entries, it is faulty.
+//! A replica that cannot be opened without such a segment stays closed until the repair. It becomes faulty if all other nodes of the group
+//! report that they no longer retain those entries.
 //!
-//! **Invariant:** what a peer gave takes a segment's place only as a whole: the index range, offsets and checksums are the
-//! log's own to check.
+//! **Invariant:** a peer's entries replace a segment only as a whole, and the log itself checks their index range, offsets and checksums.
 
 use super::replicas::{FailedReplica, ReplicaManager};
 use crate::{
@@ -31,7 +30,7 @@ const ASK: Duration = Duration::from_secs(5);
 /// Limit on a page's payload bytes, unless a single entry is larger.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Asks for entries `from..to` of a group.
+/// A request for the entries `from..to` of a group.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Wanted {
     #[serde(rename = "g")]
@@ -170,7 +169,7 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
                             range.0, range.1
                         ));
                     }
-                    // Retention takes them here too.
+                    // The peers no longer retain these entries, and retention will remove them here too.
                     Outcome::Gone => continue,
                 }
                 manager.try_again();
@@ -284,7 +283,7 @@ mod tests {
         }
     }
 
-    /// A caller that asks again after a page's last entry must make progress with each page.
+    /// A page that does not continue the requested range is rejected, or the fetch loop would make no progress.
     #[test]
     fn a_page_that_does_not_answer_is_none() {
         let fetched = |indexes: &[u64]| {

@@ -75,9 +75,9 @@ impl Startup {
             while let Some(failed_replica) = failures.recv().await {
                 match startup.manager.fault(failed_replica.group).filter(|_| failed_replica.group == controller::GROUP)
                 {
-                    // It may be said more than once.
+                    // The same failure may be reported more than once.
                     Some(_) if !replaced.insert(failed_replica.replica) => {}
-                    // It takes a leader of the controller group: what else fails does not wait for that.
+                    // A replacement needs a leader of the controller group, so it gets its own task: other failures must not wait.
                     Some(why) => {
                         let replacing = startup.clone();
                         startup.until_closed("the controller's replacement", async move {
@@ -136,7 +136,7 @@ impl Startup {
         let replica = self.seeds.find(register.clone()).await?;
         let founding = self.seeds.founding().filter(|_| replica == self.seeds.first());
         let founded = match &founding {
-            // A damaged one is not opened either.
+            // A damaged replica gets no initial membership; opening it fails below, and it is replaced.
             Some(founding) if self.manager.fault(controller::GROUP).is_none() => {
                 let voters = founding.founders.keys().map(|node| (ReplicaId(node.0.into()), *node)).collect();
                 self.manager.found(controller::GROUP, replica, &voters).await?
@@ -153,7 +153,7 @@ impl Startup {
         if founded && founding.is_some_and(|founding| founding.founders.keys().next() == Some(&self.config.node.id)) {
             raft.stand_first();
         }
-        // From here on the controller's replica may fail, and is opened again.
+        // From here on the reconciler runs, and reopens the controller's replica if it fails.
         tokio::select! {
             biased;
             followed = keep("the reconciler", || self.manager.clone().follow()) => followed,
@@ -173,7 +173,7 @@ impl Startup {
         }
         let controller = self.register(register).await?;
         if raft.replica() < controller {
-            // The directory was away, and nobody talks to what is in it any more.
+            // The node ran with another directory meanwhile, so the replica in this one is no longer a member of the group.
             tracing::warn!(
                 replica = controller.0,
                 "the controller's replica here was replaced while its directory was away"
@@ -253,7 +253,7 @@ impl Startup {
         while self.controller.metadata().cluster_id.is_none() {
             match self.controller.execute(command.clone(), EXECUTE).await {
                 Ok(_) => return Ok(()),
-                // Another try of ours got through, or it was made long ago and this node is catching up.
+                // An earlier attempt succeeded, or the cluster was bootstrapped long ago and this node is catching up.
                 Err(ExecuteError::Refused(_)) if self.controller.leader().is_some() => return Ok(()),
                 Err(error) => tracing::debug!(%error, "not bootstrapped yet"),
             }

@@ -87,12 +87,12 @@ impl Health for NodeHealth {
         if self.phases.now() == Phase::Stopped {
             return Err("the node has stopped".into());
         }
-        // One poll: it has failed, or not yet.
+        // A single poll tells whether storage has failed.
         if let Some(error) = self.directory.failed().now_or_never().map(NodeError::Storage) {
-            // Anybody may read this page: paths are in the log alone.
+            // This page is open to anybody, so paths appear only in the node's log.
             return Err(format!("storage failed: {}; the node's log says more", error.advice()));
         }
-        // The other nodes take it for dead then, for the same reason.
+        // A stuck arbiter also makes the other nodes consider this one dead.
         match (self.ages)().into_iter().enumerate().find(|(_, age)| *age > self.arbiter_age_max) {
             Some((arbiter, age)) => Err(format!(
                 "arbiter {arbiter} has not turned for {} ms: restart the node if it stays so, and report a stack trace of its threads",
@@ -104,10 +104,10 @@ impl Health for NodeHealth {
 
     fn ready(&self) -> Result<(), String> {
         self.live()?;
-        // Nothing that one cause does to all nodes at once: a load balancer would take all of them away, also from those who
-        // read, or make room. What is refused meanwhile clients are told by code.
+        // Readiness ignores faults that can hit all nodes at once, such as full disks: a load balancer would remove every node, even for
+        // clients that read or free space. Clients learn of such faults from error codes.
         match self.phases.now() {
-            // A node whose certificate has expired has no clients to lose.
+            // An expired certificate is the exception: such a node has no clients to lose.
             Phase::Serving => self.gateway.certificate_over().map_or(Ok(()), Err),
             other => Err(format!("the node is {other:?}")),
         }
@@ -201,7 +201,7 @@ mod tests {
             let (node, disk) = one_node().await;
             let health = node.0.health.clone();
             assert_eq!(health.live(), Ok(()));
-            // Nobody waits for the node's end: what it says of itself must not depend on that.
+            // The test does not await `Node::run`: the health report must not depend on that.
             disk.fail_next_sync();
             let _ = health.directory.note("a-note", Bytes::from_static(b"x")).await;
             timeout(SOON, health.directory.failed()).await.unwrap();

@@ -36,7 +36,7 @@ mod seeds;
 mod storage;
 
 const EPOCH_MS: u64 = 1_700_000_000_000;
-/// From the death of a leader to the next acknowledgement: suspicion, election, and a write.
+/// The longest allowed time from a leader's death to the next acknowledgement: suspicion, election, and a write.
 const NO_LEADER_MAX: Duration = Duration::from_secs(2);
 
 struct World {
@@ -45,7 +45,7 @@ struct World {
     slots: Vec<Server>,
     lives: u64,
     began: Instant,
-    /// Sum of the jumps of all clocks so far: a node that comes back has the time of the others.
+    /// The sum of all `jump_clocks` so far, so that a restarted node has the same time as the others.
     jumped_ms: std::cell::Cell<i64>,
 }
 
@@ -65,7 +65,7 @@ impl World {
         world
     }
 
-    /// No node runs yet.
+    /// Creates a cluster in which no node runs yet.
     fn stopped(nodes: u16, seed: u64, set: impl Fn(&mut Config)) -> Self {
         let hub = Hub::new(seed, Timing::default());
         let slot = |id: u16| {
@@ -279,7 +279,7 @@ async fn three_nodes_go_on_when_the_leader_dies() {
         for (offset, value) in &acknowledged {
             assert_eq!(&there[usize::try_from(*offset).unwrap()], value);
         }
-        // The one that was away has everything, too.
+        // The restarted node catches up and has all records too.
         let caught_up = async {
             loop {
                 let returned = world.node(first).partitions().find(partition);

@@ -29,7 +29,7 @@ use tokio::time::Instant;
 
 /// A request waiting for a command or a barrier of this partition.
 pub(super) enum Slot {
-    /// A batch of a request.
+    /// A batch of a produce request.
     Batch(Rc<Waiting>),
     Barrier(ReplySlot<Result<(), Unavailable>>),
     /// A command about records of a work queue.
@@ -42,7 +42,7 @@ pub(super) enum Slot {
 pub(super) struct Waiting {
     ack: AckLevel,
     batches: usize,
-    /// The first batch's offset as predicted by a planted bug.
+    /// The first batch's offset as guessed before apply. Set only by a bug that is planted for tests (`sabotage.rs`).
     guessed: Option<u64>,
     state: RefCell<State>,
 }
@@ -237,7 +237,7 @@ impl ReplicaLogic for PartitionLogic {
             Request::Queue(request) => queues.serve(machine, status, &self.env, request, out),
             Request::EndOfEpoch(epoch, slot) => slot.answer(Ok(machine.end_of_epoch(epoch))),
             Request::Producers(slot) => slot.answer(Ok(machine.producers())),
-            // It carries a batch, and the produce request behind it is refused.
+            // A `RESUME` command carries a batch, so it is dropped whenever the produce request that follows it will be refused.
             Request::Propose(command)
                 if command.kind == machine::RESUME && (self.stranded || self.directory.is_low()) => {}
             Request::Propose(command) => out.propose(command, Slot::Own),

@@ -58,7 +58,7 @@ impl Lost for Result<super::Produced, ProduceError> {
 }
 
 impl ProduceError {
-    /// Adjusts the error for a request whose earlier batch is in the log, so that it does not claim that nothing was appended.
+    /// Adjusts the error for a request that has an earlier batch in the log: errors that imply that nothing was appended become `Unknown`.
     pub(super) fn behind_an_appended_one(self) -> Self {
         match self {
             Self::NotLeader { leader, epoch } => Self::Unknown { leader, epoch },

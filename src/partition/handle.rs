@@ -58,9 +58,9 @@ pub(super) struct Shared {
     pub(super) tail: TailLog,
     pub(super) address: ActorAddress<Request>,
     pub(super) raft: OnceLock<highwater_raft::group::Group>,
-    /// The oldest record that a queue has not settled; [`NO_QUEUE`] without queues.
+    /// The offset of the oldest record that any queue has not settled; [`NO_QUEUE`] without queues.
     pub(super) unsettled: AtomicU64,
-    /// Records that queues gave up and that are not in their dead-letter topics yet.
+    /// The number of records that queues gave up and that are not in their dead-letter topics yet.
     pub(super) dying: AtomicU64,
     /// The stamp of the last applied entry, in milliseconds since 1970.
     pub(super) stamp_ms: AtomicU64,
@@ -74,7 +74,7 @@ pub(super) const NO_QUEUE: u64 = u64::MAX;
 pub struct Produce {
     /// The acknowledgement level at which the request is answered.
     pub ack: AckLevel,
-    /// The batches to append, in order: they go into one entry.
+    /// The batches to append, in order. They share one entry as far as its size limit allows.
     pub batches: Vec<Batch>,
     /// The batches' permit from the produce pool, held until the answer.
     pub permit: BytePermit,
@@ -119,14 +119,14 @@ pub struct Served {
     pub offset_end: u64,
     /// The batch's highest record timestamp, in milliseconds since 1970.
     pub max_timestamp: i64,
-    /// Base offset, length and leader epoch.
+    /// The first bytes of the batch: base offset, length and leader epoch.
     pub prefix: Bytes,
     /// The rest of the batch, shared with the log.
     pub rest: Bytes,
 }
 
 impl Served {
-    /// Bytes of the batch.
+    /// Returns the batch's size in bytes.
     pub fn bytes_len(&self) -> usize {
         self.prefix.len() + self.rest.len()
     }
@@ -167,7 +167,7 @@ pub(super) enum Request {
         token: u64,
     },
     Barrier(ReplySlot<Result<(), Unavailable>>),
-    /// Sets whether this replica leads without a majority that could ever answer.
+    /// Sets whether this leader is stranded: most replicas are damaged, and no majority answers.
     Strand(bool),
     /// A request about a work queue; see `queue/`.
     Queue(queue::Request),
@@ -175,9 +175,9 @@ pub(super) enum Request {
     EndOfEpoch(u64, ReplySlot<Result<Option<(u64, u64)>, Unavailable>>),
     /// Asks for the idempotent producers that the partition remembers.
     Producers(ReplySlot<Result<Vec<(Producer, u64)>, Unavailable>>),
-    /// A command of retention.
+    /// Proposes a command for which no request waits, such as a trim by retention.
     Propose(Command),
-    /// Forget producers that were silent for long, if there are any.
+    /// Expires idle producers, if there are any and the partition has more than `limits::PRODUCERS_KEPT` producers.
     Tidy(machine::ExpireProducers),
     /// Makes the turn panic, for tests of failure handling.
     #[cfg(any(test, feature = "testing"))]
@@ -251,7 +251,7 @@ impl Handle {
 }
 
 impl Handle {
-    /// Batches from the one that contains `offset` on: at least one, then as many as fit into `bytes_max`.
+    /// Reads batches, starting with the batch that contains `offset`: at least one, then as many as fit into `bytes_max`.
     pub fn read(&self, offset: u64, bytes_max: usize) -> Read {
         let marks = self.marks();
         match marks.role {
@@ -323,12 +323,12 @@ impl Handle {
         Ok(Found { offset, leader_epoch: marks.epoch })
     }
 
-    /// The first of the records with the largest timestamp, with its offset.
+    /// Returns the offset and timestamp of the first record that has the largest timestamp.
     pub async fn newest_record(&self) -> Result<Option<(u64, i64)>, FetchError> {
         let epoch = self.marks().epoch;
         let log = self.0.raft.get().ok_or(FetchError::NotReady { epoch })?.log();
         let io = |error: std::io::Error| FetchError::Io { why: error.to_string() };
-        // The log knows what is at or behind a time: the largest is the last at which anything is.
+        // The log can only find an entry at or after a given time, so bisect for the latest time at which it finds one.
         let (mut there, mut beyond) = (0, i64::MAX);
         while there + 1 < beyond {
             let middle = there + (beyond - there) / 2;
@@ -366,7 +366,7 @@ impl Handle {
         Ok(None)
     }
 
-    /// Starts this node's replica on the current arbiter. `served` are its marks when it failed in this boot, if it did.
+    /// Starts this node's replica on the current arbiter. `served` holds its last marks if it has failed earlier in this process.
     pub(crate) fn host(
         context: &PartitionContext,
         partition: TopicPartition,
@@ -430,13 +430,13 @@ impl Handle {
         self.propose(machine::Trim { offset }.command());
     }
 
-    /// Proposes a command of retention, if this replica leads.
+    /// Proposes a command if this replica leads, without waiting for the outcome.
     pub(crate) fn propose(&self, command: Command) {
         self.0.address.send(Request::Propose(command));
     }
 }
 
-/// Bytes that one step of a search by time looks at.
+/// The number of bytes that a search by timestamp reads at a time.
 const ENTRY_BYTES: usize = 256 << 10;
 
 async fn cold(
@@ -454,7 +454,7 @@ async fn cold(
     let served = serve::batches(&entries, offset, end, bytes_max).map_err(damaged)?;
     match served.first() {
         Some(first) if first.base_offset <= offset => Ok(served),
-        // The marks tell of an entry a moment before the log knows that it is applied.
+        // The high watermark covers an entry a moment before the log knows that the entry is applied.
         None => Err(FetchError::NotReady { epoch }),
         Some(_) => Err(FetchError::Damaged { offset, why: "no entry holds it".into() }),
     }

@@ -21,7 +21,7 @@ pub struct Marks {
     pub log_start: u64,
     /// The high watermark: the offset after the last readable record.
     pub high_watermark: u64,
-    /// Bytes of batches ever appended below the watermark, as this replica counted them since it started.
+    /// The total bytes of the batches below the high watermark that this replica has applied since it started.
     pub bytes_at_hw: u64,
     /// The leader's epoch: Raft's term.
     pub epoch: u64,
@@ -38,7 +38,7 @@ pub struct Marks {
 ///
 /// Rising marks are stored from the highest to the lowest and read from the lowest to the highest, so that a reader
 /// never sees them out of order. Epoch and role are one word: a session that saw the new epoch with the old role would park
-/// at a replica that leads no more, and nobody would tell it.
+/// at a replica that no longer leads, and would miss the wake-up for that change.
 #[derive(Default)]
 pub(super) struct MarkCells {
     log_start: AtomicU64,
@@ -60,7 +60,7 @@ impl MarkCells {
         let standing = self.standing.load(Ordering::Acquire);
         let leader = self.leader.load(Ordering::Acquire);
         let log_start = self.log_start.load(Ordering::Acquire);
-        // Bytes first: a session may see a watermark that is newer than the bytes, and then waits for fewer bytes too many.
+        // Bytes first: the byte count may then lag the watermark, which wakes a session too early rather than too late.
         let bytes_at_hw = self.bytes_at_hw.load(Ordering::Acquire);
         let high_watermark = self.high_watermark.load(Ordering::Acquire);
         Marks {

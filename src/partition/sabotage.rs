@@ -9,7 +9,7 @@ use crate::{
     sabotage::{self, Bug},
 };
 
-/// Offsets that a leader has guessed for batches that it proposed.
+/// The end of the offsets that a leader has guessed for its proposed batches.
 #[derive(Default)]
 pub(super) struct Guesses {
     end: u64,

@@ -12,7 +12,7 @@ use highwater_raft::log::Applied;
 
 const ITEM: usize = 4 * 4 + 8;
 
-/// A batch of an entry.
+/// An item of a note: a batch's place in its entry's payload, with its offsets and highest timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Item {
     pub(super) position: u32,
@@ -22,7 +22,7 @@ pub(super) struct Item {
     pub(super) max_timestamp: i64,
 }
 
-/// The note of an entry that begins at `offset`.
+/// Encodes the note of an entry whose first record has `offset`.
 pub(super) fn note(offset: u64, items: &[Item]) -> Bytes {
     let mut out = BytesMut::with_capacity(items.len() * ITEM);
     for item in items {

@@ -4,14 +4,14 @@
 //!  chunks: [ c0 (first 100) | c1 (first 412) | c2 (first 790, filling) ]   an ArcSwap of a short list
 //!            up to 256 slots each, a slot is set once; readers search by offset and never pass their watermark
 //! ```
-//! All tails of a node share one [`TailBudget`]: above it the oldest chunk of the node is evicted, from any partition. So memory is
-//! divided by use, and a thousand quiet partitions hold no more than what was written last.
+//! All tails of a node share one [`TailBudget`]: above it the oldest chunk of the node is evicted, from any partition. So memory
+//! goes to the partitions that were written last, and idle partitions lose theirs.
 //!
 //! **Invariants**
 //! - Slots hold consecutive offsets: `slot[i].offset_end == slot[i+1].base_offset`, over chunks too.
-//! - One writer at a time (the partition's actor appends, whoever is over the budget drops), under a lock that readers do
-//!   not take. The budget's lock is never taken while a tail's is held.
-//! - The tails of a node together hold the budget and one batch at most.
+//! - A tail has one writer at a time (its partition's actor appends; any actor that exceeds the budget evicts), under a lock that
+//!   readers do not take. The budget's lock is never taken while a tail's is held.
+//! - The tails of a node together exceed the budget by one batch at most.
 
 use super::handle::Served;
 use arc_swap::ArcSwap;
@@ -29,14 +29,14 @@ const CHUNK_BYTES: u64 = 256 << 10;
 /// The memory used by an empty chunk.
 const CHUNK_BYTES_MIN: u64 = (SLOTS * size_of::<OnceLock<Served>>()) as u64;
 
-/// Bytes that all tails of a node share. Clones share.
+/// The memory budget that all tails of a node share. Clones share.
 #[derive(Clone)]
 pub struct TailBudget(Arc<Budget>);
 
 struct Budget {
     limit: u64,
     used: AtomicU64,
-    /// All chunks, oldest first; those that are gone already are passed over.
+    /// The chunks of all tails, oldest first; entries of chunks that were dropped already are skipped.
     order: Mutex<VecDeque<(Weak<Tail>, Weak<Chunk>)>>,
 }
 
@@ -114,7 +114,7 @@ impl Chunk {
         self.slots[..self.filled.load(Ordering::Acquire)].iter().filter_map(OnceLock::get)
     }
 
-    /// The slot whose batch contains `offset` or begins behind it.
+    /// Returns the index of the first slot whose batch contains `offset` or begins after it.
     fn position(&self, offset: u64) -> usize {
         let filled = self.filled.load(Ordering::Acquire);
         self.slots[..filled].partition_point(|slot| slot.get().is_some_and(|served| served.offset_end <= offset))
@@ -157,7 +157,7 @@ impl Tail {
         &[]
     }
 
-    /// Drops a chunk with all that are older; nothing when it is gone already.
+    /// Drops a chunk and all older ones; does nothing if the chunk was dropped already.
     fn drop_up_to(&self, chunk: &Arc<Chunk>) {
         let _writing = self.writing();
         let chunks = self.chunks.load();
@@ -195,7 +195,7 @@ impl TailLog {
         self.0.gone(&self.0.chunks.swap(Arc::default()));
     }
 
-    /// Batches from the one that contains `offset` on, below `end`: at least one, then as fit into `bytes_max`.
+    /// Reads batches below `end`, starting with the batch that contains `offset`: at least one, then as many as fit into `bytes_max`.
     /// `None` when the tail does not reach back to `offset`.
     pub fn read(&self, offset: u64, end: u64, bytes_max: usize) -> Option<Vec<Served>> {
         let chunks = self.0.chunks.load();
@@ -265,7 +265,7 @@ mod tests {
             let end = (16 << 20) / len as u64;
             assert!(quiet.read(0, 1, 1).is_none() && busy.read(0, end, 1).is_none(), "{len}");
             assert!(busy.read(end - 2, end, 1).is_some(), "{len}");
-            // A quiet one that comes back takes its part.
+            // An idle partition that is written again gets a share of the budget.
             quiet.push(batch(1, 1, len));
             assert!(quiet.read(1, 2, 1).is_some());
             assert!(budget.used() > 2 << 20);

@@ -1,7 +1,7 @@
 //! The table of fetches waiting for a partition's watermark. **The wake-up rule:**
 //!
 //! 1. The actor is the only writer of a partition's marks *and* of this table; both change in the same turn.
-//! 2. Advance: store the marks, answer acks, then take out every waiter whose mark is reached and fire it.
+//! 2. Advance: store the marks, answer acks, then take out every waiter whose mark is reached and wake it.
 //! 3. Park: **compare first, insert second.** A session that read an old mark is woken in the same turn.
 //! 4. A wake-up is one-shot, idempotent and carries the waiter's token; it is a hint: the session decides from the marks.
 //! 5. Any change that makes waiting pointless wakes all waiters: role, term, log start, deletion, shutdown.
@@ -121,7 +121,7 @@ impl Waiters {
         };
     }
 
-    /// Forgets a waiter without firing it.
+    /// Removes a waiter without waking it.
     pub fn unpark(&mut self, token: u64) {
         let waiter = match self.places.remove(&token) {
             Some(WakeAt::Bytes(at)) => self.by_bytes.remove(&(at, token)),
@@ -168,7 +168,7 @@ impl Waiters {
         self.places.len()
     }
 
-    /// Whether nobody waits.
+    /// Whether no waiter is parked.
     pub fn is_empty(&self) -> bool {
         self.places.is_empty()
     }

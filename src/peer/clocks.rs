@@ -34,12 +34,12 @@ pub struct Others {
     pub silent: bool,
 }
 
-/// Reads the clocks of all other live nodes, in a cluster of so many `nodes`. Nodes whose release does not report its clock are left out.
+/// Reads the clocks of all other live nodes; `nodes` is the cluster's size. Nodes whose release does not report its clock are left out.
 pub async fn ask(peer_client: &dyn PeerClient, env: &Env, nodes: usize) -> Others {
     let asked = peer_client.others().into_iter().map(|node| async move {
         let begun = clock::now();
         let told = peer_client.ask(node, Service::Clock, Bytes::new(), DEADLINE).await?;
-        // On average the answer was given half way.
+        // The peer is assumed to have read its clock halfway through the round trip.
         let way = u64::try_from(begun.elapsed().as_millis() / 2).unwrap_or(u64::MAX);
         let ahead = |told: Told| told.now_ms.saturating_add(way).wrapping_sub(env.now_ms()).cast_signed();
         Ok::<_, PeerClientError>(decode(&told).ok().map(|told| (node, ahead(told))))

@@ -20,7 +20,7 @@ pub struct Span {
     /// First offset that retention left.
     #[serde(rename = "s")]
     pub log_start: u64,
-    /// Offset behind the last record.
+    /// Offset after the last committed record.
     #[serde(rename = "h")]
     pub high_watermark: u64,
 }
@@ -50,7 +50,7 @@ pub async fn find(
     }
     let asked = elsewhere.iter().map(|(node, list)| peer_client.ask(*node, Service::Marks, encode(list), DEADLINE));
     for (answer, list) in join_all(asked).await.into_iter().zip(elsewhere.values()) {
-        // A node of a release without this service answers with nothing.
+        // A node whose release lacks this service sends an empty answer.
         let spans: Vec<Option<Span>> = answer.ok().and_then(|answer| decode(&answer).ok()).unwrap_or_default();
         found.extend(list.iter().zip(spans).filter_map(|(at, span)| Some((*at, span?))));
     }

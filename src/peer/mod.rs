@@ -3,8 +3,8 @@
 //! ```text
 //!  service u8 │ body (rmp-serde map)          an answer is its body alone
 //! ```
-//! [`Peers`] is the [`PeerClient`] of this node and serves what other nodes ask; [`gossip`] tells them who leads what,
-//! [`clocks`] what time it is.
+//! [`Peers`] is this node's [`PeerClient`], and `PeerServer` answers other nodes. [`gossip`] spreads the leaders of groups, and [`clocks`]
+//! compares wall clocks.
 
 pub mod clocks;
 pub mod gossip;
@@ -115,7 +115,7 @@ impl Server for PeerServer {
                 let answer = (self.append)(request);
                 return Box::pin(async move { answer.await.into() });
             }
-            // A newer node asks for what this one does not have: nothing is an answer that no service gives.
+            // An unknown service, requested by a newer node, gets an empty answer, which no known service gives.
             None => Bytes::new(),
         };
         Box::pin(std::future::ready(answer.into()))

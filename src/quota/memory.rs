@@ -1,9 +1,9 @@
-//! How many replicas a machine has memory for.
+//! The limit on a node's replicas, derived from its memory.
 
 use crate::{config::Config, limits};
 use std::fs;
 
-/// Replicas that this node has memory for: as the config says, else by the memory that its control group or its machine has.
+/// Returns the most replicas that this node may host: the configured number, or else as many as fit into the cgroup's or machine's memory.
 pub fn replicas_max(config: &Config) -> u32 {
     match config.topics.replicas_max {
         0 => by_memory(config, memory_bytes()),
@@ -19,7 +19,7 @@ fn by_memory(config: &Config, memory: Option<u64>) -> u32 {
     replicas.clamp(limits::REPLICAS_PER_NODE_MIN, limits::REPLICAS_PER_NODE_MAX)
 }
 
-/// The smaller of the control group's limit and what the machine has.
+/// Returns the smaller of the cgroup's memory limit and the machine's total memory, in bytes.
 fn memory_bytes() -> Option<u64> {
     let group = fs::read_to_string("/sys/fs/cgroup/memory.max").ok().and_then(|text| text.trim().parse().ok());
     let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| {

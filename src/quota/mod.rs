@@ -47,13 +47,13 @@ impl Pools {
         }
     }
 
-    /// The pools as one connection sees them.
+    /// Returns the pools for one connection, which is limited to its share of the produce and control pools.
     pub fn of_connection(&self) -> Self {
         let share = |pool: &BytePool, name, least: u32| {
             pool.share(name, (pool.limit() / limits::POOL_SHARE).max(least.into()).min(pool.limit()))
         };
         Self {
-            // The largest batch with what is around it.
+            // A share holds at least the largest batch with its framing.
             produce: share(&self.produce, "connection's share of the produce", 2 * limits::BATCH_BYTES_MAX),
             response: self.response.clone(),
             control: share(&self.control, "connection's share of the control", limits::FRAME_HEAD_BYTES_MAX),

@@ -10,7 +10,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// Raft's events, and what the replica's own tasks report.
+/// The queue of a replica's events: those from Raft, and those from the node and the replica's own tasks.
 pub struct EventQueue {
     notes: Mutex<Option<Notes>>,
     wake: Wake,
@@ -19,7 +19,7 @@ pub struct EventQueue {
 #[derive(Default)]
 struct Notes {
     events: VecDeque<Note>,
-    /// Last entry on this replica's disk, if no turn has taken it yet.
+    /// The highest index flushed to this replica's disk, until a turn takes it.
     flushed: Option<u64>,
     /// Whether calm events trigger a turn.
     eager: bool,
@@ -43,7 +43,7 @@ impl EventQueue {
     }
 
     pub(super) fn push(&self, note: Note) {
-        // A note for a replica that is gone is dropped, outside of the lock: what is in it answers from its own Drop.
+        // A note for a replica that is gone is dropped outside of the lock, because the reply slots in it answer from their `Drop`.
         let (refused, wanted) = match (&mut *self.lock(), note) {
             (Some(notes), Note::Raft(Event::Flushed { index })) => {
                 notes.flushed = notes.flushed.max(Some(index));

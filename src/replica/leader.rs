@@ -105,7 +105,7 @@ impl<D: ReplicaLogic> Replica<D> {
 
 impl<D: ReplicaLogic> Drop for Replica<D> {
     fn drop(&mut self) {
-        // Also a crash of the node, in simulation, drops it: then there is nobody to tell.
+        // A simulated crash of the node drops the replica too, but without a panic: no failure is reported then.
         if !self.ended && std::thread::panicking() {
             self.let_go();
             (self.identity.on_failed)("its actor panicked".into());

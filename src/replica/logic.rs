@@ -1,6 +1,6 @@
 //! The logic that a partition, a coordinator or the controller adds to a replicated state machine.
 //!
-//! A turn (`turn.rs`) calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` after the last of all.
+//! A turn (`turn.rs`) calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` when the replica ends.
 //!
 //! ```text
 //!  1 Raft's events ──▶ flushed · applied · restored     the machine moves
@@ -33,7 +33,7 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// Other leader state that lives for one term only.
     type Term: Unpin + 'static;
 
-    /// The next offset: for the log's sparse index.
+    /// Returns the offset that the machine's next record gets, for the log's sparse index.
     fn offset(machine: &Self::Machine) -> u64;
 
     /// Starts a term as leader.
@@ -64,7 +64,7 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// Reports the outcome of a command or barrier to its slot.
     fn answer(&mut self, slot: Self::Slot, outcome: Outcome<Self>, machine: &Self::Machine, status: &Status);
 
-    /// Whether the slot is to be told of [`ReplicaLogic::flushed`] at once.
+    /// Whether the slot waits for the local flush, so that a flush must trigger a turn and [`ReplicaLogic::flushed`] at once.
     fn wants_flush(slot: &Self::Slot) -> bool {
         let _ = slot;
         false

@@ -10,12 +10,12 @@
 //!
 //! **Invariants**
 //! - A replica is held by exactly one actor: `LeaderActor` for one term, or the follower. A change of role
-//!   hands it over on the same arbiter; what lives for a term only dies with the leader.
-//! - Everything is decided in apply: an entry counts when its `n` is the next of its own term ([`ProposalSequence`]); what is
-//!   skipped or refused is proposed again in order, after the outcomes of all others are known.
+//!   hands it over on the same arbiter; the state of a term is dropped with its leader actor.
+//! - Everything is decided in apply: an entry counts when its `n` is the next of its own term ([`ProposalSequence`]). Skipped or
+//!   refused proposals are proposed again in order, after the outcomes of all others are known.
 //! - At most one proposal per group is not yet handed to the log.
 //! - Raft's events survive a hand-over: their queue belongs to the replica.
-//! - However its actor ends, the node is told: a replica without one would hold up Raft and say nothing.
+//! - The node is told of every failure of the actor: a replica without an actor would silently hold up Raft.
 
 mod address;
 mod events;

@@ -1,5 +1,5 @@
-//! The proposal queue in front of Raft, for one term: one proposal at a time that the log does not have yet; everything that
-//! waits joins the next entry; what was refused or skipped is proposed again in order.
+//! The proposal queue in front of Raft, for one term. At most one proposal is not yet handed to the log; commands that arrive
+//! meanwhile join the next entry. Proposals that were refused or skipped are proposed again in order.
 //!
 //! ```text
 //!  waiting ──▶ flying (n, n+1, …) ──applied──▶ slots answered
@@ -14,9 +14,9 @@ use crate::sabotage::{self, Bug};
 use highwater_raft::machine::Command;
 use std::collections::VecDeque;
 
-/// Bytes of commands in one entry. A single larger command makes an entry of its own.
+/// Limit on the bytes of commands in one entry. A single larger command makes an entry of its own.
 pub(super) const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Commands in one entry.
+/// Limit on the number of commands in one entry.
 const ENTRY_COMMANDS_MAX: usize = 4_096;
 
 pub(super) struct ProposalQueue<D: ReplicaLogic> {
@@ -87,7 +87,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         Some(Proposal { n, commands })
     }
 
-    /// Whether something is to be proposed as soon as the proposal queue opens.
+    /// Whether commands are waiting to be proposed.
     pub(super) fn waits(&self) -> bool {
         !self.waiting.is_empty()
     }
@@ -100,7 +100,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// Slots of entries that are on this replica's disk, up to `index`: each once.
+    /// Iterates over the slots of the entries up to `index`, which are now on this replica's disk. No slot is returned twice.
     pub(super) fn flushed(&mut self, index: u64) -> impl Iterator<Item = &mut D::Slot> {
         let newly = move |flying: &mut Flying<D>| {
             let is_new = !flying.flushed && flying.index.is_some_and(|at| at <= index);
@@ -152,7 +152,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.over = true;
     }
 
-    /// Whether all outcomes are known and only a barrier is missing to propose again.
+    /// Whether all proposals in flight have failed, so that only a barrier is needed before they are proposed again.
     pub(super) fn wants_barrier(&self) -> bool {
         let known = |flying: &Flying<D>| flying.failed || sabotage::on(Bug::Unfenced);
         self.mending && !self.over && self.flying.iter().all(known)

@@ -1,4 +1,4 @@
-//! A replica over a planted Raft: which refuses, skips and delays as openraft was seen to do.
+//! Tests of a replica over a mock Raft that refuses, skips and delays proposals as openraft can.
 
 use super::*;
 use crate::runtime::Env;
@@ -15,7 +15,7 @@ use std::{
 };
 use tokio::{sync::oneshot, task::LocalSet, time::Instant};
 
-/// Remembers every command body in order; panics when told to.
+/// A state machine that records every command body in order, and panics on the body `panic`.
 #[derive(Default)]
 struct Journal(Vec<Bytes>);
 
@@ -43,7 +43,7 @@ impl Machine for Journal {
 
 type Log = Rc<RefCell<Vec<String>>>;
 
-/// A log of calls, and the number of turns they took.
+/// Replica logic that logs its calls and counts its turns.
 struct Diary(Log, Rc<Cell<usize>>);
 
 impl ReplicaLogic for Diary {
@@ -107,7 +107,7 @@ impl ReplicaLogic for Diary {
     }
 }
 
-/// Takes proposals and waits for the test to say what becomes of them.
+/// A mock Raft that collects proposals and barriers; the test decides their outcomes.
 #[derive(Default)]
 struct Planted {
     proposed: Mutex<Vec<(u64, u64, Payload)>>,
@@ -267,7 +267,7 @@ async fn a_run_refused_in_the_middle_is_proposed_again_in_order() {
             if body == "b" {
                 world.event(Event::Refused { proposal: id, why: Refusal::NotNow });
                 world.settle().await;
-                // Raft takes the next one, which this leader had under way: nothing new is proposed meanwhile.
+                // Nothing is proposed again, and no barrier begins, while the earlier proposal is still in flight.
                 assert!(world.raft.barriers.lock().unwrap().is_empty(), "the outcome of a is open");
                 continue_after_refusal(&mut world, &payloads).await;
                 break;
@@ -468,7 +468,7 @@ async fn what_a_former_term_flushed_is_no_word_of_this_ones_entries() {
         }
         world.settle().await;
         world.lead(4, false).await;
-        // Another leader had neither of them.
+        // The next leader had neither entry, so their indexes are used again.
         world.next_index = 1;
         world.lead(5, true).await;
         world.said();

@@ -19,7 +19,7 @@ use highwater_raft::{
 use std::{collections::VecDeque, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// Pause after a barrier failed, before refused proposals get the next one. Without a majority Raft refuses both at once, so logic that
+/// Pause between a failed barrier and the next one. Without a majority Raft refuses proposals and barriers at once, so logic that
 /// proposes again when it is refused would spin.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
@@ -38,7 +38,7 @@ pub(super) struct Leading<D: ReplicaLogic> {
 struct Barriers<D: ReplicaLogic> {
     round: u64,
     running: bool,
-    /// The end of the [`REFUSED_PAUSE`], if the last round failed proposals.
+    /// The end of the [`REFUSED_PAUSE`], if the last barrier round failed and refused proposals were given up with it.
     not_before: Option<Instant>,
     /// The barriers that the running round will answer.
     asked: Vec<D::Slot>,
@@ -227,7 +227,7 @@ impl<D: ReplicaLogic> Replica<D> {
                     self.flushed_up_to(leading);
                 }
             }
-            // The event queue keeps the last of them beside the notes.
+            // Flushes are not queued as notes: the event queue keeps only the highest flushed index.
             Note::Raft(Event::Flushed { .. }) => {}
             Note::Raft(Event::Refused { proposal, why }) => {
                 if let Some(leading) = leading {
@@ -390,7 +390,7 @@ impl<D: ReplicaLogic> Replica<D> {
         work.answers.extend(asked.into_iter().map(|slot| (slot, outcome())));
         match result {
             Ok(_) => leading.proposals.mend(),
-            // All that wants to be proposed again is surely in no log, and what waits behind it keeps its order.
+            // The failed proposals are certainly in no log. Commands queued behind them fail too, so that none overtakes them.
             Err(_) if leading.proposals.wants_barrier() => {
                 barriers.not_before = Some(clock::now() + REFUSED_PAUSE);
                 let (surely_not, open) = leading.proposals.drain();

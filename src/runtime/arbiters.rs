@@ -70,7 +70,7 @@ impl Beats {
     }
 }
 
-/// An arbiter does not answer.
+/// The failure of an arbiter to run work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArbitersError {
     /// The arbiter's thread has ended.
@@ -266,7 +266,7 @@ mod tests {
         threads[1].begin(move || {
             let _ = held.recv();
         });
-        // Until the stuck one is older than any that runs ever gets; the other one goes on meanwhile.
+        // Waits until the stuck arbiter's age exceeds any that a running one reaches; the other arbiter keeps running.
         let stuck = loop {
             let ages = arbiters.ages();
             if ages[1] > 4 * BEAT {

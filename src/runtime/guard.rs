@@ -39,7 +39,7 @@ pub async fn keep<F: Future>(what: &'static str, mut begin: impl FnMut() -> F) -
     let mut pause = PAUSE;
     loop {
         let begun = clock::now();
-        // Its first poll may panic, and so may what makes it.
+        // `begin` is called inside the guard, because creating the future may panic too.
         let why = match guard(what, async { begin().await }).await {
             Ok(ended) => return ended,
             Err(why) => why,
@@ -85,7 +85,7 @@ pub mod testing {
 
     impl Drop for Living {
         fn drop(&mut self) {
-            // Threads end, too.
+            // The thread-local may already be destroyed when the thread ends.
             let _ = GUARDED.try_with(|guarded| {
                 guarded.borrow_mut().entry(self.0).and_modify(|(_, living)| *living -= 1);
             });
@@ -101,7 +101,7 @@ pub mod testing {
         let mut doomed = DOOMED.with(watch::Sender::subscribe);
         let killed = async {
             while doomed.changed().await.is_ok() && *doomed.borrow() != what {}
-            // While the task is there still, as when it panics itself.
+            // Panics while the task still exists, as a panic of its own would.
             panic!("a test asked for it")
         };
         tokio::select! {

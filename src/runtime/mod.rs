@@ -7,7 +7,7 @@
 //! - At most one [`Turn`] per actor is pending ([`Wake`]), and between two of them the thread's other actors run.
 //! - A node's essential tasks never end unreported (`guard`, [`keep`], [`vital`], [`Arbiters::on_end`]).
 //!
-//! Not here: what is done in a turn (`replica/`), and who listens (`gateway/`).
+//! Out of scope: the work done in a turn (`replica/`), and the listeners (`gateway/`).
 
 mod arbiters;
 mod guard;

@@ -64,7 +64,7 @@ impl BytePool {
         Self { pool: Arc::new(Pool { name, limit, free, refused: AtomicU64::new(0) }), share: None }
     }
 
-    /// Creates a user's share of this pool. Its `limit` holds once half of the pool is taken.
+    /// Creates a user's share of this pool. The share's `limit` is enforced only while more than half of the pool is taken.
     pub fn share(&self, name: &'static str, limit: u64) -> Self {
         let share = Share { name, limit, taken: AtomicU64::new(0) };
         Self { pool: self.pool.clone(), share: Some(Arc::new(share)) }
@@ -133,7 +133,7 @@ pub struct BytePermit {
 }
 
 impl BytePermit {
-    /// Creates an empty permit for the broker's internal requests, which are bounded by their cause.
+    /// Creates an empty permit for the broker's internal requests, whose memory is bounded by the work that causes them.
     pub fn internal() -> Self {
         Self { pool: None, bytes: 0 }
     }

@@ -34,7 +34,7 @@ impl Phases {
         *self.0.borrow()
     }
 
-    /// Goes on to `phase`; earlier ones are ignored.
+    /// Advances to `phase`; does nothing if the node is already in that phase or a later one.
     pub fn enter(&self, phase: Phase) {
         self.0.send_if_modified(|now| {
             let later = phase > *now;

@@ -96,7 +96,7 @@ impl Session {
         self.actor.do_send(Request::Fetch { link, fetch, slot });
     }
 
-    /// Starts a push subscription; `slot` is answered only if it is refused as a whole.
+    /// Starts a push subscription. Deliveries and refusals of partitions go to `pushes`; a second subscription on a link ends the session.
     pub fn subscribe(
         &self,
         link: u64,
@@ -283,7 +283,7 @@ impl ConsumerSession {
                     None => return,
                 }
                 self.step(Input::Filled { id, filled });
-                // Not enough yet: it is read again when the fetch wakes, and what waits holds no bytes of the pool.
+                // If the fetch was parked, drop its data: a waiting fetch holds no pool bytes, and reads again when it wakes.
                 if let Some(poll) = self.polls.get_mut(&id) {
                     poll.found = Found::default();
                 }
@@ -299,11 +299,11 @@ impl ConsumerSession {
                     self.deliveries.insert((subscription, place), delivery);
                 }
                 self.step(Input::Pulled { subscription, place, pulled });
-                // Not sent: subscription or partition left while it was read. It holds no bytes of the pool either.
+                // Drop an unsent delivery, whose subscription or partition was removed during the read, to free its pool bytes.
                 self.deliveries.remove(&(subscription, place));
                 return;
             }
-            // Its fetch or subscription would wait for it for ever.
+            // Stop the session: the fetch or subscription would wait for ever for the failed read.
             Work::Came(Came::Panicked { why }) => {
                 tracing::error!(why, "a session has failed: report this");
                 return context.stop();
@@ -323,7 +323,7 @@ impl ConsumerSession {
             }
             Request::Subscribe { link, correlation, subscribe, pushes } => {
                 if self.machine.is_subscribed(link) {
-                    // Refusals that nobody reads would take memory without a bound.
+                    // End the session rather than refuse: refusals that the client does not read would pile up without a bound.
                     self.end.send_replace(Some(
                         "this link has a subscription: end it before the next one, or open another link",
                     ));

@@ -19,8 +19,8 @@ use std::{sync::Arc, time::Duration};
 /// The longest an answer waits for the response pool before it is refused. Shorter than the grace that clients add to their
 /// requested wait; otherwise they would retry, and the first request's read would be wasted.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Time after which an answer that has records leaves without further reads. Many cold partitions, read one after the other, may take
-/// longer than a client waits, which would then ask for the same again.
+/// Time after which an answer that already has records is sent without further reads. Reading many partitions from disk, one after the
+/// other, may outlast the client's timeout, and the client would repeat the same fetch.
 const READ_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The batches of one answer, with their permit from the response pool.
@@ -79,7 +79,7 @@ fn bytes_of(batches: &[Served]) -> u64 {
     batches.iter().map(|batch| batch.bytes_len() as u64).sum()
 }
 
-/// Reads for a fetch, in turn from partition `first` on, at most [`limits::FETCH_PARTITION_BYTES_MAX`] of each at a time.
+/// Reads a fetch's partitions round-robin, starting at index `first`, at most [`limits::FETCH_PARTITION_BYTES_MAX`] of each at a time.
 pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -> Result<Found, Refused> {
     let bytes_max = bytes_max(&fetch);
     let mut filled = Filled::default();

@@ -1,9 +1,9 @@
 //! The waiting fetches and subscriptions of one connection: a local state machine without clock, actors or data.
 //!
 //! **Invariants**
-//! - At the end of a step no parked fetch could be answered: it parks beyond the marks that it counted up to, and counts
-//!   again at each wake-up.
-//! - A token has one owner while it is parked, and none after it was woken or taken back: late wakeups are ignored.
+//! - After each step, no parked fetch has enough data for an answer: a fetch parks beyond the watermarks up to which it counted the
+//!   available data, and counts again at each wake-up.
+//! - A waiter's token has one owner while it is parked, and none once it is woken or unparked: late wake-ups are ignored.
 //! - One heap of deadlines; a fetch is in it from its arrival to its answer.
 //! - A subscription's outstanding and reserved credit never exceed what was granted (asserted at each change).
 
@@ -186,14 +186,14 @@ pub(super) struct Machine {
     pub(super) partitions: usize,
     /// Fetches that wait for records.
     pub(super) parked: usize,
-    /// Per link: which partition its next fetch begins with.
+    /// Rotation counter of each link, which selects the partition that the link's next fetch reads first.
     pub(super) turns: BTreeMap<LinkId, usize>,
     /// Whether the node is closing, so that no request may wait.
     pub(super) draining: bool,
 }
 
 impl Machine {
-    /// A connection's machine that takes its tokens from the node's counter.
+    /// Creates a connection's state machine, which takes its tokens from the node's counter.
     pub(super) fn new(token_last: Arc<AtomicU64>) -> Self {
         Self {
             fetches: BTreeMap::new(),
@@ -237,7 +237,7 @@ impl Machine {
         }
     }
 
-    /// When [`Input::Deadline`] is due.
+    /// Returns the time at which the next [`Input::Deadline`] is due.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.deadlines.first().map(|(at, _)| *at)
     }

@@ -1,8 +1,8 @@
 //! Consumer sessions, one per connection: parked fetches, push within credit, and the reading itself.
 //!
-//! Entry points: [`Broker`](crate::broker::Broker), what all sessions of a node share: produce, offsets and requests about the cluster go through
-//! it; [`Session`], the address of a connection's actor: fetches and subscriptions. The rules are in `machine` (with `polling` for long
-//! polls and `subscription` for push); the actor only translates, and reads what the machine says.
+//! Entry points: [`Session`] is the handle of a connection's actor, for fetches and subscriptions. Produce, offsets and requests about the
+//! cluster go through [`Broker`](crate::broker::Broker), which all sessions of a node share. The rules are in `machine` (with `polling` for
+//! long polls and `subscription` for push); the actor only feeds it inputs and carries out its effects, such as reads.
 //!
 //! **Invariants**
 //! - Nothing here polls: a session acts on a request, a wake-up, a deadline or a finished read.

@@ -1,9 +1,9 @@
 //! Long-poll fetches: counting the available data, parking at partitions until there is enough, and answering.
 //!
-//! With `missing` bytes over n partitions, each is parked `max(1, missing / 2n)` beyond the marks that were counted. A
-//! partition that wakes is counted and parked again at the same distance; when half of the missing bytes have come, a new
-//! round begins with a shorter one. The uncounted bytes of all partitions stay below half of those missing, so a fetch never sleeps past
-//! its last missing byte, and a wait costs about 2n·log₂(missing / n) messages.
+//! A fetch that lacks `missing` bytes parks a waiter at each of its n partitions, `max(1, missing / 2n)` bytes beyond the data counted so
+//! far. When a waiter wakes, its partition is counted and parked again at the same distance. Once half of the missing bytes have arrived, a
+//! new round begins with a shorter distance. The uncounted bytes of all partitions stay below half of those missing, so a fetch never
+//! sleeps past its last missing byte, and a wait costs about 2n·log₂(missing / n) messages.
 
 use super::{
     machine::{Effect, FetchId, Filled, LinkId, Machine, Owner, Standing, Token, standing},
@@ -86,7 +86,7 @@ impl Polling {
     }
 }
 
-/// Bytes that the answer may have.
+/// Returns the size limit of a fetch's answer, in bytes: the requested one, capped by the node's.
 pub(super) fn bytes_max(fetch: &api::Fetch) -> u64 {
     match fetch.bytes_max {
         0 => u64::from(limits::FETCH_BYTES_MAX),
@@ -161,7 +161,7 @@ impl Machine {
         let records_missing = polling.records_min().saturating_sub(filled.records);
         let enough = bytes_missing == 0 && records_missing == 0;
         if filled.more {
-            // Counted where something had to wait: of all fetches of a connection, every second one might be this partition's.
+            // Rotate per link, and only when data was left out: a count of all the connection's fetches could always skip a partition.
             self.turns.entry(polling.link).and_modify(|turn| *turn = turn.wrapping_add(1));
         }
         if enough || polling.hurry || filled.refused || filled.more || now >= polling.deadline || self.draining {
@@ -169,7 +169,7 @@ impl Machine {
             effects.push(Effect::Answer { id });
             return;
         }
-        // Both must come: whichever is waited for first, the other is looked at when it has.
+        // Both minimums must be met: wait for the bytes first, then check the records again.
         let (unit, missing) =
             if bytes_missing > 0 { (Unit::Bytes, bytes_missing) } else { (Unit::Records, records_missing) };
         self.begin_round(id, unit, missing, &filled.seen, effects);
@@ -216,7 +216,7 @@ impl Machine {
             _ => return self.hurry(id, effects),
         };
         let Some(counted) = here.counted else {
-            // A follower came to the offset: from here on its bytes can be counted.
+            // This follower has reached the requested offset, so its bytes can be counted from now on.
             return self.fill(id, effects);
         };
         let now = parked.unit.of(&seen);

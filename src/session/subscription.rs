@@ -217,7 +217,7 @@ impl Machine {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
         assert_eq!(subscription.pulling.take(), Some(place), "one read at a time");
         let Some(here) = &mut subscription.places[place] else {
-            // It left meanwhile: what was read goes nowhere.
+            // The partition was removed during the read: discard the result.
             subscription.credit.settle(Amount::default());
             return self.advance(id, view, effects);
         };
@@ -255,7 +255,7 @@ impl Machine {
     /// Reads the next partition that has data, if credit allows; parks those that have none.
     fn advance(&mut self, id: SubscriptionId, view: &impl View, effects: &mut Vec<Effect>) {
         let Some(subscription) = self.subscriptions.get(&id) else { return };
-        // Credit comes in parts, each enough for small batches: who waits for more than is free keeps it from those behind.
+        // Reserve credit for a batch that needs more than is free, by holding back later partitions: small batches would starve it.
         let mut kept = false;
         for _ in 0..subscription.waiting.len() {
             let Some(subscription) = self.subscriptions.get_mut(&id) else { return };

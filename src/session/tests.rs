@@ -1,4 +1,4 @@
-//! The session's machine against a model of partitions: never asleep too long, never early, never over its credit.
+//! Tests of the session's state machine against model partitions: no fetch is answered late or early, and credit is never exceeded.
 
 mod elected;
 mod follower;
@@ -27,10 +27,10 @@ fn want(partition: u32, offset: u64) -> FetchPartition {
     FetchPartition { topic: TOPIC, partition, offset, bytes_max: 0, from_follower: false }
 }
 
-/// A partition: batches as (first offset, bytes before), and who waits.
+/// A model partition: its batches and its parked waiters.
 #[derive(Default)]
 struct Part {
-    /// Where each batch ends, and its bytes.
+    /// End offset and size in bytes of each batch.
     batches: Vec<(u64, u64)>,
     bytes: u64,
     epoch: u64,
@@ -219,7 +219,7 @@ impl World {
         filled
     }
 
-    /// Reads for the oldest pull.
+    /// Completes the oldest pending read of a subscription.
     fn pull(&mut self) {
         let Some(Effect::Pull { subscription, place, partition, records, bytes }) = self.pulls.pop_front() else {
             return;
@@ -546,7 +546,7 @@ fn a_fetch_that_reads_while_the_node_begins_to_drain_does_not_wait_afterwards() 
     assert!(world.machine.tokens().is_empty() && world.machine.next_deadline().is_none());
 }
 
-/// A listener that lags gives credit back in parts, each of which is enough for a small batch and none for a large one.
+/// A slow subscriber returns credit in portions that are each enough for a small batch, but not for a large one.
 #[test]
 fn a_large_batch_gets_its_turn_beside_small_ones() {
     const BYTES: [u64; 2] = [900_000, 100_000];

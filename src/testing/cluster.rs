@@ -72,7 +72,7 @@ impl Builder {
     /// Runs a test against a ready cluster, in virtual time, and returns the test's result.
     ///
     /// # Panics
-    /// When the test does, when the cluster does not come up, and within a runtime: call it from a plain `#[test]`.
+    /// If the test panics, if the cluster does not come up, or if called within a runtime: call it from a plain `#[test]`.
     pub fn run<F: Future>(self, test: impl FnOnce(TestCluster) -> F) -> F::Output {
         let runtime = super::runtime(self.seed).expect("the system gives a runtime");
         tokio::task::LocalSet::new().block_on(&runtime, async move {
@@ -151,7 +151,7 @@ impl TestCluster {
         Builder { nodes: 3, seed: 1, log_file_bytes: None, coordinators: 2 }
     }
 
-    /// All nodes, whether they live or not.
+    /// Returns the ids of all nodes, up or down.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
         self.0.nodes()
     }
@@ -159,7 +159,7 @@ impl TestCluster {
     /// Connects a new client, which runs outside the nodes and finds those that are up.
     ///
     /// # Panics
-    /// When no node welcomes it within 60 virtual s.
+    /// If no node accepts the client within 60 virtual seconds.
     pub async fn client(&self) -> Client {
         let dialer = self.0.dialer();
         let host = Arc::new(Outside { env: self.0.env.clone() });
@@ -179,7 +179,7 @@ impl TestCluster {
     /// Waits until a partition has a live leader, and returns it.
     ///
     /// # Panics
-    /// When there is none for 60 virtual s.
+    /// If the partition has no live leader within 60 virtual seconds.
     pub async fn leader(&self, topic: &TopicName, partition: u32) -> NodeId {
         let client = self.client().await;
         let leader = within("a partition to have a leader", async || {
@@ -197,7 +197,7 @@ impl TestCluster {
         self.0.end(node, Outage::Killed);
     }
 
-    /// Takes the power from a node's machine: it loses what no `fdatasync` has covered.
+    /// Cuts the power of a node's machine, which loses the writes that no `fdatasync` has covered.
     pub fn lose_power(&self, node: NodeId) {
         self.0.end(node, Outage::PowerLost);
     }
@@ -205,7 +205,7 @@ impl TestCluster {
     /// Starts a node that is down, with what its disk kept. If it is killed or loses power meanwhile, it stays down.
     ///
     /// # Panics
-    /// When it does not start.
+    /// If the node fails to start.
     pub async fn start(&self, node: NodeId) {
         if let Err(why) = self.0.start(node).await {
             panic!("node {node} does not start: {why}");
@@ -227,7 +227,7 @@ impl TestCluster {
         self.0.dialers().iter().for_each(|dialer| dialer.deafen(time));
     }
 
-    /// Holds back for a while what a node sends to clients.
+    /// Delays a node's frames to clients until `time` has passed.
     #[cfg(test)]
     pub(crate) fn lag_clients(&self, node: NodeId, time: Duration) {
         self.0.dialers().iter().for_each(|dialer| dialer.lag(node.0, time));
@@ -243,7 +243,7 @@ impl TestCluster {
         self.0.env.now_ms()
     }
 
-    /// A node's disk: fill it up, stall it, fail it, flip its bits.
+    /// Returns a node's disk, which a test can fill up, stall, fail or corrupt.
     pub fn disk(&self, node: NodeId) -> Arc<SimDisk> {
         self.0.places.borrow()[&node].server.disk.clone()
     }
@@ -300,7 +300,7 @@ impl Inner {
         let (runs, cluster) = (place.server.serve(node), Rc::downgrade(self));
         tasks.spawn_local(async move {
             if let (Err(error), Some(cluster)) = (runs.run().await, cluster.upgrade()) {
-                // Not from within: a task cannot end itself.
+                // A separate task ends the node: this one belongs to the node, and cannot end itself.
                 let life = Rc::downgrade(&runs);
                 tokio::task::spawn_local(async move { cluster.gave_up(id, &life, error.to_string()) });
             }
@@ -320,7 +320,7 @@ impl Inner {
         }
     }
 
-    /// Ends a node that lives or starts, and the connections of clients to it.
+    /// Ends a node that is running or starting, and cuts its client connections.
     fn end(&self, id: NodeId, outage: Outage) {
         if let Some(place) = self.places.borrow_mut().get_mut(&id)
             && (place.starting.take().is_some() || place.server.node.is_some())
@@ -349,7 +349,7 @@ impl Builder {
         let mut config = Config::local(u16::try_from(id.0).expect("few nodes"), self.nodes);
         config.cluster.name = "test".into();
         config.cluster.home_groups = self.coordinators;
-        // Of a simulated disk, which is small.
+        // The threshold is low because a simulated disk is small.
         config.log.free_bytes_min = 1 << 20;
         config.listeners.0.clear();
         if let Some(bytes) = self.log_file_bytes {

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// Maximum frames in flight to a client per link; further ones wait at the node.
 const UNDER_WAY_MAX: usize = 1_024;
 
-/// Makes a connection to a node that lives, or says why not.
+/// A function that connects to a simulated node, or fails if the node is down.
 pub type Door = Box<dyn Fn() -> Result<MemoryConnection, LinkClosed>>;
 
 thread_local! {
@@ -55,7 +55,7 @@ impl Line {
     }
 }
 
-/// A direction of a client's line. Large frames wait for each other; small ones get their share of it at once.
+/// A direction of a client's line. Large frames queue behind each other; small ones are transmitted at once.
 #[derive(Clone, Default)]
 struct Direction {
     rate: Option<NonZeroU64>,
@@ -93,7 +93,7 @@ pub struct SimDialer {
     line: Arc<Line>,
     /// The line's two directions: to the nodes, and from them.
     directions: [Direction; 2],
-    /// Nodes that are not reached until they are [joined](Self::join).
+    /// Nodes that are unreachable until they are [joined](Self::join).
     parted: Arc<Mutex<BTreeSet<u32>>>,
     /// Time until which no node can be reached.
     deaf_until: Arc<Mutex<Option<Instant>>>,
@@ -129,7 +129,7 @@ impl SimDialer {
         open.iter().for_each(|(_, connection)| connection.cut("cut off"));
     }
 
-    /// Holds back for a while what a node sends over the connections that are open; nothing is lost.
+    /// Delays a node's frames on the open connections until `time` has passed; none is lost.
     pub fn lag(&self, node: u32, time: Duration) {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         for (_, connection) in open.iter().filter(|(to, _)| *to == node) {
@@ -162,7 +162,7 @@ impl Dialer for SimDialer {
                 return Err(LinkClosed("cut off".into()));
             }
             if this.parted.lock().unwrap_or_else(PoisonError::into_inner).contains(&to) {
-                // Nobody answers.
+                // The dial gets no answer and times out.
                 tokio::time::sleep(SILENCE).await;
                 return Err(LinkClosed("cut off".into()));
             }
@@ -272,7 +272,7 @@ impl LateReceiver {
                 return Err(ended.clone());
             }
             let takes_more = self.ended.is_none() && self.under_way.len() < UNDER_WAY_MAX;
-            // May be dropped while it waits: a frame that was taken stays under way until it is given.
+            // Cancel-safe: a frame taken from the inner link stays in `under_way` until it is returned.
             tokio::select! {
                 biased;
                 taken = self.inner.receive(), if takes_more => match taken {
@@ -299,7 +299,7 @@ impl LinkReceiver for LateReceiver {
         Box::pin(self.next())
     }
 
-    /// Whether the next frame has begun to arrive. Frames share the line: its first bytes do not wait for another's last ones.
+    /// Whether the next frame has begun to arrive. Frames share the line, so a frame can begin before another has fully arrived.
     fn is_arriving(&self) -> bool {
         self.under_way.front().is_some_and(|(comes, _)| comes.start <= Instant::now())
     }
@@ -323,7 +323,7 @@ mod tests {
         Frame::new(n, Done {})
     }
 
-    /// A client's connection and the node's, then the client's end of a link and the node's.
+    /// Opens a link, and returns the client's connection, the node's connection, the client's end and the node's end.
     async fn linked() -> (SimConnection, MemoryConnection, Link, Link) {
         let (inner, node) = memory_connection();
         let client = SimConnection {

@@ -1,8 +1,8 @@
 //! A test kit for services that use Highwater: a whole cluster in the test's own thread, in virtual time, from one seed.
 //!
-//! The nodes are the product's own code over a simulated network and simulated disks. A minute of waiting takes
-//! milliseconds, and a failure comes again with its seed. Nodes can be killed, lose power (and with it what no
-//! `fdatasync` has covered), be cut off, and come back.
+//! The nodes run the product's own code over a simulated network and simulated disks. A minute of waiting takes milliseconds, and a failure
+//! can be reproduced from its seed. Nodes can be killed, lose power (and with it the writes that no `fdatasync` has covered), be cut off,
+//! and come back.
 //!
 //! ```toml
 //! [dev-dependencies]
@@ -10,8 +10,8 @@
 //! tokio = { version = "1", features = ["rt", "time"] }
 //! ```
 //!
-//! A test is a plain `#[test]`: [`Builder::run`] makes the runtime, starts the nodes, hands in the cluster and stops all
-//! when the future ends. `run` returns the future's output.
+//! A test is a plain `#[test]`: [`Builder::run`] builds the runtime, starts the nodes, passes the cluster to the test, and stops the nodes
+//! when the test's future ends. `run` returns the future's output.
 //!
 //! ```
 //! use highwater::{client::{NewTopic, Record}, testing::TestCluster, types::{Position, TopicName}};
@@ -42,25 +42,23 @@
 //! # an_order_outlives_its_leader();
 //! ```
 //!
-//! **A service of yours** takes a [`Client`](crate::client::Client) and runs beside the test as a task
-//! (`tokio::task::spawn_local`, or `tokio::spawn` when it is `Send`): `examples/test_kit.rs` is a whole one. It must wait by
-//! `tokio::time` alone. `std::thread::sleep` stops the world, sockets and files of its own take real time (and
-//! `tokio::net` panics here: the runtime has no I/O driver), and `SystemTime` knows nothing of the cluster's
-//! clock: [`TestCluster::now_ms`] does, and timestamps of records are by it. A wait that nothing will end does not hang
-//! as long as there is a deadline somewhere: time passes at once when all wait.
+//! **The service under test** takes a [`Client`](crate::client::Client) and runs beside the test as a task (`tokio::task::spawn_local`, or
+//! `tokio::spawn` when it is `Send`); `examples/test_kit.rs` is a complete example. The service must wait only through `tokio::time`:
+//! `std::thread::sleep` blocks the whole cluster, its own sockets and files take real time, and `tokio::net` panics because the runtime has
+//! no I/O driver. `SystemTime` does not follow the cluster's clock; use [`TestCluster::now_ms`], which also gives records their timestamps.
+//! A wait that never ends does not hang the test as long as it has a deadline: virtual time jumps ahead when all tasks wait.
 //!
-//! **Faults**: [`kill`](TestCluster::kill), [`lose_power`](TestCluster::lose_power), [`start`](TestCluster::start);
-//! [`partition`](TestCluster::partition), [`isolate`](TestCluster::isolate), [`heal`](TestCluster::heal) between nodes,
-//! [`deafen_clients`](TestCluster::deafen_clients) in front of them; and by [`disk`](TestCluster::disk) a node's disk fills
-//! up, stalls, fails a sync (the node stops: [`stopped`](TestCluster::stopped) says why) or flips bits.
+//! **Faults**: [`kill`](TestCluster::kill), [`lose_power`](TestCluster::lose_power) and [`start`](TestCluster::start) act on a node;
+//! [`partition`](TestCluster::partition), [`isolate`](TestCluster::isolate) and [`heal`](TestCluster::heal) on the links between nodes;
+//! [`deafen_clients`](TestCluster::deafen_clients) on the links to clients. Through [`disk`](TestCluster::disk) a node's disk fills up,
+//! stalls, fails a sync (the node stops, and [`stopped`](TestCluster::stopped) says why) or flips bits.
 //!
-//! **Many seeds** are a loop around `run`: every seed is another interleaving. A test that fails shows on its standard
-//! error from which seed its cluster was; that seed alone fails again.
+//! **Many seeds** are tested by a loop around `run`: each seed gives another interleaving. A failed test shows its cluster's seed on
+//! standard error, and that seed alone reproduces the failure.
 //!
-//! **Replay.** Everything random comes from the seed, but for the order in which tokio polls ready branches of `select!`: that
-//! needs tokio built with `--cfg tokio_unstable`. [`REPLAYS`] says whether this build has it, [`HOW_TO_REPLAY`] how to get it;
-//! without it tests run all the same, and a seed comes close to the same run. Each cluster says on standard error which of
-//! the two it is.
+//! **Replay.** All randomness comes from the seed, except the order in which tokio polls ready branches of `select!`: seeding that needs
+//! tokio built with `--cfg tokio_unstable`. [`REPLAYS`] says whether this build has the flag, and [`HOW_TO_REPLAY`] how to set it. Without
+//! it tests still run, but a seed reproduces a run only approximately. Each cluster says on standard error which case applies.
 //!
 //! **Invariant:** nothing here runs outside of the test's thread, sleeps in real time or touches a file or a socket.
 
@@ -89,7 +87,7 @@ pub const HOW_TO_REPLAY: &str = "tokio has no seeded scheduler without `--cfg to
 /// Builds a runtime with a paused clock and, with [`REPLAYS`], a seeded scheduler.
 ///
 /// # Errors
-/// When the system gives no runtime.
+/// If the runtime cannot be built.
 pub fn runtime(seed: u64) -> std::io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);

@@ -44,7 +44,7 @@ impl Certificates {
     /// Returns a node's certificate, key and CA.
     ///
     /// # Panics
-    /// When there is none for it.
+    /// If no certificate was issued for the node.
     pub fn of(&self, node: NodeId) -> Pem {
         let found = self.nodes.iter().find(|(of, _)| *of == node);
         found.map(|(_, pem)| pem.clone()).unwrap_or_else(|| panic!("no certificate was made for node {node}"))

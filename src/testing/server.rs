@@ -20,9 +20,9 @@ use std::{rc::Rc, sync::Arc};
 /// The way in which a node goes down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// The process dies; what it wrote is with the operating system.
+    /// The process dies; its unsynced writes survive in the operating system's cache.
     Killed,
-    /// The machine loses power: what was written and not synced is lost, in part or whole, or torn.
+    /// The machine loses power: unsynced writes are lost, in part or whole, or torn.
     PowerLost,
 }
 
@@ -38,7 +38,7 @@ pub struct Server {
     pub tasks: TaskSet,
     /// Running node, once it has started.
     pub node: Option<Rc<Node>>,
-    /// Network of whole frames; without one the node speaks QUIC over the sockets of its `env`.
+    /// Simulated network that carries whole frames; without it the node speaks QUIC over the sockets of its `env`.
     hub: Option<Hub>,
     last_outage: Outage,
 }
@@ -74,7 +74,7 @@ impl Server {
         self.node.insert(node).clone()
     }
 
-    /// Takes the node down: links first, then the disk, then its tasks, so that nothing that it does afterwards arrives anywhere.
+    /// Takes the node down: first its links, then its disk, then its tasks, so that its last actions have no effect.
     pub fn end(&mut self, outage: Outage) {
         let id = self.config.node.id;
         if let Some(hub) = &self.hub {

@@ -20,7 +20,7 @@ fn orders() -> TopicName {
     "orders".parse().unwrap()
 }
 
-/// A client, its producer, and the leader of the only partition.
+/// Creates the topic, and returns a client, its producer, and the leader of the only partition.
 async fn begin(cluster: &TestCluster) -> (Client, Producer, NodeId) {
     let client = cluster.client().await;
     client.admin().create_topic(NewTopic::new(orders())).await.unwrap();
@@ -77,7 +77,7 @@ fn a_node_that_is_killed_while_it_starts_stays_down() {
             assert!(cluster.node(leader).is_none());
             cluster.start(leader).await;
         }
-        // It is the one that is needed.
+        // With another node down, the restarted one is needed for a majority.
         let other = cluster.nodes().find(|node| *node != leader).unwrap();
         cluster.kill(other);
         assert_eq!(timeout(BOUND, send(&producer, "two")).await, Ok(Some(1)));
@@ -145,8 +145,8 @@ fn a_node_whose_disk_fails_stops_and_says_why() {
     });
 }
 
-/// All that a service sees and all faults, each with its instant: a leader that loses power, one that is cut off, clients that
-/// hear nothing, a disk that fails, and a node that is killed while a member of a group consumes.
+/// Runs a scenario and returns a timed trace of all that a service sees. While a group member consumes, a leader loses power, a leader is
+/// cut off, the clients are cut off, a disk fails, and a leader is killed.
 async fn course(cluster: TestCluster) -> Vec<String> {
     let begun = Instant::now();
     let seen = RefCell::new(Vec::new());
@@ -215,7 +215,7 @@ fn each_cluster_says_which_it_is_and_what_the_build_lacks() {
     assert_eq!(builder.says(true), which);
     let lacking = builder.says(false);
     assert!(lacking.starts_with(which) && lacking.ends_with(HOW_TO_REPLAY), "{lacking}");
-    // The setting that it recommends is the one in our own file.
+    // The recommended setting is the one in this repository's `.cargo/config.toml`.
     let ours = include_str!("../../.cargo/config.toml");
     let line = "rustflags = [\"--cfg\", \"tokio_unstable\"]";
     assert!(HOW_TO_REPLAY.contains(line) && ours.contains(line), "{HOW_TO_REPLAY}");
@@ -234,8 +234,8 @@ fn damage(cluster: &TestCluster, node: NodeId, value: &[u8]) {
     panic!("node {node} has it in no file");
 }
 
-/// The partition's replicas are damaged on two of three nodes: on the followers, whose leader stays one in vain, or on the
-/// leader and a follower.
+/// Checks that clients are told when a partition is offline. Two of its three replicas are damaged: both followers if `leader_survives`,
+/// else the leader and a follower.
 fn offline(seed: u64, leader_survives: bool) {
     TestCluster::builder().seed(seed).run(|cluster| async move {
         let (client, producer, leader) = begin(&cluster).await;
@@ -305,7 +305,7 @@ fn an_offline_partition_whose_leader_is_damaged_says_so() {
     offline(12, false);
 }
 
-/// Cuts clients off as soon as a node sees the change, which is before its answer is there.
+/// Cuts clients off as soon as a node's metadata satisfies `seen`, which is before the client gets its answer.
 async fn cut_off_when(cluster: &TestCluster, seen: impl Fn(&Metadata) -> bool) {
     let changed = async {
         while !cluster.nodes().filter_map(|node| cluster.node(node)).any(|node| seen(&node.controller().metadata())) {

@@ -51,7 +51,7 @@ pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result
     let verifier = clients.map(|clients| {
         let builder = WebPkiClientVerifier::builder_with_provider(clients.roots.0.clone(), provider())
             .with_crls(clients.revoked.0.clone())
-            // A list speaks of its own CA alone.
+            // A revocation list covers only its own CA, so certificates of a CA without a list are accepted.
             .allow_unknown_revocation_status();
         let inner = builder.build().map_err(|error| TlsError::Refused { why: error.to_string() })?;
         Ok(Arc::new(Named { inner, cluster: clients.cluster.clone(), unnamed: clients.unnamed }) as Arc<_>)
@@ -135,7 +135,7 @@ impl ClientCertVerifier for Named {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // The chain is judged before the names: what another CA says of names is worth nothing.
+        // The chain is verified before the names: names signed by an untrusted CA mean nothing.
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
         let refused = |why| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(NotLetIn(why)))));
         self.check(end_entity).map_err(refused)?;

@@ -42,13 +42,13 @@ pub enum TlsError {
         /// The library's error message.
         why: String,
     },
-    /// There is a CA already.
+    /// The directory already holds a CA, which is never overwritten.
     #[error("{file} is there already")]
     AuthorityExists {
         /// The file of the certificate or the key.
         file: String,
     },
-    /// A CA was made for another cluster, or elsewhere, or its two files do not belong together.
+    /// The CA is another cluster's, was not made by `highwater cert`, or does not match its private key.
     #[error("{file} was not made by `highwater cert` for a cluster named {cluster:?}, or its key is another's")]
     OtherAuthority {
         /// The CA's certificate.

@@ -102,7 +102,7 @@ impl Keys {
         let mut der = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20".to_vec();
         match self {
             Keys::Random => {
-                // ring writes version 2, which OpenSSL 3.0 and so most Kafka clients cannot read. Its secret is at the same place.
+                // ring writes PKCS#8 version 2, which OpenSSL 3.0 and so most Kafka clients cannot read. The secret has the same offset.
                 let generated = KeyPair::generate_for(&PKCS_ED25519).map_err(refused)?.serialize_der();
                 assert_eq!(generated[5..16], der[5..], "algorithm and length stand before the secret");
                 der.extend_from_slice(&generated[16..48]);
@@ -224,7 +224,7 @@ impl Authority {
         };
         let list = CertificateRevocationListParams {
             this_update: at(self.now_s.saturating_sub(SKEW_S)),
-            // Nodes take a list for as long as it lies there.
+            // Nodes do not enforce this date: they use a list for as long as its file exists.
             next_update: at(self.now_s + u64::from(FOR_DAYS_DEFAULT) * DAY_S),
             crl_number: SerialNumber::from(self.now_s),
             issuing_distribution_point: None,
@@ -235,8 +235,8 @@ impl Authority {
         list.signed_by(&Issuer::from_params(&ca, &self.key)).and_then(|list| list.pem()).map_err(refused)
     }
 
-    /// Writes `revoked.pem` into `directory`: of these certificates, and of all that were given before, which are kept in the folder
-    /// `revoked` there.
+    /// Writes `revoked.pem` into `directory`, listing these certificates and all that were revoked before. Copies of revoked
+    /// certificates are kept in the subfolder `revoked`.
     pub fn write_revoked(&self, directory: &Path, certificates: &[PathBuf]) -> Result<PathBuf, TlsError> {
         let kept = directory.join("revoked");
         make_directory(&kept)?;
@@ -246,7 +246,7 @@ impl Authority {
         };
         for file in certificates {
             let text = fs::read_to_string(file).map_err(|error| cannot_read(file, &error))?;
-            // Refused before it is kept.
+            // Validates the certificate before a copy is stored.
             self.revoke(&[&text])?;
             let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
             let name: String = digest.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -263,7 +263,7 @@ impl Authority {
         Ok(path)
     }
 
-    /// A client's certificate with other names than this cluster's.
+    /// Signs a client certificate with the given URIs in place of this cluster's names.
     #[cfg(test)]
     pub(super) fn issue_foreign(&self, uris: &[&str]) -> Result<Issued, TlsError> {
         let mut leaf = CertificateParams::default();
@@ -314,7 +314,7 @@ impl Authority {
     }
 }
 
-/// The CA's own certificate: its name is a function of the cluster's, so that the two files are enough to sign.
+/// Builds the parameters of the CA's certificate. Its name derives from the cluster's, so signing needs only `ca.pem` and `ca.key`.
 fn params(cluster: &str, now_s: u64, for_days: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.remove(DnType::CommonName);

@@ -117,7 +117,7 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// The trusted CAs. Clones share.
+/// The trusted CAs. Clones share one store.
 #[derive(Clone, Debug)]
 pub struct Roots(Arc<RootCertStore>);
 

@@ -95,7 +95,7 @@ fn clients_and_nodes_may_show_certificates() {
     }
 }
 
-/// Each side refuses by itself: the other one may be of another make.
+/// Client and server each refuse resumption on their own, since the other side may be a different implementation.
 #[test]
 fn no_session_is_resumed_and_nothing_is_said_early() {
     let ca = authority("orders");

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 /// The interval between checks of the files.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Files, and their contents that are in use.
+/// Watcher that polls files and compares them with the contents currently in use.
 #[derive(Clone)]
 pub(crate) struct Watch {
     files: Vec<PathBuf>,
@@ -32,7 +32,7 @@ impl Watch {
         loop {
             tokio::time::sleep(LOOK_AGAIN).await;
             let found = read(&self.files).await;
-            // Certificate and key are written one after the other: both are there when nothing changes any more.
+            // Certificate and key are written one after the other, so a change counts only once two consecutive reads agree.
             if found == last && found != self.used {
                 self.used = found;
                 return;

@@ -8,11 +8,11 @@ use std::{fmt, str::FromStr};
 pub const QUEUE_SETTING: &str = "queue.";
 /// Header with the time at which a scheduled record is to be delivered, in milliseconds since 1970.
 pub const SCHEDULE_HEADER: &str = "deliver-at-ms";
-/// Most attempts that a queue may allow for a record: a job that needs more never ends.
+/// Upper limit of a queue's attempts per record: a job that needs more will never succeed.
 pub const QUEUE_ATTEMPTS_MAX: u32 = 1_000;
 /// Shortest lease, in milliseconds: a renewal has to get through in a third of it.
 pub const QUEUE_LEASE_MS_MIN: u64 = 1_000;
-/// Longest lease, in milliseconds: half a day, after which the loss of a worker is noticed at the latest.
+/// Longest lease, in milliseconds: the loss of a worker is noticed within half a day.
 pub const QUEUE_LEASE_MS_MAX: u64 = 12 * 3_600_000;
 /// Longest pause after a first failure, in milliseconds.
 pub const QUEUE_BACKOFF_MS_MAX: u64 = 3_600_000;
@@ -82,7 +82,7 @@ pub struct QueueSpec {
     pub attempts_max: u32,
     /// Pause after the first failure of a record, in milliseconds; it doubles with each further one.
     pub backoff_ms: u64,
-    /// Silence of a worker after which its record goes to another one, in milliseconds.
+    /// Lease duration, in milliseconds: a record whose worker is silent for this long goes to another worker.
     pub lease_ms: u64,
     /// Age at which a record that is not settled expires, in milliseconds; absent: never.
     pub ttl_ms: Option<u64>,

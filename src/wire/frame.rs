@@ -33,7 +33,7 @@ pub struct Frame {
     pub correlation: u32,
     /// The decoded head.
     pub message: Message,
-    /// Record batches, in parts: never copied together on the way out; one part on the way in.
+    /// Record batches. An outgoing body may have several parts, so that they need not be concatenated; a decoded body has at most one.
     pub body: Vec<Bytes>,
 }
 
@@ -122,7 +122,7 @@ impl Header {
         Ok(header)
     }
 
-    /// Bytes behind the header.
+    /// Returns the length of head and body together, in bytes.
     pub fn rest_len(&self) -> usize {
         self.head_len as usize + self.body_len as usize
     }
@@ -140,7 +140,7 @@ impl Frame {
         self
     }
 
-    /// Header and head as one buffer; the body follows as its parts.
+    /// Encodes header and head into one buffer; the parts of the body are sent after it.
     pub fn encode_head(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
         out.put_bytes(0, HEADER_LEN);

@@ -1,5 +1,5 @@
-//! The seam between a client and a gateway: a connection opens links, a link carries frames both ways in order.
-//! QUIC (`wire::quic`, for client and gateway) and channels in memory (`gateway::native`, simulation) stand behind it.
+//! The transport interface between a client and a gateway: a connection opens links, and a link carries frames both ways, in order. It is
+//! implemented by QUIC (`wire::quic`) and by in-memory channels (in-process clients, simulation).
 
 use super::{Done, Frame, Header};
 use crate::advice::{Advice, Reaction};
@@ -22,7 +22,7 @@ impl Advice for LinkClosed {
     }
 }
 
-/// A connection: many links.
+/// A connection between a client and a node, which carries many links.
 pub trait Connection: Send + Sync + 'static {
     /// Opens a link (client side).
     fn open(&self) -> BoxFuture<'_, Result<Link, LinkClosed>>;
@@ -45,8 +45,8 @@ pub(super) const WRITE_STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Sends frames.
 pub trait LinkSender: Send + 'static {
-    /// Takes all frames as one write; returns when they are handed to the transport (which bounds what it buffers), or when the
-    /// other side has taken nothing for a minute.
+    /// Sends all frames in one write. Returns once they are handed to the transport, which bounds what it buffers; fails if the other side
+    /// reads nothing for a minute.
     fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), LinkClosed>>;
 }
 
@@ -64,8 +64,8 @@ pub trait LinkReceiver: Send + 'static {
     fn set_gate(&mut self, gate: Gate);
 }
 
-/// Admits the bytes of a frame that are about to be kept. The range that begins with 0 is a new frame's; memory is made for
-/// what comes, never for all that a header announces.
+/// Admission check for a range of a frame's bytes that is about to be buffered; a range from 0 starts a new frame. Memory is allocated as
+/// bytes arrive, never for the whole length that a header announces.
 pub type Gate = Box<dyn FnMut(&Header, Range<usize>) -> bool + Send>;
 
 /// A side of a connection in memory.
@@ -78,7 +78,7 @@ pub struct MemoryConnection {
 /// Frames that may wait in one direction of a link in memory.
 const FRAMES_WAITING_MAX: usize = 64;
 
-/// Two sides of a connection in memory.
+/// Creates an in-memory connection and returns both of its ends.
 pub fn memory_connection() -> (MemoryConnection, MemoryConnection) {
     let (to_b, from_a) = mpsc::channel(16);
     let (to_a, from_b) = mpsc::channel(16);

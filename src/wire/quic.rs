@@ -1,12 +1,12 @@
-//! Links over QUIC: one bidirectional stream each. Client and gateway share this side of the seam.
+//! Links over QUIC, each a bidirectional stream. Used by both client and gateway.
 //!
 //! Invariants:
 //! - no buffer is larger than its frame, or than twice what has arrived, whatever a header claims;
 //! - limits and admission are checked before the first byte is kept;
 //! - `receive` may be dropped at any await: what has arrived stays in the link;
-//! - bytes that are no frame, or half of one and no more, close the connection, and the other side is told which;
-//! - a frame that is given up half-written resets its link, and the others go on;
-//! - small pieces leave in contiguous buffers, large ones as they are.
+//! - a malformed or truncated frame closes the connection, and the other side is told the reason;
+//! - a send that is cancelled in the middle of a frame resets its link; the connection's other links go on;
+//! - small pieces are copied into contiguous buffers for sending, large ones are sent without a copy.
 //!
 //! Not here: certificates (`tls`), and who may connect (`gateway`).
 
@@ -39,7 +39,7 @@ pub const FRAME_STALL_MAX: Duration = Duration::from_secs(10);
 /// Links of one connection that may be open at a time.
 pub const LINKS_MAX: u32 = 256;
 
-/// Bytes of one link that may be under way to a reader that does not read.
+/// The receive window of one link: the most bytes that may be in flight to a receiver that does not read.
 const LINK_WINDOW: u32 = 2 << 20;
 /// The receive window for all links of a connection together.
 const CONNECTION_WINDOW: u32 = 16 << 20;
@@ -52,11 +52,11 @@ const FIRST_BUFFER: usize = 16 << 10;
 
 /// Bytes of a socket's buffers: with the usual 208 KiB a burst of large frames loses packets in the kernel.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Bytes of a packet on the loopback interface. Segmentation offload loses larger ones: ten must fit one datagram.
+/// Packet size on the loopback interface, in bytes. Segmentation offload loses larger packets: ten must fit into one datagram.
 pub const LOOPBACK_MTU: u16 = 6500;
 /// The initial congestion window on loopback. quinn's default of 12,000 B sends nothing at all with a large MTU.
 const LOOPBACK_WINDOW: u64 = 1 << 20;
-/// Packets that may wait for their acknowledgement: most leave with an answer, and cost no packet of their own.
+/// Packets that may be received before an ACK is due. Most ACKs then travel with an answer and need no packet of their own.
 const PACKETS_PER_ACK: u32 = 8;
 /// The longest delay of an acknowledgement.
 const ACK_DELAY: Duration = Duration::from_millis(5);
@@ -132,11 +132,11 @@ pub fn take_large_packets(config: &mut EndpointConfig) {
     config.max_udp_payload_size(LOOPBACK_MTU).expect("between QUIC's bounds");
 }
 
-/// A UDP socket with buffers for a burst of large frames, and the bytes that the system granted for receiving.
+/// Binds a UDP socket with buffers for a burst of large frames. Also returns the receive buffer size that the system granted.
 pub fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
     let socket = UdpSocket::bind(address)?;
     let state = quinn::udp::UdpSocketState::new((&socket).into())?;
-    // A refusal shows in what is granted.
+    // Errors are ignored: the caller sees the granted size.
     let _ = state.set_send_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
     let _ = state.set_recv_buffer_size((&socket).into(), SOCKET_BUFFER_BYTES);
     let granted = state.recv_buffer_size((&socket).into())?;
@@ -298,13 +298,13 @@ impl LinkSender for QuicSender {
 impl Drop for QuicSender {
     fn drop(&mut self) {
         if self.writes {
-            // A stream that is dropped is finished: the other side would take half a frame for bytes that are none.
+            // Dropping alone would finish the stream, and the other side would close the whole connection over the truncated frame.
             let _ = self.stream.reset(CLOSED);
         }
     }
 }
 
-/// The frames as buffers: small neighbours together, large parts shared.
+/// Encodes frames into buffers for writing: adjacent small parts are copied together, large parts are shared.
 fn pieces(frames: Vec<Frame>) -> Vec<Bytes> {
     let mut pieces = Vec::with_capacity(frames.len());
     let mut small = BytesMut::new();
@@ -358,7 +358,7 @@ impl QuicReceiver {
                 while self.header_len < HEADER_LEN {
                     self.more().await?;
                     if self.header_len == 0 {
-                        // Its first bytes may have come long ago, with the frame before it.
+                        // Restart the stall timer: this frame's first bytes may have arrived long ago, with the previous frame.
                         self.heard = clock::now();
                     }
                     let take = self.chunk.len().min(HEADER_LEN - self.header_len);
@@ -375,7 +375,7 @@ impl QuicReceiver {
             self.more().await?;
             let take = self.chunk.len().min(header.rest_len() - self.buffer.len() - self.skipped);
             if admitted && !self.keep(take, &header) {
-                // All of it is thrown away, what has come as well.
+                // Discard the whole frame, including the bytes buffered so far.
                 admitted = false;
                 self.coming = Some((header, admitted));
                 self.skipped = std::mem::take(&mut self.buffer).len();
@@ -591,7 +591,7 @@ mod tests {
         assert_eq!(pair.client.closed().await.0, reason);
     }
 
-    /// A slow reader gets the beginning of a frame along with the one before it.
+    /// A slow reader receives the start of a frame along with the previous frame; the stall timeout must not count from that moment.
     #[tokio::test]
     async fn a_frame_stands_still_from_when_it_is_looked_at() {
         let pair = pair().await;

@@ -1,4 +1,4 @@
-//! Every kind of frame: its bytes as golden files, its readers' tolerance, and what becomes of damaged ones.
+//! Tests of every kind of frame: encoding against golden files, tolerance of unknown fields, and handling of damaged frames.
 //!
 //! `HIGHWATER_GOLDEN=write cargo test --lib wire::` writes files that are missing.
 
@@ -280,7 +280,7 @@ fn frames_are_what_they_were() {
     assert_eq!(VERSION, 1);
 }
 
-/// Their numbers are in refusals, their names in metrics.
+/// Error codes must stay stable: their numbers are sent in refusals, and their names are labels of metrics.
 #[test]
 fn codes_are_what_they_were() {
     let lines = Code::ALL.iter().map(|code| format!("{} {}\n", *code as u16, code.name()));
@@ -316,7 +316,7 @@ fn a_frame_cut_anywhere_is_refused() {
             };
             assert_eq!(said, missing, "{kind:?} cut to {len} bytes");
         }
-        // A head cut with its length set right: a map that ends too early.
+        // A truncated head whose header has the matching length: the map ends too early.
         for len in 0..whole.len() - HEADER_LEN {
             let said = Message::decode(kind, &whole[HEADER_LEN..HEADER_LEN + len]).unwrap_err();
             assert_eq!(said, format!("it ends after {len} bytes, with more announced"), "{kind:?}");
@@ -340,7 +340,7 @@ fn any_byte_changed_is_another_frame_or_refused_but_never_a_panic() {
 
 #[test]
 fn a_list_is_not_believed_its_length() {
-    // {"p": array of 2^32-1 elements}: nothing is made for what is not there.
+    // {"p": array of 2^32-1 elements}: the announced length must not be allocated.
     let mut head = vec![0x81, 0xa1, b'p', 0xdd, 0xff, 0xff, 0xff, 0xff];
     head.extend([0xc0; 4]);
     for kind in [Kind::Fetch, Kind::Fetched, Kind::ListOffsets, Kind::Unsubscribe] {

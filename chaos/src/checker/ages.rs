@@ -52,19 +52,19 @@ struct Ages {
     patience: BTreeMap<u32, u64>,
     producers: BTreeMap<(u32, Partition), Producer>,
     readers: BTreeMap<(u32, Partition), Reader>,
-    /// Highest offset acknowledged so far, and since when.
+    /// Per partition, each new highest acknowledged offset with the time of its acknowledgement.
     acked: BTreeMap<Partition, Vec<(u64, u64)>>,
-    /// When each Raft group had a new leader.
+    /// Times of the latest elections of each Raft group.
     led: BTreeMap<u64, VecDeque<u64>>,
 }
 
 #[derive(Default)]
 struct Producer {
-    /// Records without an outcome, and when they were handed over.
+    /// Records without an outcome, each with the time of its send.
     open: BTreeMap<Value, u64>,
     /// Time of the producer's last acknowledgement.
     last: u64,
-    /// Time of the last failure, and when the oldest record that failed with it was handed over.
+    /// Time of the last failure, and the send time of the oldest record that failed with it.
     failed: (u64, u64),
 }
 
@@ -107,7 +107,7 @@ impl Ages {
                 }
             }
             What::Patience { ms } => drop(self.patience.insert(process, ms * 1_000)),
-            // Elections that were asked for are not restless; the last one still excuses failures.
+            // Requested elections do not count towards "leaders restless"; the latest election still excuses failed sends.
             What::Transfer { .. } => {
                 self.led.values_mut().for_each(|led| drop(led.drain(..led.len().saturating_sub(1))))
             }
@@ -205,7 +205,7 @@ impl Ages {
         }
     }
 
-    /// Whether, with nothing wrong, the partition acknowledged something in each quarter of the last [`BEHIND_US`] of a wait.
+    /// Whether a wait from `from` to `now` saw no fault, yet others' records were acknowledged in each quarter of its last [`BEHIND_US`].
     fn is_left_behind(&self, partition: Partition, from: u64, now: u64) -> bool {
         let acked = self.acked.get(&partition).map_or(&[][..], Vec::as_slice);
         let count = |quarters| acked.partition_point(|(_, at)| *at < now - quarters * BEHIND_US / 4);
@@ -218,7 +218,7 @@ impl Ages {
     fn given(&mut self, now: u64, whose: (u32, Partition), last: u64, found: &mut Vec<Anomaly>) {
         self.judge_reader(now, whose, found);
         if let Some(reader) = self.readers.get_mut(&whose) {
-            // A group is given some of it again.
+            // A group may get records again, so its position only rises.
             let next = if is_group(whose.0) { reader.next.max(Some(last + 1)) } else { Some(last + 1) };
             *reader = Reader { next, last: now };
         }
@@ -257,7 +257,7 @@ impl Ages {
             return;
         }
         found.extend(late.into_iter().chain(gap));
-        // Each wait is told once.
+        // Restart the wait, so that it is reported once.
         if let Some(producer) = self.producers.get_mut(&whose) {
             producer.last = now;
         }
@@ -276,7 +276,7 @@ impl Ages {
         let acked = self.acked.get(&partition).map_or(&[][..], Vec::as_slice);
         let first = match next {
             Some(next) => acked.partition_point(|(offset, _)| *offset < next),
-            // It may have begun behind whatever was there by then.
+            // The reader's start offset is unknown: it may lie past everything that was acknowledged by then.
             None => acked.partition_point(|(_, at)| *at < since.max(last) + most),
         };
         let Some((offset, at)) = acked.get(first) else { return };
@@ -300,7 +300,7 @@ impl Ages {
         }
         let (process, partition) = whose;
         let since = match is_group(process) {
-            // Its members are many, and its coordinator is elsewhere.
+            // A group depends on many members and on a coordinator elsewhere, so it must progress only while there is no fault.
             true => self.reach.calm(),
             false => self.reach.hears(process).and_then(|hears| {
                 let (sets, places) = self.votes.of(partition).unwrap_or_else(|| self.reach.of_all());
@@ -408,7 +408,7 @@ impl Reach {
     }
 }
 
-/// A replica that was opened.
+/// An open replica, with its node and the time since which it counts towards a majority.
 #[derive(Clone, Copy)]
 struct Place {
     replica: u64,
@@ -450,7 +450,7 @@ impl Votes {
         }
     }
 
-    /// The voters of a partition, and those of them that are open.
+    /// Returns the voter sets of a partition, and those of its voters that are open.
     fn of(&self, partition: Partition) -> Option<(Vec<BTreeSet<u64>>, Vec<Place>)> {
         let group = self.groups.get(partition as usize)?;
         let (_, sets) = self.voters.get(group)?;

@@ -11,7 +11,7 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
 
 /// Checks the commits in the coordinators' logs.
 fn logged(events: &[Event], found: &mut Vec<Anomaly>) {
-    // Every replica says each entry: it counts once.
+    // Every replica reports each entry; only the first report counts.
     let mut last: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     let mut asked: BTreeSet<(&str, Partition, u64)> = BTreeSet::new();
     for event in events {
@@ -114,7 +114,7 @@ struct Told {
 impl Told {
     /// Records a reset request.
     fn asked(&mut self, process: u32, offset: u64) {
-        // Commits before this are not told from those after the last reset any more.
+        // From here on, commits made before this request cannot be distinguished from those made after the last reset.
         self.exact = None;
         self.answered(process);
         self.open.insert(process, offset);
@@ -143,7 +143,7 @@ impl Told {
         self.answered(process);
         (self.rising, self.since) = (Rising::default(), at);
         self.exact = Some(offset).filter(|_| self.may_come().is_none());
-        // Known right before: whoever asks in the same microsecond is told no less.
+        // Dated a microsecond earlier, so that the bound also holds for a request made in the same microsecond.
         self.rising.reached(at.saturating_sub(1), offset);
     }
 

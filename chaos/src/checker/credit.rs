@@ -1,4 +1,4 @@
-//! A push subscription is sent no more than was granted: what is in flight to its client is within the client's window.
+//! Checks that a push subscription is sent no more than it was granted, so that data in flight stays within the client's window.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, What};

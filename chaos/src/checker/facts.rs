@@ -25,7 +25,7 @@ const LATE_US: u64 = 5_000_000;
 pub(super) struct Facts {
     pub(super) sent: u64,
     pub(super) redelivered: u64,
-    /// Sends without an acknowledgement, and those that waited for one for [`LATE_US`].
+    /// Number of sends without an acknowledgement; `sends_late` counts those acknowledged after [`LATE_US`] or more.
     pub(super) sends_failed: u64,
     pub(super) sends_late: u64,
     /// Order in which each producer sent, per partition.
@@ -36,7 +36,7 @@ pub(super) struct Facts {
     pub(super) failed: BTreeSet<Value>,
     /// Every value ever known at an offset.
     pub(super) seen: BTreeMap<(Partition, u64), BTreeSet<Value>>,
-    /// When a value was first known to stand in the log.
+    /// The first evidence that each value is in the log.
     pub(super) known: BTreeMap<Value, Known>,
     /// Groups that have members.
     pub(super) groups: BTreeSet<u32>,

@@ -30,7 +30,7 @@ fn deliveries(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
     }
 }
 
-/// The number of the partition in `topic/partition`.
+/// Parses the partition number from `topic/partition`.
 pub(super) fn number(place: &str) -> Partition {
     place.rsplit_once('/').and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
 }
@@ -43,7 +43,7 @@ struct Ownership<'h> {
     held: BTreeMap<&'h str, BTreeMap<&'h str, Option<u64>>>,
     /// The members that hold each partition.
     holders: BTreeMap<&'h str, BTreeSet<&'h str>>,
-    /// The newest generation that a member was told.
+    /// The newest generation sent to each member.
     told: BTreeMap<&'h str, u64>,
     /// Departures already seen: every replica reports each one.
     gone: BTreeSet<(u64, &'h str)>,
@@ -83,7 +83,7 @@ impl<'h> Ownership<'h> {
     /// Records an assignment; returns the partitions in it that another member holds, with that member.
     fn told(&mut self, member: &'h str, generation: u64, partitions: &'h str) -> Vec<(&'h str, &'h str)> {
         let newest = self.told.entry(member).or_default();
-        // An answer of a former coordinator: the member does not go back.
+        // A stale assignment from a former coordinator: the member ignores older generations.
         if generation < *newest {
             return Vec::new();
         }

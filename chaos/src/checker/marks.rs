@@ -1,4 +1,4 @@
-//! Watermarks and log starts never go back: cluster-wide in answers, in real-time order; per replica within one life.
+//! Checks that watermarks and log starts never go back: across all responses in real-time order, and per replica within one boot.
 
 use super::{Anomaly, anomaly, facts::Facts, rising::Rising};
 use crate::history::{Event, Fact, Partition, What};

@@ -1,62 +1,62 @@
-//! Finds anomalies in a history, in passes over its events that are linear in them. Knows no product code: only what clients
-//! saw and what nodes said of themselves. Names follow Jepsen's Kafka workload where it has one.
+//! Finds anomalies in a history, in linear passes over its events. Uses no product code, only what clients observed and what nodes
+//! reported about themselves. Names follow Jepsen's Kafka workload where it has one.
 //!
 //! | family | anomaly | definition |
 //! |---|---|---|
-//! | `writes` | lost write | acknowledged, or read though its outcome was unknown, at or below the highest offset that anybody read at the end, and not there |
-//! | | unseen | acknowledged above that offset: at the end nobody has read it |
+//! | `writes` | lost write | a value that was acknowledged, or read despite an unknown outcome, is missing at or below the last offset of the final read |
+//! | | unseen | a value was acknowledged above the last offset of the final read |
 //! | | inconsistent offset | one offset holds two values, by acks, reads or the final read |
 //! | | duplicate | one value at two offsets |
 //! | | aborted read | a value that surely was not appended was read |
 //! | | gap | the final read misses an offset between two others |
-//! | | value of nobody | a value stands where nobody sent it |
+//! | | value of nobody | a partition holds a value that no producer sent to it |
 //! | | no final read | values were acknowledged in a partition that the final read left out |
 //! | | damaged batch | a batch was served that does not verify |
-//! | | trimmed without cause | acknowledged or read below the final log start, and nothing lets records go |
-//! | | epochs differ | an offset was given with two leader epochs, or one that falls along offsets, or acknowledged before its own |
+//! | | trimmed without cause | an acknowledged or read value is below the final log start, although the topic has no retention |
+//! | | epochs differ | an offset was delivered with two leader epochs, epochs fall as offsets rise, or a record was acknowledged in an epoch before its own |
 //! | | served late | with all healed, a write or a change of a topic took more than 20 s |
-//! | `order` | reordered | two values of one producer stand in another order than they were sent |
+//! | `order` | reordered | two values of one producer are stored in another order than they were sent |
 //! | | nonmonotonic send | a producer's later value was acknowledged at a lower offset |
-//! | | internal poll skip, internal nonmonotonic poll | within one poll an assigned reader jumped over records, or went back; a group's member jumped over what was acknowledged, or went back, and the later record did not say that it is repeated |
-//! | | poll skip, nonmonotonic poll | the same of an assigned reader, between two polls |
-//! | | G0 | a value was acknowledged before another was sent that stands in front of it |
-//! | | G1c | a value was read before another was sent that stands in front of it |
-//! | `marks` | watermark regressed | asked after an answer came, a lower one was given (or one below an offset that was acknowledged or given); or a replica's went back within a life |
-//! | | log start regressed | a replica's went back within a life |
+//! | | internal poll skip, internal nonmonotonic poll | within one poll an assigned reader skipped records or went back; or a group member skipped acknowledged records or went back, and the later record was not marked as redelivered |
+//! | | poll skip, nonmonotonic poll | an assigned reader skipped records or went back between two polls |
+//! | | G0 | a value was acknowledged before a value at a lower offset was sent |
+//! | | G1c | a value was read before a value at a lower offset was sent |
+//! | `marks` | watermark regressed | a query returned less than an earlier response, acknowledgement or delivery had shown; or a replica's watermark went back within one boot |
+//! | | log start regressed | a replica's log start went back within one boot |
 //! | | false out-of-range | a consumer between the final log start and end was told out-of-range |
 //! | `trims` | trimmed too early | a log start moved above a record that is younger than its topic keeps, with no clock that jumped |
 //! | `replicas` | replicas differ | two replicas of a partition are not equal at the end |
 //! | | entries differ | two replicas applied different entries at one index |
 //! | | checkpoints differ | two replicas' states differ at one boundary |
 //! | | two leaders | two replicas of a group lead one term |
-//! | `promises` | durable entries lost | a replica started with less than it had said is on disk |
-//! | | state ahead of its log | a replica started with a state of entries that its log does not have |
+//! | `promises` | durable entries lost | a replica started with fewer entries than it had reported durable |
+//! | | state ahead of its log | a replica started with a state that includes entries missing from its log |
 //! | | damaged by itself | a node finds its files damaged, and nobody touched them |
 //! | | stopped by itself | a node ended, and nothing was wrong with its disk |
 //! | `groups` | group lost | a group never got a record of the final read |
-//! | | group unmarked | a group got an offset twice and the later delivery did not say so |
-//! | | ownership overlaps | a member was told to consume what another had been told and had not given up |
+//! | | group unmarked | a group got an offset twice and the later delivery was not marked as redelivered |
+//! | | ownership overlaps | a member was assigned a partition that another member had not given up |
 //! | `commits` | commit regressed | a group's committed offset went back without a reset, in its coordinator's log or in answers, or below what a member was told is committed |
-//! | | reset lost | after a reset was acknowledged, and before anybody committed, the group was said to be elsewhere |
+//! | | reset lost | after an acknowledged reset and before any commit, a query returned another committed offset |
 //! | | reset of nobody | a coordinator's log has a reset that nobody asked for |
-//! | `topics` | topic lost | its creation was acknowledged, nobody asked for its deletion, and it is not there |
-//! | | topic came back | its deletion was acknowledged, nobody asked for its creation, and it is there |
-//! | | topic made twice | its creation was acknowledged while it was there |
-//! | | topic of nobody | it is there and nobody ever asked for it |
+//! | `topics` | topic lost | a topic is missing although its creation was acknowledged and nobody asked for its deletion |
+//! | | topic came back | a topic exists although its deletion was acknowledged and nobody asked for its creation |
+//! | | topic made twice | a topic's creation was acknowledged while the topic existed |
+//! | | topic of nobody | a topic exists that nobody asked for |
 //! | | partitions differ | at the end a topic has fewer partitions than were acknowledged, or a number that nobody asked for |
-//! | `wakes` | woken late | a waiter was not woken in the virtual instant in which its mark was reached; of a real node: while its replica told of two more turns |
+//! | `wakes` | woken late | a waiter was not woken in the virtual instant in which its mark was reached; in real time: before its replica reported two more turns |
 //! | `credit` | credit overdrawn | more was sent to a subscription than was granted |
-//! | `queues` | key overlap, key reordered | a job was given while another of its key was worked on, or first given behind a later one |
+//! | `queues` | key overlap, key reordered | a job was delivered while another job of its key was being processed, or after a later job of its key |
 //! | | settled then delivered | a job came again after it was acknowledged as done |
 //! | | credit exceeded, released twice | a worker had more jobs than it asked for; a scheduled job came to its topic twice |
-//! | | attempts lost | a job came with a lower number than its acknowledged failures make |
-//! | | dead-lettered twice, left in two ways, left in none or two ways | a job is not either done or a dead letter, once; or the queue's own counts differ from that |
-//! | `ages` | write gap | a producer's records waited over 10 s for an acknowledgement, while a majority of the partition's voters ran, heard each other and was reached |
-//! | | left behind | a producer had no acknowledgement for 2 s in which others had theirs all along, with nothing wrong |
-//! | | outcome late | a record had no outcome a second after its producer's patience was over |
+//! | | attempts lost | a job's attempt number was not above the number of its acknowledged failures |
+//! | | dead-lettered twice, left in two ways, left in none or two ways | a job did not end exactly once, as done or as a dead letter; or the queue's own counts disagree with that |
+//! | `ages` | write gap | a producer's records waited over 10 s for an acknowledgement, while a majority of the partition's voters was up, connected and reachable |
+//! | | left behind | a producer had no acknowledgement for 2 s while others kept getting theirs, with no fault active |
+//! | | outcome late | a record had no outcome a second after its producer's delivery timeout |
 //! | | failed for nothing | a record failed, and neither a fault nor a change of leader came shortly before it was sent |
-//! | | read late | a reader was given nothing for 5 s, a group for 30 s, while something acknowledged waited for it and it could have been read |
-//! | | leaders restless | a group elected four times within 10 s, with nothing wrong |
+//! | | read late | a reader got nothing for 5 s, a group for 30 s, while an acknowledged record was available to it |
+//! | | leaders restless | a Raft group elected a leader four times within 10 s, with no fault active |
 //!
 //! Elle's other cycles need transactions; where each operation touches one partition once, an order of offsets that contradicts
 //! real time is the only cycle that can exist, and G0 and G1c are its two kinds.
@@ -102,9 +102,9 @@ pub struct Verdict {
     pub sent: u64,
     /// Values acknowledged.
     pub acked: u64,
-    /// Values that failed, or whose outcome nobody knows.
+    /// Values that failed, or whose outcome is unknown.
     pub failed: u64,
-    /// Values acknowledged after 5 s and more.
+    /// Values acknowledged after 5 s or more.
     pub late: u64,
     /// Values in the final read.
     pub read: u64,

@@ -1,4 +1,4 @@
-//! Order: of a producer's values, of a reader's records, of offsets against real time.
+//! Checks of order: of a producer's values, of a reader's records, and of offsets against real time.
 
 use super::{
     Anomaly, anomaly,
@@ -95,7 +95,7 @@ fn member_polls(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
     }
 }
 
-/// The first acknowledged offset in a range that no retention took.
+/// Returns the first acknowledged offset in `from..end` that retention has not removed.
 fn acked_between(facts: &Facts, partition: Partition, from: u64, end: u64) -> Option<u64> {
     let gone = if facts.retention { facts.starts.get(&partition).copied().unwrap_or(end) } else { 0 };
     let from = from.max(gone).min(end);

@@ -15,14 +15,14 @@ struct Work {
 
 #[derive(Default)]
 struct Seen {
-    /// The lease of a queue that keeps each key in order, microseconds.
+    /// The lease time in microseconds, if the queue keeps each key in order.
     keyed_us: Option<u64>,
     /// Jobs of each key, in the order in which they began.
     of_key: BTreeMap<(Partition, u64), Vec<Work>>,
     keys: BTreeMap<Place, u64>,
-    /// When it was acknowledged that a job is done.
+    /// Time at which each job's completion was acknowledged.
     done: BTreeMap<Place, u64>,
-    /// Failures that were acknowledged.
+    /// Number of acknowledged failures of each job.
     failures: BTreeMap<Place, u32>,
     letters: BTreeMap<Place, u64>,
     credit: usize,
@@ -123,7 +123,7 @@ impl Seen {
     fn begin(&mut self, at: u64, place: Place, key: u64, found: &mut Vec<Anomaly>) {
         let works = self.of_key.entry((place.0, key)).or_default();
         if let Some(lease_us) = self.keyed_us {
-            // A worker that is cut off is at it for as long as it likes.
+            // A job counts as held only within its lease: a worker that is cut off may keep working on it indefinitely.
             let still = |work: &&Work| work.ended.is_none() && at < work.begun + lease_us;
             if let Some(other) = works.iter().rev().take(8).find(still) {
                 let text = format!(
@@ -132,7 +132,7 @@ impl Seen {
                 );
                 found.push(anomaly("key overlap", place.0, text));
             }
-            // A job is given again until it is done or dead, and nothing behind it before that.
+            // A job is redelivered until it is done or dead; no later job of its key may be delivered before then.
             if let Some(later) = works.iter().map(|work| work.place.1).max().filter(|later| *later > place.1) {
                 let text = format!("job {} of key {key} was given behind {later}", place.1);
                 found.push(anomaly("key reordered", place.0, text));

@@ -1,4 +1,4 @@
-//! A number that only rises, as answers in real-time order show it.
+//! Lower bounds over time for a number that only rises, as observed in responses.
 
 /// Lower bounds of the number, each with the time since which it is known; both ascend.
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Hand-made histories: one clean, and each anomaly planted once.
+//! Tests of the checker on small constructed histories: a clean one, and each anomaly planted once.
 
 mod ages;
 mod queues;
@@ -98,7 +98,7 @@ fn what_became_of_values() {
 #[test]
 fn the_shortest_evidence_is_told() {
     use What::*;
-    // Both partitions miss an offset. What is found first is the longer to tell, and stands in the lower partition.
+    // Both partitions miss an offset. The gap in the lower partition is found first, but has the longer evidence.
     let partition = |partition: u32, first: u64| {
         let values = [first, first + 2].map(|offset| (offset, 1_000 * u64::from(partition) + offset));
         let sends = values.map(|(_, value)| Send { partition, value });
@@ -115,7 +115,7 @@ fn the_shortest_evidence_is_told() {
 #[test]
 fn what_was_read_is_not_lost() {
     use What::*;
-    // Nobody knows what became of 13, which stands at 1 when it is read.
+    // The send of 13 has an unknown outcome; the value is read at offset 1.
     let ended = |read: What, start: u64, last: &[(u64, Value)]| {
         vec![
             Send { partition: 0, value: 10 },
@@ -238,7 +238,7 @@ fn polls() {
 #[test]
 fn polls_of_members() {
     use What::*;
-    // Of 10 to 13 at offsets 0 to 3, all but that at 2 are acknowledged.
+    // Values 10 to 13 are at offsets 0 to 3; all but offset 2 are acknowledged.
     let check = |given: Vec<What>| {
         let sent = (0..4).map(|n| Send { partition: 0, value: 10 + n });
         let acked = [0, 1, 3].map(|n| SendOk { partition: 0, value: 10 + n, offset: n, epoch: 2 });
@@ -278,7 +278,7 @@ fn order_of_sends_and_cycles() {
     };
     assert_eq!(kinds_of(&acks(0, 1)), NONE);
     assert_eq!(kinds_of(&acks(1, 0)), ["nonmonotonic send"]);
-    // Two producers: 20 is sent after 10 was acknowledged (or read), and stands in front of it.
+    // Two producers: 20 is sent after 10 was acknowledged (or read), yet has the lower offset.
     let cycle = |between: What| {
         let mut history = History::default();
         history.push(0, 1, Send { partition: 0, value: 10 });
@@ -422,7 +422,7 @@ fn whoever_waits_is_woken_at_once() {
     let mark = |offset, bytes| saw(1, marks(0, offset, bytes));
     assert_eq!(at(vec![(1, mark(1, 10)), (2, parked(7, true, 11)), (3, mark(2, 20)), (3, fired(7))]), NONE);
     assert_eq!(at(vec![(1, mark(1, 10)), (2, parked(7, true, 11)), (3, mark(2, 20)), (4, fired(7))]), ["woken late"]);
-    // It was parked though its mark is reached, and nobody wakes it.
+    // The waiter is parked although its mark is already reached, and is never woken.
     assert_eq!(at(vec![(1, mark(5, 10)), (2, parked(7, false, 5)), (9, mark(6, 20))]), ["woken late"]);
     let unparked = saw(1, Fact::Unparked { group: 1024, token: 7 });
     assert_eq!(at(vec![(1, mark(5, 10)), (2, parked(7, false, 5)), (9, unparked.clone())]), ["woken late"]);
@@ -606,7 +606,7 @@ fn an_acknowledged_commit_is_seen() {
     assert_eq!(check(loose), NONE, "the reset may come at any time");
 }
 
-/// Each answer is judged in the same time, however much may yet come.
+/// The time to check a response does not grow with the number of requests that may still take effect.
 #[test]
 fn a_long_history_of_unknown_outcomes_is_judged() {
     let reset = || Operation::Reset { group: 1, of: "g".into(), partition: 0, offset: 3 };

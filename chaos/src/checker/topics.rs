@@ -1,9 +1,9 @@
 //! Checks that topics exist from their creation to their deletion, and at no other time.
 //!
-//! For each topic the states are followed in which it can be. An answer leaves one of them, or two when something else was asked
-//! at the same time; what was asked and never answered may be done at any later time. Clients ask again by themselves when an
-//! answer gets lost: a creation that is told that the topic exists, and a deletion that is told that it does not, may have done
-//! so, and say only what is true now.
+//! The check tracks the possible states of each topic: present, absent, or both. A response leaves one state, or both if another request
+//! was concurrent; an unanswered request may take effect at any later time. Clients retry when a response is lost, so a creation that
+//! is refused because the topic exists, or a deletion refused because it does not, may itself have made the change. Such a refusal
+//! shows only the current state.
 
 use super::{Anomaly, anomaly};
 use crate::history::{Because, Event, Operation, What};
@@ -63,13 +63,13 @@ struct Topic {
     absent: bool,
     /// Unanswered requests by process, with the value of `answers` when each was made.
     open: BTreeMap<u32, (Wish, u64)>,
-    /// Creations and deletions that may yet be done: asked and not answered, or with an unknown outcome.
+    /// Numbers of creations and deletions that may still take effect: unanswered, or with an unknown outcome.
     creations: u64,
     deletions: u64,
     answers: u64,
     /// Lower bound on the topic's number of partitions, if it exists.
     least: u32,
-    /// Numbers of partitions that anybody asked for.
+    /// All partition counts that were requested.
     asked: BTreeSet<u32>,
 }
 
@@ -116,7 +116,7 @@ impl Topic {
         match wish {
             Wish::Create(_) => self.creations = change(self.creations),
             Wish::Delete => self.deletions = change(self.deletions),
-            // Whether the topic is there stays as it is.
+            // An alteration does not change whether the topic exists.
             Wish::Alter(_) => {}
         }
     }

@@ -1,7 +1,7 @@
 //! Checks that retention deletes only expired records: whenever a log start moves, the youngest record below it must be old enough.
 //!
-//! Clocks that are a little ahead, or behind, make records older by as much. A single node whose clock is far ahead changes nothing, as
-//! no other confirms it.
+//! Clocks that are slightly ahead or behind can make records look older by that much. A single node whose clock is far ahead has no
+//! effect, as no other node confirms its time.
 
 use super::{Anomaly, anomaly, facts::Facts};
 use crate::history::{Event, Fact, Partition, What};
@@ -24,7 +24,7 @@ struct Clocks {
 }
 
 impl Clocks {
-    /// Microseconds by which a record may seem older than it is.
+    /// Returns by how many microseconds a record may seem older than it is.
     fn slack_us(&self) -> u64 {
         let most_but =
             |node| self.ahead.iter().filter(|(of, _)| *of != node).map(|(_, ms)| *ms).max().unwrap_or(0).max(0);
@@ -44,7 +44,7 @@ pub(super) fn check(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
                 clocks.ahead.insert((event.process, *ahead_ms));
                 continue;
             }
-            // Of other topics nothing goes within a run: their logs start at 0.
+            // Other topics need no filter: they lose no records within a run, so their logs start at 0.
             What::Saw { fact: Fact::Marks { partition, log_start, .. }, .. } => (*partition, *log_start),
             What::Final { partition, start, .. } => (*partition, *start),
             _ => continue,
@@ -67,7 +67,7 @@ pub(super) fn check(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
     }
 }
 
-/// When the youngest record of a range was sent, and its offset.
+/// Returns the send time and offset of the youngest record in a range.
 fn youngest(facts: &Facts, partition: Partition, offsets: Range<u64>) -> Option<(u64, u64)> {
     let mut youngest: Option<(u64, u64)> = None;
     for ((_, offset), values) in facts.seen.range((partition, offsets.start)..(partition, offsets.end)) {

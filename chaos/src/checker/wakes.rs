@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Replica {
     bytes: u64,
     offset: u64,
-    /// Mark at which a waiter is due, and its token: for bytes, for offsets.
+    /// Waiters that are not yet due, as mark and token: index 0 for byte marks, 1 for offset marks.
     waiting: [BTreeSet<(u64, u64)>; 2],
     places: BTreeMap<u64, Waiter>,
-    /// Waiters whose mark is reached and who were not woken yet, the first to be due first.
+    /// Waiters whose mark is reached but that have not been woken yet, ordered by when they became due.
     due: BTreeSet<(Due, u64)>,
     /// Number of times that the replica reported its marks.
     turns: u64,
@@ -29,7 +29,7 @@ struct Waiter {
     due: Option<Due>,
 }
 
-/// When a mark was reached.
+/// The time and the replica's turn at which a mark was reached.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Due {
     at: u64,

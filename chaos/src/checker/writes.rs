@@ -4,7 +4,7 @@ use super::{Anomaly, anomaly, facts::Facts};
 use crate::history::{Event, Partition, Value, What};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long anything may take once all is healed: an election, a replica that is opened again, and a producer's retries.
+/// Time limit for a request after healing. It allows for an election, the reopening of a replica, and a producer's retries.
 const SERVED_US: u64 = 20_000_000;
 
 pub(super) fn check(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
@@ -48,14 +48,14 @@ fn lost(facts: &Facts, found: &mut Vec<Anomaly>) {
     }
     for ((partition, offset), values) in &facts.seen {
         let Some(log) = facts.finals.get(partition) else { continue };
-        // Of these only reads say where they stand.
+        // The offsets of values with an unknown outcome are known only from reads.
         let unknown = |value: &&Value| {
             facts.sent_to.contains_key(*value) && !facts.acked.contains_key(*value) && !facts.failed.contains(*value)
         };
         let unknown = values.iter().filter(unknown);
         found.extend(unknown.filter_map(|value| missing(facts, log, (*partition, *offset), *value, false)));
     }
-    // The final read is one of all partitions. A run that came to none says so by itself.
+    // A final read must cover all partitions. A run that never got to its final read reports that itself.
     for (partition, acked) in unread.into_iter().filter(|_| !facts.finals.is_empty()) {
         let text = format!("{acked} values were acknowledged, and nobody read the partition at the end");
         found.push(anomaly("no final read", partition, text));
@@ -81,7 +81,7 @@ fn missing(
     let kind = match log.keys().next_back().is_none_or(|last| offset > *last) {
         false => "lost write",
         true if acked => "unseen",
-        // It may have been appended and read after the final read.
+        // The value may have been appended and read after the final read.
         true => return None,
     };
     Some(anomaly(kind, partition, format!("value {value} was {was} at {offset}")))

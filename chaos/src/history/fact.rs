@@ -61,7 +61,7 @@ pub enum Fact {
         /// The term.
         term: u64,
     },
-    /// A replica said that entries are on its disk.
+    /// A replica reported entries as durable.
     Kept {
         /// The Raft group.
         group: u64,
@@ -76,7 +76,7 @@ pub enum Fact {
         group: u64,
         /// The entry's index.
         index: u64,
-        /// Replicas, `1,2,3`; while they change, the former ones and the next ones: `1,2,3 1,2,4`.
+        /// Voter ids, as `1,2,3`; during a membership change, the old set and the new one: `1,2,3 1,2,4`.
         sets: String,
     },
     /// A replica truncated its log for a new leader.
@@ -99,7 +99,7 @@ pub enum Fact {
         /// Index after the last entry that the replica's state includes.
         state: u64,
     },
-    /// A replica's files seem damaged to its node.
+    /// A node found a replica's files damaged.
     Faulty {
         /// The Raft group.
         group: u64,
@@ -121,7 +121,7 @@ pub enum Fact {
         /// A hash over the entry's bytes.
         digest: u64,
     },
-    /// A replica's machine at a boundary of segments.
+    /// A replica's state machine was checkpointed at a segment boundary.
     Boundary {
         /// The Raft group.
         group: u64,
@@ -178,7 +178,7 @@ pub enum Fact {
         /// Whether this is a reset of the group, which may move offsets back.
         reset: bool,
     },
-    /// Credit came for a push subscription.
+    /// A push subscription was granted credit.
     Granted {
         /// The session's id, unique on the node.
         session: u64,
@@ -202,7 +202,7 @@ pub enum Fact {
         /// Size of the delivered batches, in bytes.
         bytes: u64,
     },
-    /// A state was reached that a set of runs must reach.
+    /// A coverage point was reached: a state that at least one of a set of runs must reach.
     Reached {
         /// The state's name.
         what: String,

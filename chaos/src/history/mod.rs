@@ -12,9 +12,9 @@ pub use operation::{Because, Operation};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A partition, by number within the run (topic and partition of the run's one topic).
+/// A partition of the run's one topic, by number.
 pub type Partition = u32;
-/// A value: unique in the run. The producer is in the upper half, its own count in the lower.
+/// A record's value, unique in the run: the producer's id in the upper 32 bits, its record counter in the lower.
 pub type Value = u64;
 
 /// The value of a record that no producer could have made. No producer sends it.
@@ -74,10 +74,10 @@ pub enum What {
         partition: Partition,
         /// `(offset, value)` in the order given.
         records: Vec<(u64, Value)>,
-        /// The reader follows assigned partitions alone (no group): it may not skip.
+        /// Whether the reader consumes assigned partitions without a group; such a reader may not skip records.
         assigned: bool,
     },
-    /// The reader went to another offset, or is a new one: continuity starts again.
+    /// A reader moved to another offset or was replaced by a new one: the check for consecutive offsets restarts.
     Seek {
         /// The partition.
         partition: Partition,
@@ -93,7 +93,7 @@ pub enum What {
     Latest {
         /// The partition.
         partition: Partition,
-        /// When the question was asked, microseconds.
+        /// Time of the request, in microseconds.
         asked: u64,
         /// The high watermark in the answer.
         offset: u64,
@@ -138,7 +138,7 @@ pub enum What {
         group: u32,
         /// The partition.
         partition: Partition,
-        /// When the question was asked, microseconds.
+        /// Time of the request, in microseconds.
         asked: u64,
         /// The committed offset in the answer.
         offset: u64,
@@ -183,7 +183,7 @@ pub enum What {
         /// Whether the delivery was marked as a possible redelivery.
         redelivered: bool,
     },
-    /// At the end, healed and quiet: one replica's whole partition.
+    /// A summary of one replica's whole partition, read at the end of the run, after healing.
     Replica {
         /// The node.
         node: u32,
@@ -196,7 +196,7 @@ pub enum What {
         /// A hash over all served bytes.
         digest: u64,
     },
-    /// A batch was served that does not verify.
+    /// A served batch failed verification.
     Damaged {
         /// The partition.
         partition: Partition,
@@ -205,7 +205,7 @@ pub enum What {
     },
     /// A node did something that clients do not see. `process` is the node.
     Saw {
-        /// The node's boot.
+        /// Number of the node's boot.
         life: u64,
         /// The internal event.
         #[serde(flatten)]
@@ -220,7 +220,7 @@ pub enum What {
         /// The records read, as `(offset, value)`.
         records: Vec<(u64, Value)>,
     },
-    /// The run is in real time: a node's single turn may take arbitrarily long.
+    /// Time passes while code runs (real nodes, uneven simulations): a node's single turn may take arbitrarily long.
     RealTime,
     /// A node's files were changed from outside, which voids its durability promises. `process` is the node.
     Tampered,
@@ -234,7 +234,7 @@ pub enum What {
         /// Duration in milliseconds.
         ms: u64,
     },
-    /// Raft groups of the run's partitions, in their order.
+    /// The Raft groups of the run's partitions, in partition order.
     Groups {
         /// The ids of the Raft groups.
         groups: Vec<u64>,
@@ -256,16 +256,16 @@ pub enum What {
         /// Duration in milliseconds.
         ms: u64,
     },
-    /// Somebody asked a partition's leader to hand over.
+    /// A leadership transfer was requested for a partition.
     Transfer {
         /// The partition.
         partition: Partition,
     },
     /// The run has a work queue.
     Queue {
-        /// Jobs of one key are given one by one, in their order.
+        /// Whether jobs of one key are delivered one at a time, in order.
         is_keyed: bool,
-        /// Jobs that a worker may have at a time.
+        /// Maximum number of jobs that a worker may hold at a time.
         credit: usize,
         /// Lease time in milliseconds, after which a silent worker loses its jobs.
         lease_ms: u64,
@@ -330,11 +330,11 @@ pub enum What {
         /// Numbers of jobs that were accepted, dead, expired and purged.
         settled: [u64; 4],
     },
-    /// A reader reads no more until it seeks again.
+    /// A reader stops reading until its next `Seek`.
     Rests,
     /// The node's disk was replaced by an empty one.
     Wiped,
-    /// The last fault is over and everything runs: from here on all is to be served.
+    /// The last fault is over and all nodes run: from here on every request must be served.
     Healed,
     /// A request was served.
     Served {
@@ -355,7 +355,7 @@ pub enum What {
         /// Whether the node's disk had failed or been full before.
         disk_failed: bool,
     },
-    /// A fault was made (for reports; the checker does not look).
+    /// A fault was injected. Only for reports; the checker ignores it.
     Fault {
         /// Description of the fault.
         text: String,
@@ -375,7 +375,7 @@ impl History {
         self.events.push(Event { at, process, what });
     }
 
-    /// A hash over all events: equal histories, equal hashes.
+    /// Returns a hash over all events: equal histories have equal hashes.
     pub fn hash(&self) -> u64 {
         let mut hash = 0xcbf2_9ce4_8422_2325u64;
         for event in &self.events {

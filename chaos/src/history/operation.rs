@@ -43,7 +43,7 @@ pub enum Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Because {
-    /// The topic exists: it did before, or by an attempt whose answer got lost.
+    /// The topic exists: it existed before, or was created by an earlier attempt whose response was lost.
     Exists,
     /// There is no such topic.
     Unknown,

@@ -1,5 +1,5 @@
-//! The cluster that faults are done to: one that `highwater dev` runs, or node processes of our own, from config files, with a
-//! network in between that can fail.
+//! The target cluster of a run: one that is already running, as under `highwater dev`, or node processes that the run starts itself,
+//! on a network that can inject faults.
 
 use super::{Scenario, disks::Disks, facts::Facts, net::Net, processes, spaces};
 use anyhow::{Context as _, bail};
@@ -176,7 +176,7 @@ impl Own {
         let host = |node| (!net.is_proxied()).then(|| spaces::address(node).to_string());
         make_certificates(&certificates, "chaos", nodes, host)?;
         let at = |node: u16, offset: u16| net.at(node, port + STEP * (node - 1) + offset);
-        // Where others reach a node: the proxy before it, or itself.
+        // Port offsets at which peers reach a node: those of its proxies, or its own.
         let (peer, control) = if net.is_proxied() { (4, 5) } else { (1, 2) };
         let mut configs = Vec::new();
         for id in 1..=nodes {
@@ -188,7 +188,7 @@ impl Own {
             (config.node.peer_bind, config.node.control_bind) = (at(id, 1), at(id, 2));
             for (listener, offset) in config.listeners.0.iter_mut().zip([0, 3]) {
                 listener.bind = at(id, offset);
-                // In a namespace, where nobody else is.
+                // Anonymous access is safe in a namespace, which nobody else can reach.
                 listener.anonymous = !net.is_proxied();
             }
             let place = disks.as_ref().map_or_else(|| folder.join(format!("node-{id}")), |disks| disks.at(id.into()));
@@ -196,7 +196,7 @@ impl Own {
             config.tls.ca = certificates.join("ca.pem");
             config.tls.certificate = certificates.join(format!("node-{id}.pem"));
             config.tls.key = certificates.join(format!("node-{id}.key"));
-            // Small, so that files are retired and recycled within minutes.
+            // Small sizes, so that log files are recycled within minutes.
             (config.log.wal_file_bytes, config.log.free_bytes_min) = (8 << 20, 64 << 20);
             config.log.segment_bytes = 4 << 20;
             if let Net::Proxies(proxies) = &net {
@@ -267,7 +267,7 @@ impl Own {
         if let Some(library) = &self.clocks {
             with_clock(&mut command, library, &self.clock_of(node));
         }
-        // Ctrl-C in the terminal reaches this process alone.
+        // Own process group, so that Ctrl-C in the terminal reaches only this process, not the nodes.
         command.process_group(0);
         if !self.disks.as_ref().is_some_and(|disks| disks.is_full(node)) {
             self.excused.borrow_mut().remove(&node);
@@ -341,7 +341,7 @@ impl Own {
     pub(super) async fn kill(&self, node: u32) -> anyhow::Result<Option<Ended>> {
         let child = self.children.borrow_mut()[node as usize - 1].take();
         let Some(mut child) = child else { return Ok(None) };
-        // It may have ended already: its status tells.
+        // The process may have exited already; its exit status shows that.
         let _ = child.start_kill();
         let status = child.wait().await?;
         let is_killed = status.signal() == Some(Signal::KILL.as_raw());
@@ -356,7 +356,7 @@ impl Own {
         Ok(())
     }
 
-    /// Waits until a node has ended by itself; says whether it did.
+    /// Waits until a node has exited by itself; returns false on a timeout.
     pub(super) async fn ends(&self, node: u32) -> anyhow::Result<bool> {
         let begun = Instant::now();
         while self.ended(node)?.is_none() {
@@ -441,7 +441,7 @@ mod tests {
             let file = ClusterFile { name: "x".into(), ca: PathBuf::new(), nodes, from_dev: false };
             each_has_a_process(&Target::Listed(RefCell::new(file)).file().unwrap().nodes).map_err(|e| e.to_string())
         };
-        // 192.0.2.0/24 is nobody's: the port alone would find the process of this test.
+        // 192.0.2.0/24 is reserved and never local: matching by port alone would find this test's process.
         assert!(listed(["192.0.2.1", "192.0.2.2"]).unwrap_err().contains("192.0.2.1"));
         assert!(listed(["127.0.0.1", "192.0.2.2"]).unwrap_err().contains("node 2"));
         assert!(listed(["127.0.0.1", "127.0.0.1"]).unwrap_err().contains("nodes 1 and 2"));
@@ -466,7 +466,7 @@ mod tests {
         let one = Scenario { nodes: 1, ..Scenario::default() };
         let own = local.run_until(Own::make(dir.path(), (&one, port), net, None, false, None)).await.unwrap();
         assert!(!own.is_up(1).unwrap());
-        // This program is no node: it ends at once.
+        // The test binary is not a node, so the spawned process exits at once.
         let again = async || {
             own.spawn(1).unwrap();
             while own.ended(1).unwrap().is_none() {

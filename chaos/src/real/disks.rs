@@ -26,7 +26,7 @@ const SHUTDOWN: rustix::ioctl::Opcode = 0x8004_587d;
 const WITHOUT_LOG: u32 = 2;
 /// `LOOP_GET_STATUS64` and `LOOP_SET_STATUS64`.
 const LOOP_STATUS: (rustix::ioctl::Opcode, rustix::ioctl::Opcode) = (0x4c05, 0x4c04);
-/// `struct loop_info64`, 232 bytes; bytes of the file that the device shows are at [`SHOWN`].
+/// `struct loop_info64`, 232 bytes; the word at index [`SHOWN`] is the device's size limit in bytes.
 type Loop = [u64; 29];
 const SHOWN: usize = 4;
 
@@ -53,7 +53,7 @@ impl Disks {
         Ok(disks)
     }
 
-    /// Where the node's file system is mounted.
+    /// Returns the mount point of the node's file system.
     pub(super) fn at(&self, node: u32) -> PathBuf {
         self.folder.join(format!("disk-{node}"))
     }
@@ -138,7 +138,7 @@ impl Disks {
 }
 
 impl Drop for Disks {
-    /// Unmounts all, whatever is open on them.
+    /// Unmounts all file systems, even with files open on them.
     fn drop(&mut self) {
         for node in 1..=u32::from(self.nodes) {
             for at in [self.at(node), self.medium(node)] {
@@ -156,7 +156,7 @@ async fn mount(image: &Path, at: &Path) -> anyhow::Result<()> {
 
 #[allow(unsafe_code, reason = "the only way to lose what was not synced on a real file system")]
 fn shutdown(folder: impl AsFd) -> rustix::io::Result<()> {
-    // SAFETY: the opcode is that of EXT4_IOC_SHUTDOWN, which reads one u32; XFS and F2FS have the same for the same.
+    // SAFETY: the opcode is that of EXT4_IOC_SHUTDOWN, which reads one u32; XFS and F2FS use the same opcode for the same purpose.
     unsafe { rustix::ioctl::ioctl(folder, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(WITHOUT_LOG)) }
 }
 
@@ -165,7 +165,7 @@ fn shrink(device: impl AsFd) -> rustix::io::Result<()> {
     // SAFETY: both opcodes are those of loop devices, which write and read one `struct loop_info64`; other devices refuse them.
     unsafe {
         let mut status: Loop = rustix::ioctl::ioctl(&device, rustix::ioctl::Getter::<{ LOOP_STATUS.0 }, Loop>::new())?;
-        // A single sector: whatever lies behind is beyond the end of the device.
+        // Limit the device to a single sector, so that all I/O beyond it fails.
         status[SHOWN] = 512;
         rustix::ioctl::ioctl(&device, rustix::ioctl::Setter::<{ LOOP_STATUS.1 }, Loop>::new(status))
     }

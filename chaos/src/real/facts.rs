@@ -70,7 +70,7 @@ impl Facts {
         }
         ensure!(silent.is_empty(), "nodes {silent:?} said nothing of themselves");
         let count = facts.len() as u64;
-        // Sorted files one behind the other, which is what a stable sort is good at: facts before the run keep their order too.
+        // The stable sort is fast on concatenated sorted files. It comes before the clamping to 0, so that early facts keep their order.
         facts.sort_by_key(|event| event.at);
         facts.iter_mut().for_each(|event| event.at = event.at.saturating_sub(begun));
         history.events.append(&mut facts);
@@ -82,7 +82,7 @@ impl Facts {
 
 fn read(path: &Path, life: u64, node: u32, events: &mut Vec<Event>) -> anyhow::Result<()> {
     let file = match fs::File::open(path) {
-        // It ended before it came to that.
+        // The node exited before it created the file.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         opened => opened.with_context(|| format!("could not open {}", path.display()))?,
     };

@@ -1,5 +1,5 @@
-//! Write gaps: how long a partition went without an acknowledgement around its leader's failure, and which partitions never
-//! came back; and records that waited through the pauses between faults.
+//! Write gaps: how long a partition went without an acknowledgement around its leader's failure. Also finds partitions that never
+//! recovered, and records that kept waiting through the pauses between faults.
 
 use super::load::Ack;
 use std::{collections::BTreeMap, time::Duration};
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 const WINDOW: Duration = Duration::from_secs(5);
 /// Time before a fault within which a new gap is attributed to that fault.
 const SHORTLY: Duration = Duration::from_millis(100);
-/// Longest time without a fault that a record may wait in all.
+/// Limit on a record's total wait outside of faults.
 pub(super) const CALM_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The times of faults and of the node failures that they caused.
@@ -132,7 +132,7 @@ mod tests {
         let begun = Instant::now();
         let mut gaps = Gaps::new(begun);
         gaps.fell(begun + ms(1_000), vec![0]);
-        // A hundred of one batch are noticed behind the kill.
+        // A hundred acknowledgements of one batch are noticed just after the kill.
         let late = (0..100).map(|_| Ack { partition: 0, sent: begun + ms(990), at: begun + ms(1_001) });
         let all: Vec<Ack> = acks(0, begun, 0..990).chain(late).chain(acks(0, begun, 3_000..20_000)).collect();
         assert_eq!(gaps.summary(&all, begun + ms(20_000)), (2_004, 2_004));
@@ -149,7 +149,7 @@ mod tests {
         gaps.fell(begun + ms(10_002), vec![]);
         let parts = [0..1_000, 1_500..3_000, 5_000..16_000, 19_000..20_000];
         let all: Vec<Ack> = parts.into_iter().flat_map(|part| acks(0, begun, part)).collect();
-        // 510 ms, 2,010 ms, and the stillness at 16 s is nobody's.
+        // The gaps are 510 ms and 2,010 ms; the one at 16 s belongs to no fault.
         assert_eq!((gaps.count(), gaps.summary(&all, begun + ms(20_000))), (3, (510, 2_010)));
     }
 
@@ -157,7 +157,7 @@ mod tests {
     fn a_wait_counts_through_all_pauses_between_faults() {
         let begun = Instant::now();
         let mut gaps = Gaps::new(begun);
-        // A fault of 6 s behind each pause of 4 s.
+        // A fault of 6 s after each pause of 4 s.
         for at in [4_000, 14_000, 24_000, 34_000] {
             gaps.fault(begun + ms(at));
             gaps.healed(begun + ms(at + 6_000));

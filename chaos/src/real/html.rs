@@ -14,7 +14,7 @@ const LEFT: f64 = 64.0;
 const BELOW: f64 = 24.0;
 const ABOVE: f64 = 14.0;
 
-/// Last words of the storm's notes that say that a fault is over.
+/// Endings of the fault descriptions that mark the end of a fault.
 const ENDS: [&str; 4] = ["goes on", "is whole", "is started again", "has room again"];
 
 const STYLE: &str = "\
@@ -31,7 +31,7 @@ table{border-collapse:collapse}td{padding:.1rem 1rem .1rem 0}td:first-child{text
 #[derive(Default)]
 pub(super) struct Course {
     acked: Vec<Acked>,
-    /// Microseconds since the start, and what was done.
+    /// Each fault's time in microseconds since the start, and its description.
     faults: Vec<(u64, String)>,
 }
 
@@ -49,7 +49,7 @@ impl Course {
 pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
     let Course { acked, faults } = course;
     let second = |at: &Duration| usize::try_from(at.as_secs()).unwrap_or(0);
-    // The second in which the load ends is left out: as a whole one it would look like an outage.
+    // The partial second in which the load ends is left out: plotted as a whole second it would look like an outage.
     let seconds = acked.iter().map(|(at, _)| second(at)).max().unwrap_or(0).max(1);
     let mut buckets: Vec<Vec<f64>> = vec![Vec::new(); seconds];
     for (at, took) in acked.iter().filter(|(at, _)| second(at) < seconds) {

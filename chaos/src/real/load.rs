@@ -43,7 +43,7 @@ pub(super) struct Load {
     over: Cell<Option<Instant>>,
     /// Offsets that the group got, per partition.
     got: RefCell<Got>,
-    /// The next offset of the partition that is followed.
+    /// The next offset of the standalone reader, which follows one partition.
     followed: Cell<u64>,
     /// Whether the readers have caught up and may stop.
     caught_up: Cell<bool>,
@@ -81,7 +81,7 @@ const GROUP: u32 = 1;
 const ADMIN: u32 = 203;
 /// Time for which a node's topic list may be stale after healing.
 const LISTED_MAX: Duration = Duration::from_secs(20);
-/// Longest wait for the removal of what a run made: longer than sessions of members that ended.
+/// Time limit for removing the run's topic and group: longer than the sessions of members that are gone.
 const ABANDON_MAX: Duration = Duration::from_secs(15);
 /// How long readers may need to see everything once the load is over.
 const CATCH_UP: Duration = Duration::from_secs(120);
@@ -137,8 +137,8 @@ impl Load {
         answer
     }
 
-    /// Writes down whether the topic is there, and with how many partitions. A node may lag behind: it is asked until it says what is
-    /// `expected` or the time is over. Topics of others are not the run's.
+    /// Records whether the run's topic exists, and with how many partitions; other topics are ignored. A node may lag, so the listing is
+    /// repeated until `expected` accepts it or the time is up.
     async fn list(&self, expected: impl Fn(bool) -> bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + LISTED_MAX;
         loop {
@@ -181,7 +181,7 @@ impl Load {
         self.acks.borrow()
     }
 
-    /// When each record was acknowledged since the start, and how long that took.
+    /// Returns each acknowledgement's time since the start, and its latency.
     pub(super) fn acked_at(&self) -> Vec<(Duration, Duration)> {
         self.acks().iter().map(|ack| (ack.at - self.begun, ack.at - ack.sent)).collect()
     }
@@ -256,7 +256,7 @@ impl Load {
             count += 1;
             open.push_back(self.send(&producer, process, count).await?);
         }
-        // Those that were waited for may have been sent before the last fault; these show that each partition is back.
+        // The earlier records may all predate the last fault; one more per partition shows that each has recovered.
         for _ in 0..self.partitions {
             count += 1;
             open.push_back(self.send(&producer, process, count).await?);
@@ -281,7 +281,7 @@ impl Load {
 
     /// Records the outcomes of completed sends.
     fn settle(&self, process: u32, open: &mut VecDeque<Open>) {
-        // Partitions settle apart from each other: what is not ready yet keeps its place.
+        // Partitions complete independently, so pending sends stay in the queue while later ones leave it.
         open.retain_mut(|one| {
             let Some(outcome) = (&mut one.receipt).now_or_never() else { return true };
             let Open { partition, value, sent, .. } = *one;
@@ -336,7 +336,7 @@ impl Load {
         self.note(process, What::Given { group: GROUP, partition, offset, value, epoch, redelivered });
     }
 
-    /// Waits until all readers have everything, producers being quiet, and ends them; gives what they are missing.
+    /// Once producers have stopped, waits for all readers to catch up and stops them. After a timeout, returns what they still miss.
     pub(super) async fn catch_up(&self) -> anyhow::Result<Vec<String>> {
         let (group, ends) = (self.group()?, ends(&self.client, &self.topic).await?);
         let deadline = Instant::now() + CATCH_UP;
@@ -351,7 +351,7 @@ impl Load {
         }
     }
 
-    /// Reads every partition by a fresh reader, then each replica by itself, and leaves nothing behind.
+    /// Reads every partition with a fresh reader, compares the replicas, then deletes the topic and the group.
     pub(super) async fn finish(&self) -> anyhow::Result<()> {
         let ends = ends(&self.client, &self.topic).await?;
         let all = ends.keys().map(|partition| (self.topic.clone(), *partition, Position::Earliest));
@@ -379,7 +379,7 @@ impl Load {
         Ok(())
     }
 
-    /// Removes what a run that was stopped has made; says what it could not remove.
+    /// Deletes the topic and group of an interrupted run; prints a hint if that fails.
     pub(super) async fn abandon(&self) {
         if !matches!(tokio::time::timeout(ABANDON_MAX, self.remove()).await, Ok(Ok(()))) {
             eprintln!(
@@ -393,7 +393,7 @@ impl Load {
     async fn remove(&self) -> anyhow::Result<()> {
         let (admin, group) = (self.client.admin(), self.group()?);
         admin.delete_topic(&self.topic).await?;
-        // Its members ended with the run, and their sessions a little later.
+        // The group's members ended with the run, but their sessions expire only a little later.
         while let Err(error) = admin.delete_group(&group).await {
             if error.code() == Some(Code::UnknownGroup) {
                 break;

@@ -127,11 +127,11 @@ fn duration(text: &str) -> Result<Duration, String> {
     time.ok_or_else(|| format!("{text:?} is longer than a year"))
 }
 
-/// Why `--facts` is refused.
+/// The error message for `--facts` without a scenario.
 const FACTS_OF_SCENARIOS: &str = "--facts needs a scenario: nodes write down what clients cannot see from their start on, and only a \
     scenario starts nodes of its own; name a file of chaos/scenarios, or leave --facts out";
 
-/// Longest time that may be asked for.
+/// Longest duration that an option accepts.
 const TIME_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 
 /// Runs the load and the faults, and judges the result. Failures after the nodes started are in the report; after a signal there is no
@@ -155,7 +155,7 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
         },
     };
     let (mut report, course) = match args.scenario {
-        // Nodes end with the future that has them.
+        // Dropping the future that owns the nodes kills them.
         Some(_) => tokio::select! {
             biased;
             stopped = stopped() => return Ok(Err(stopped)),
@@ -167,7 +167,7 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
             tokio::select! {
                 biased;
                 stopped = stopped() => {
-                    // A second signal does not wait for that.
+                    // A second signal skips the cleanup.
                     tokio::select! {
                         () = load.abandon() => {}
                         _ = self::stopped() => {}
@@ -204,7 +204,7 @@ fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     let Some(dir) = given else {
         let unique = highwater_raft::env::Env::real().random_u64();
         let dir = std::env::temp_dir().join(format!("highwater-chaos-{unique:016x}"));
-        // Fails where somebody has made it.
+        // Fails if the folder exists already.
         std::fs::create_dir(&dir).with_context(|| format!("could not make {}", dir.display()))?;
         return Ok(dir.canonicalize()?);
     };
@@ -485,7 +485,7 @@ mod tests {
         let (scenario, port) = kills();
         let words =
             [&scenario, "--port", &port, "--dir", dir.path().to_str().unwrap(), "--html", html.to_str().unwrap()];
-        // This program is no node: what is started ends at once.
+        // The test binary is not a node, so the spawned processes exit at once.
         let report = tokio::task::LocalSet::new().run_until(run(args(&words))).await.unwrap().unwrap();
         assert!(!report.is_good() && report.failures[0].contains("ended while it started"), "{report:?}");
         assert!(std::fs::read_to_string(html).unwrap().contains("ended while it started"));

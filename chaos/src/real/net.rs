@@ -34,7 +34,7 @@ pub(super) fn cut(from: &[u32], to: &[u32]) -> Rules {
 }
 
 impl Net {
-    /// Where a node binds this port.
+    /// Returns the address at which a node binds this port.
     pub(super) fn at(&self, node: u16, port: u16) -> SocketAddr {
         match self {
             Self::Proxies(_) => SocketAddr::from(([127, 0, 0, 1], port)),

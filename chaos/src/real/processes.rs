@@ -8,7 +8,7 @@ use std::{
 
 /// Finds the process that listens on this UDP address, `host:port`, if the address is local.
 pub(super) fn at_address(address: &str) -> Option<u32> {
-    // Only its own addresses can be bound; no packet is sent for that.
+    // Only this machine's addresses can be bound, and binding sends no packet.
     let is_here = |at: &SocketAddr| !at.ip().is_unspecified() && UdpSocket::bind((at.ip(), 0)).is_ok();
     address.to_socket_addrs().ok()?.filter(is_here).find_map(at_socket)
 }
@@ -18,7 +18,7 @@ fn at_socket(address: SocketAddr) -> Option<u32> {
     let sockets: Vec<PathBuf> = tables.iter().flat_map(|table| sockets(table, address)).collect();
     let pids = fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
     pids.into_iter().find(|pid| {
-        // Somebody else's process cannot be looked into, or killed.
+        // Another user's process can be neither inspected nor killed, so it is skipped.
         let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten();
         open.filter_map(|file| fs::read_link(file.ok()?.path()).ok()).any(|file| sockets.contains(&file))
     })

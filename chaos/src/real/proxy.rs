@@ -4,8 +4,8 @@
 //!   node 1 ──▶ proxy of 2 ──▶ node 2          rule (1, 2)
 //!   node 1 ◀── proxy of 2 ◀── node 2          rule (2, 1)
 //! ```
-//! Nodes dial from the ports that they listen on: the source address says who sends; any other is a client's. No rights are
-//! needed.
+//! Nodes dial from the ports that they listen on, so the source address identifies the sender; any other address is a client's. No
+//! privileges are needed.
 
 use super::net::{CLIENTS, Rules};
 use highwater_raft::env::Env;
@@ -15,7 +15,7 @@ use tokio::net::UdpSocket;
 /// The largest datagram.
 const DATAGRAM: usize = 65_536;
 
-/// All proxies of a cluster. Clones share.
+/// All proxies of a cluster. Clones share their state.
 #[derive(Clone)]
 pub(super) struct Proxies(Rc<Shared>);
 
@@ -33,7 +33,7 @@ impl Proxies {
         Self(Rc::new(Shared { rules, nodes, env: Env::real(), dropped }))
     }
 
-    /// Listens at `front` for what is meant for `node` at `back`.
+    /// Opens a proxy that listens at `front` and forwards to `node` at `back`.
     pub(super) async fn open(&self, node: u32, front: SocketAddr, back: SocketAddr) -> io::Result<()> {
         let socket = Rc::new(UdpSocket::bind(front).await?);
         self.0.nodes.borrow_mut().insert(back, node);
@@ -55,7 +55,7 @@ impl Proxies {
         let mut ways: BTreeMap<SocketAddr, Rc<UdpSocket>> = BTreeMap::new();
         let mut buffer = vec![0; DATAGRAM];
         loop {
-            // An ICMP answer to an earlier datagram is told here: the node is down.
+            // An ICMP error for an earlier datagram surfaces here when a node is down; it is ignored.
             let Ok((len, source)) = front.recv_from(&mut buffer).await else { continue };
             let from = self.0.nodes.borrow().get(&source).copied().unwrap_or(CLIENTS);
             let way = match ways.get(&source) {
@@ -154,7 +154,7 @@ mod tests {
                 two.send_to(b"there", seen_as).await.unwrap();
                 assert_eq!(one.recv_from(&mut buffer).await.unwrap().0, 5);
 
-                // Clients are cut off by themselves.
+                // Cutting clients off does not affect nodes.
                 let client = bind().await;
                 proxies.set(cut(&[CLIENTS], &[2]));
                 client.send_to(b"lost", front).await.unwrap();

@@ -19,9 +19,9 @@ pub struct Report {
     pub reordered: usize,
     /// Other anomalies.
     pub other: usize,
-    /// Sends that failed, or whose outcome nobody knows.
+    /// Sends that failed, or whose outcome is unknown.
     pub failed: u64,
-    /// Sends that were acknowledged, after 5 s and more.
+    /// Sends that were acknowledged after 5 s or more.
     pub late: u64,
     /// How long records were sent, in seconds.
     pub seconds: f64,
@@ -29,7 +29,7 @@ pub struct Report {
     pub faults: BTreeMap<&'static str, u64>,
     /// Number of the nodes' internal facts that were checked too.
     pub facts: u64,
-    /// Jobs that workers were done with, if the run had a work queue.
+    /// Number of jobs that workers completed, if the run had a work queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jobs_done: Option<usize>,
     /// Datagrams between nodes that were lost on purpose.
@@ -44,7 +44,7 @@ pub struct Report {
     pub gap_p50_ms: u64,
     /// Longest write gap of any failover, in milliseconds.
     pub gap_max_ms: u64,
-    /// Evidence, at most ten.
+    /// The first ten anomalies at most, with their evidence.
     pub evidence: Vec<Anomaly>,
 }
 
@@ -133,7 +133,7 @@ mod tests {
             history.push(at, 1, What::Send { partition: 0, value });
             history.push(at, 1, What::SendOk { partition: 0, value, offset: at, epoch: 1 });
         }
-        // Of offsets 0 to 3, one below and one above the last that was read are not there.
+        // Of offsets 0 to 3, two are missing: one below the last offset read, one above it.
         history.push(9, 0, What::Final { partition: 0, start: 0, records: vec![(0, 10), (2, 12)] });
         let report = Report::of(checker::check(&history));
         assert_eq!((report.acked, report.read, report.lost, report.other), (4, 2, 2, 1), "{:?}", report.evidence);

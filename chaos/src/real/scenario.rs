@@ -134,7 +134,7 @@ pub enum Fault {
         /// Duration in seconds.
         for_s: f64,
     },
-    /// Datagrams between all nodes are late, uneven, lost and doubled.
+    /// Datagrams between all nodes are delayed, lost and duplicated.
     Rough {
         /// Base delay of each datagram, milliseconds.
         #[serde(default)]
@@ -215,7 +215,7 @@ impl Ability {
             Self::FsyncError => &["sync error"],
             Self::DiskFull => &["disk full"],
             Self::Clock => &["clock jump"],
-            // Where namespaces are required there are no proxies.
+            // If namespaces are required, proxies are not used, so each of these faults used namespaces.
             Self::Netns => &["alone", "mute", "middle", "unplug", "rough"],
             Self::Delay => &["rough"],
         }

@@ -1,13 +1,13 @@
-//! Nodes in network namespaces, each in one of its own, with a bridge in one more, where the load is.
+//! Network namespaces: one per node, and one more for the bridge and the load.
 //!
 //! ```text
 //!  node 1: eth0 10.77.0.1 ──── n1 ┐
 //!  node 2: eth0 10.77.0.2 ──── n2 ├ bridge with nftables ── 10.77.0.254: this thread
 //!  node 3: eth0 10.77.0.3 ──── n3 ┘
 //! ```
-//! The namespaces have no names: open files of this process hold them, so they go with it, however it ends, and runs beside each
-//! other do not meet. The machine's own network is never touched. A thread is in one namespace at a time; what it starts or
-//! opens is there too.
+//! The namespaces are unnamed and held only by open files of this process, so they vanish with it however it ends, and concurrent runs
+//! do not collide. The machine's own network is never touched. A thread is in one namespace at a time; the processes that it starts
+//! and the sockets that it opens are in the same one.
 
 use super::net::{Rule, Rules};
 use anyhow::Context as _;
@@ -46,7 +46,7 @@ impl Spaces {
                 "link add n{node} type veth peer name eth0 netns {held}\nlink set n{node} master bridge\nlink set n{node} up\n"
             ))?;
             spaces.nodes.push(space);
-            // Without segmentation in the kernel each datagram meets the rules by itself.
+            // With segmentation offload disabled, the rules apply to each datagram separately.
             let plug = format!(
                 "addr add {} dev eth0\nlink set eth0 gso_max_segs 1\nlink set eth0 up\n",
                 format_args!("{}/24", address(node))
@@ -80,7 +80,7 @@ impl Spaces {
         Ok(())
     }
 
-    /// Packets that rules have dropped.
+    /// Returns the number of packets that rules have dropped.
     pub(super) fn dropped(&self) -> u64 {
         let listed = say("nft", &["list", "tables"], "").and_then(|tables| match tables.contains("bridge chaos") {
             true => say("nft", &["list", "table", "bridge", "chaos"], ""),
@@ -140,7 +140,7 @@ fn enter(space: &File) -> io::Result<()> {
 /// Creates a namespace and moves this thread into it.
 #[allow(unsafe_code, reason = "the only way to a namespace without a name")]
 fn fresh() -> io::Result<File> {
-    // SAFETY: file descriptors stay shared between threads; only the network is another.
+    // SAFETY: file descriptors stay shared between threads; only the network namespace is unshared.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
     current()
 }
@@ -149,13 +149,13 @@ fn ip(lines: &str) -> anyhow::Result<()> {
     say("ip", &["-batch", "-"], lines).map(drop)
 }
 
-/// Runs a program with this on stdin, and gives its stdout.
+/// Runs a program with `input` on stdin, and returns its stdout.
 fn say(program: &str, words: &[&str], input: &str) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("could not run {program}"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // It may have ended before it read everything: its status tells.
+        // The program may exit before it has read everything; its exit status shows that.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output()?;
@@ -194,7 +194,7 @@ fn chance(percent: u32) -> String {
     if percent < 100 { format!("numgen random mod 100 < {percent} ") } else { String::new() }
 }
 
-/// The sum of `counter packets N`.
+/// Sums the `counter packets N` values in an `nft` listing.
 fn counted(listed: &str) -> u64 {
     let counts = listed.split("counter packets ").skip(1);
     counts.filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum()
@@ -247,7 +247,7 @@ mod tests {
         spaces.plug(2, false).unwrap();
         send(&one, &two, 0);
         spaces.plug(2, true).unwrap();
-        // The first ones get lost while nobody knows where the address is.
+        // The first datagrams are lost until ARP has resolved the address again.
         two.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         let arrives =
             || one.send_to(b"hello", two.local_addr().unwrap()).is_ok() && two.recv_from(&mut [0; 16]).is_ok();

@@ -2,7 +2,7 @@
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A signal ended the run: what it had started is gone, and there is no verdict.
+/// The result of a run that a signal ended: everything that it had started is gone, and there is no verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stopped {
     /// The exit code that a shell gives for this signal.

@@ -1,4 +1,4 @@
-//! Does a scenario's faults to a cluster, one after the other, until the time is up.
+//! Injects a scenario's faults into a cluster, one after the other, until the time is up.
 
 use super::{
     cluster::{Ended, Target},
@@ -100,7 +100,7 @@ impl<'a> Storm<'a> {
         }
     }
 
-    /// Starts nodes that ended.
+    /// Restarts the nodes that exited by themselves, and records their exits.
     pub(super) fn look(&mut self) -> anyhow::Result<()> {
         let Target::Own(own) = self.target else { return Ok(()) };
         own.revive()?.into_iter().for_each(|ended| self.ended(&ended));
@@ -114,7 +114,7 @@ impl<'a> Storm<'a> {
         }
         self.note(*node, &format!("ended by itself ({status}) and is started again"));
         let text = format!("node {node} ended by itself ({status}), and no fault explains it");
-        // It may go on like that.
+        // A node may exit the same way repeatedly; that is reported once.
         if !is_explained && !self.done.failures.contains(&text) {
             self.done.failures.push(text);
         }
@@ -278,11 +278,11 @@ impl<'a> Storm<'a> {
                         up.push(*node);
                     }
                 }
-                // A sync that is under way as the file system ends may say that it has succeeded: nobody is to hear that.
+                // Freeze first: a sync in progress when the file system shuts down may report success, and no node may act on that.
                 for node in &up {
                     own.freeze(*node).await?;
                 }
-                // The disks first: from here on nothing is written anywhere.
+                // Cut all disks before any kill: from here on nothing is written anywhere.
                 victims.iter().try_for_each(|node| disks.cut(*node))?;
                 for node in &victims {
                     let was_up = up.contains(node);
@@ -382,7 +382,7 @@ fn loss_of(who: Who, victims: &[u32], up: &[u32]) -> Option<&'static str> {
     }
 }
 
-/// How long a fault lasts.
+/// Returns how long a fault lasts.
 fn takes(fault: &Fault) -> Duration {
     secs(match *fault {
         Fault::Kill { down_s, .. } | Fault::PowerLoss { down_s, .. } => down_s,

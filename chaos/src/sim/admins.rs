@@ -48,7 +48,7 @@ async fn alter(world: &World, client: &Client, process: u32, name: &TopicName, p
     let _ = ask(world, process, operation, client.admin().alter_topic(name, Vec::new(), partitions)).await;
 }
 
-/// Changes a setting of the run's topic; asks until it is done.
+/// Changes a setting of the run's topic, retrying until it succeeds.
 pub(super) async fn set(world: &World, client: &Client, process: u32, name: &str, value: &str) {
     let operation = || Operation::Alter { topic: clients::topic().to_string(), partitions: 0 };
     let setting = || vec![(name.to_owned(), Some(value.to_owned()))];
@@ -94,7 +94,7 @@ pub(super) async fn churn(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Asks which topics there are; gives whether there was an answer.
+/// Lists the topics and records them; returns whether the request succeeded.
 pub(super) async fn list(world: &World, client: &Client, process: u32, last: bool) -> bool {
     let Ok(topics) = client.admin().topics().await else { return false };
     let partitions = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
@@ -105,7 +105,7 @@ pub(super) async fn list(world: &World, client: &Client, process: u32, last: boo
     true
 }
 
-/// The group that is reset.
+/// The history's id of the group that is reset.
 const GROUP: u32 = 2;
 
 /// Repeatedly lets a group's only member join, commit and leave, then resets the group and queries its offsets.
@@ -153,7 +153,7 @@ async fn commit(world: &World, process: u32, consumer: &Consumer, given: &[Deliv
     let asked = world.now();
     let taken = consumer.commit().await.is_ok();
     for (partition, offset) in ends {
-        // A partition that went to others meanwhile is not in the commit.
+        // A partition that was reassigned meanwhile is not part of the commit.
         let stays = consumer.position(&clients::topic(), partition) == Some(offset);
         let what = match taken && stays {
             true => What::CommitOk { group: GROUP, partition, asked, offset },

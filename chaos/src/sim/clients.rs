@@ -1,5 +1,5 @@
-//! The workload: producers that pipeline, readers by assignment, a slow listener with little credit, a group whose members come
-//! and go, and a watcher that asks for the watermark. Each writes down what it did and saw. Administrators are in `admins`.
+//! The simulated workload: pipelining producers, readers of assigned partitions, a slow push subscriber (the listener), a group whose
+//! members come and go, and a watcher that queries the watermark. Each records its operations and results. Administrators are in `admins`.
 
 use super::{admins, world::World};
 use crate::{
@@ -69,7 +69,7 @@ pub(super) async fn produce(world: Rc<World>, process: u32) {
         let value = (u64::from(process) << 32) | count;
         let record = Record::new(topic(), encode(value)).partition(partition);
         match world.maybe(producer.send(record)).await {
-            // It was not taken.
+            // The call was cancelled before the producer accepted the record.
             None => {}
             Some(Ok(receipt)) => {
                 world.note(process, What::Send { partition, value });
@@ -156,7 +156,7 @@ pub(super) fn note_damage(world: &World, error: &ConsumeError) {
 }
 
 thread_local! {
-    /// The world on this thread, for listeners: they must be `Send`, worlds are not.
+    /// The current thread's world, for listener callbacks: they must be `Send`, so they cannot capture it.
     static LISTENS: RefCell<Option<Rc<World>>> = const { RefCell::new(None) };
 }
 
@@ -166,7 +166,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
     LISTENS.set(Some(world.clone()));
     let client = connect(&world, process).await;
     while !world.has_arrived() {
-        // Retention may have removed the very record that it is to arrive at.
+        // Retention may have removed the very record that the listener must reach.
         if world.is_calm() {
             for (partition, start) in
                 client.admin().list_offsets(&topic(), Position::Earliest).await.unwrap_or_default()
@@ -174,7 +174,7 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
                 world.heard.borrow_mut().entry(partition).or_insert(start);
             }
         }
-        // `Latest` may be resolved behind the last record: then it has to begin again from what it heard.
+        // `Latest` may resolve to an offset past the last record: then the listener must restart from its last delivery.
         let before = (!world.is_calm()).then(|| world.heard.borrow().clone());
         let may_be_past = || {
             let is_silent = |p| before.as_ref().is_some_and(|before| before.get(&p) == world.heard.borrow().get(&p));
@@ -236,11 +236,11 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Asks for metadata for ever, as other users of the same client do: it may hear of a new leader before the old one's last delivery.
+/// Refreshes metadata forever, as other users of a client do, so that it may learn of a new leader before the old one's last delivery.
 async fn ask_for_leaders(client: &Client) {
     let absent = "absent".parse().expect("a good name");
     loop {
-        // The look-up of a topic that is not known refreshes the metadata of all.
+        // Looking up an unknown topic refreshes the metadata of all topics.
         let _ = client.topic(&absent).await;
         tokio::time::sleep(AGAIN).await;
     }
@@ -282,7 +282,7 @@ pub(super) async fn ask_all(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Asks the leader of a partition to hand it over; gives whether it did.
+/// Requests a leadership transfer of a partition to node `to`; returns whether it succeeded.
 pub(super) async fn transfer(world: &World, partition: u32, to: u32) -> bool {
     let client = connect(world, 51).await;
     world.note(51, What::Transfer { partition });
@@ -356,7 +356,7 @@ pub(super) async fn join(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Asks for the watermarks and for what the group has committed, again and again.
+/// Queries the watermarks and the group's committed offsets repeatedly until the storm is over.
 pub(super) async fn watch(world: Rc<World>, process: u32) {
     let client = connect(&world, process).await;
     while !world.is_calm() {
@@ -372,7 +372,7 @@ pub(super) async fn watch(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Asks what a group has committed.
+/// Queries a group's committed offsets and records them.
 pub(super) async fn ask_committed(world: &World, client: &Client, process: u32, group: u32, of: &GroupName) {
     let asked = world.now();
     if let Ok(offsets) = client.admin().committed(of, &topic()).await {

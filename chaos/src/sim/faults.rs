@@ -1,8 +1,8 @@
-//! Faults as data: what a storm draws from its seed, and what a script holds.
+//! Faults as data, which a storm draws from its seed or a script lists.
 
 use serde::{Deserialize, Serialize};
 
-/// A node, by its number or by its role when [`Fault::Choose`] was made last.
+/// A node, by its number or by its role at the last [`Fault::Choose`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Who {
@@ -42,7 +42,7 @@ pub enum Loss {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Fault {
-    /// A node loses power, if possible while it has written what it has not synced, and comes back.
+    /// A node loses power, if possible while it has unsynced writes, and restarts.
     Crash {
         /// The target node.
         node: u32,
@@ -77,7 +77,7 @@ pub enum Fault {
         /// Duration of the fault.
         ms: u64,
     },
-    /// Nothing goes from one node to another; the way back is open.
+    /// Traffic from one node to another is blocked; the reverse direction stays open.
     OneWay {
         /// The sending node.
         from: u32,
@@ -86,14 +86,14 @@ pub enum Fault {
         /// Duration of the fault.
         ms: u64,
     },
-    /// Two halves see one node and not each other.
+    /// The other nodes are split into two halves that both reach this node but not each other.
     Bridge {
         /// The node that both halves reach.
         node: u32,
         /// Duration of the fault.
         ms: u64,
     },
-    /// Connections between two nodes, and of one to its clients, break.
+    /// The connections from one node to another break, and so do those of the dialling node's clients.
     Break {
         /// The dialling node.
         from: u32,
@@ -102,14 +102,14 @@ pub enum Fault {
     },
     /// The network is slow and uneven, and connections break now and then.
     Slow {
-        /// Milliseconds on top of each message, at random from 0.
+        /// Maximum random extra delay per message, milliseconds.
         jitter_ms: u64,
         /// A message breaks its connection with a chance of 1 in this number; 0: never.
         break_one_in: u64,
         /// Duration of the fault.
         ms: u64,
     },
-    /// Links are bad: messages are late, and below QUIC also lost, repeated and overtaken.
+    /// Links degrade: messages are delayed, and in full mode (QUIC) datagrams are also lost, duplicated and reordered.
     LinkQuality {
         /// The sending node; 0: any.
         from: u32,
@@ -126,19 +126,19 @@ pub enum Fault {
         /// Duration of the fault.
         ms: u64,
     },
-    /// A process stands still, as if stopped by a signal: what it is sent waits, its timers go on.
+    /// A process is paused, as by SIGSTOP: incoming messages queue up, and time passes for its timers.
     Pause {
         /// The node.
         node: u32,
         /// Duration of the fault.
         ms: u64,
     },
-    /// Some faults at once.
+    /// Several faults at once.
     Together {
         /// Faults that begin together; the group ends with the last of them.
         faults: Vec<Fault>,
     },
-    /// A disk does nothing for a while.
+    /// A disk completes no I/O for a while.
     Stall {
         /// The target node.
         node: u32,
@@ -215,11 +215,11 @@ pub enum Fault {
         /// Duration of the fault.
         ms: u64,
     },
-    /// The leader of a partition hands over to the next node, which does not hear it if `unreachable`.
+    /// A partition's leadership is transferred to the next node, which is cut off from the leader if `unreachable`.
     Transfer {
         /// The partition.
         partition: u32,
-        /// The target is cut off right before.
+        /// Whether the target is cut off from the leader right before the transfer.
         unreachable: bool,
     },
     /// A node is paused for part of every 100 ms, as if its CPU quota were used up.
@@ -249,16 +249,16 @@ pub enum Fault {
         /// The downtime.
         down_ms: u64,
     },
-    /// Assigns a partition's roles to its voters, the followers' by `draw`. The faults below return at once: their effect lasts until it is
-    /// undone or the storm is over.
+    /// Assigns the roles to a partition's voters; `draw` orders the followers. The faults from `Cut` on return at once: their effect lasts
+    /// until it is undone or the storm is over.
     Choose {
         /// The partition.
         partition: u32,
         /// Random number; an odd one swaps the followers' roles.
         draw: u64,
     },
-    /// Waits until the partition's lead changed hands, or was won again by a node that had been down. Its new leader and its old
-    /// one change roles.
+    /// Waits until the partition has a new leader, or the same node leads again after a restart. The new leader and the old one swap
+    /// roles.
     ChooseAgain {
         /// Longest wait.
         ms: u64,
@@ -311,7 +311,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// All kinds: a set of storms has each of them.
+    /// The kinds of fault that must each have an effect at least once in a set of runs.
     pub const KINDS: [&str; 23] = [
         "crash",
         "kill",

@@ -27,7 +27,7 @@ pub(super) async fn read_all(world: &World) -> Logs {
     stop_retention(world, &client).await;
     let ends = offsets(world, &client, Position::Latest).await;
     loop {
-        // With retention a log may begin later when the reader comes to it: then it is read again.
+        // Retention may move a log start before the reader gets there: then the read is repeated.
         let starts = offsets(world, &client, Position::Earliest).await;
         if let Some(logs) = read(world, &client, &starts, &ends).await {
             client.close();
@@ -111,7 +111,7 @@ async fn read(world: &World, client: &Client, starts: &BTreeMap<u32, u64>, ends:
     Some(logs)
 }
 
-/// Waits until every replica has everything, then writes down what each would serve.
+/// Waits until every voting replica has caught up, then records a digest of each one's content.
 pub(super) async fn compare_replicas(world: &World, logs: &Logs) {
     let client = last_client(world).await;
     let id = loop {

@@ -7,7 +7,7 @@ use super::{
 };
 use std::{rc::Rc, time::Duration};
 
-/// Length of the blackout that stands for a broken connection below QUIC.
+/// Length of the partition that stands in for a broken connection in full mode (QUIC).
 const GAP_MS: u64 = 700;
 /// Period of the simulated CPU quota.
 const BEAT_MS: u64 = 100;
@@ -20,7 +20,7 @@ const RECOVERS: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub(super) struct Chosen {
     partition: u32,
-    /// The leader's boot.
+    /// Number of the leader's boot.
     life: Option<u64>,
     nodes: Vec<u32>,
 }
@@ -127,7 +127,7 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
         }
         Fault::Break { from, to } => {
             if world.options.full {
-                // QUIC mends what is shorter.
+                // QUIC connections survive a shorter gap.
                 world.partition(from, to);
                 world.part_clients(from, true);
                 let bit = parted(world, vec![(from, to)], GAP_MS).await;
@@ -150,13 +150,13 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
         Fault::LinkQuality { from, to, jitter_ms, lost, twice, late, ms } => {
             let rough = Rough { jitter_ms, lost, twice, late, ..Rough::default() };
             world.net.be_between(from, to, rough);
-            // Frames have one quality for all.
+            // In frames mode all links share one quality.
             let (from, to) = if world.options.full { (from, to) } else { (0, 0) };
             world.is_rough(from, to, true);
             wait(ms).await;
             world.net.be_between(from, to, world.options.storm.usual());
             world.is_rough(from, to, false);
-            // Frames are late at most.
+            // In frames mode only the jitter has an effect.
             jitter_ms > 0 || world.options.full && lost + twice + late > 0
         }
         Fault::Pause { node, ms } => {
@@ -169,7 +169,7 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
             true
         }
         Fault::Together { faults } => {
-            // Each with roles of its own.
+            // Each fault gets its own choice of roles.
             let alone = async |fault: &Fault| Box::pin(make(world, &mut Chosen::default(), fault)).await;
             let bit = futures_util::future::join_all(faults.iter().map(alone)).await;
             bit.into_iter().filter(|bit| *bit).count() > 1
@@ -195,7 +195,7 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
             wait(ms).await;
             world.lives(node)
         }
-        // They count when the disk does it: `World::count_failures`.
+        // These faults are counted only when the disk really fails, by `World::count_failures`.
         Fault::SyncError { node } => {
             world.on_disk(node, |disk| disk.fail_next_sync());
             false
@@ -355,7 +355,7 @@ async fn crash(world: &World, node: u32, down_ms: u64) -> bool {
     bit
 }
 
-/// Waits until a node has written what it has not synced: a crash in between is the one that hurts.
+/// Waits up to 100 ms until a node has unsynced writes, so that a crash loses data.
 async fn until_unsynced(world: &World, node: u32) {
     for _ in 0..100 {
         if world.unsynced_bytes(node) > 0 {

@@ -42,9 +42,9 @@ pub struct Many {
     pub runs: u64,
     /// Wall time during which further seeds are started.
     pub minutes: Option<f64>,
-    /// Seeds run in parallel.
+    /// Number of seeds that run in parallel.
     pub jobs: u64,
-    /// Stops at the first seed whose history is not clean, which is what is wanted: a bug is planted.
+    /// Whether to stop at the first seed with an anomaly and count that as success: for runs with a planted bug.
     pub until_caught: bool,
     /// Fails unless every interesting state was reached.
     pub require_sometimes: bool,
@@ -57,7 +57,7 @@ pub struct Many {
 pub struct Tally {
     /// Number of seeds run.
     pub runs: u64,
-    /// Seeds whose history is refused, that got stuck, or in which something failed.
+    /// Seeds whose run had an anomaly, got stuck, or had another failure.
     pub wrong: Vec<u64>,
     /// Seeds whose storm fell short of the minimum coverage. Not an error: among many seeds a few do.
     pub mild: Vec<u64>,
@@ -99,7 +99,7 @@ impl Many {
     }
 }
 
-/// The seeds that are still to be begun, in their order.
+/// The queue of seeds that have not been started yet.
 struct Queue {
     length: Length,
     next: Mutex<u64>,

@@ -7,7 +7,7 @@
 //!            ├─ clients: producers, readers, a listener, a group, watchers, topics that come and go ─▶ history ─▶ checker
 //!            └─ nemesis: faults drawn from the seed, or as a script says
 //! ```
-//! The network is of frames (transport replaced at its seam), or in full mode of datagrams with quinn and TLS above them.
+//! The network carries whole frames in memory (the transport is replaced), or in full mode datagrams, with quinn and TLS on top.
 //!
 //! A run has three parts: set up, storm (`seconds` of virtual time), then healing: everything must become available again
 //! within a bound, and the final reads are taken.
@@ -65,7 +65,7 @@ pub struct Options {
     pub retention_ms: Option<u64>,
     /// The kind of storm that the seed draws from.
     pub storm: Arc<Storm>,
-    /// Faults instead of those that the seed draws.
+    /// Scripted faults, used instead of those that the seed would draw.
     pub script: Option<Rc<Vec<Step>>>,
     /// Full mode: QUIC and TLS over simulated UDP, between nodes and to clients. Otherwise whole frames in memory.
     pub full: bool,
@@ -109,12 +109,12 @@ impl Options {
         }
     }
 
-    /// 12 virtual seconds with a [brief](Course::Brief) storm over a world that the seed varies; the rest as in [`Self::new`].
+    /// Like [`Self::new`], but for 12 virtual seconds of a [brief](Course::Brief) storm, with settings varied by the seed.
     pub fn brief(seed: u64) -> Self {
         Self { seconds: 12, course: Course::Brief, storm: Arc::new(Storm::varied(seed)), ..Self::new(seed) }
     }
 
-    /// The same run in a world that is [`Uneven`].
+    /// Returns these options with [`Uneven`] timing, drawn from the seed.
     pub fn uneven(self) -> Self {
         let storm = Storm { uneven: Uneven::drawn(self.seed), ..Storm::clone(&self.storm) };
         Self { storm: Arc::new(storm), ..self }
@@ -128,13 +128,13 @@ pub struct Outcome {
     pub verdict: Verdict,
     /// The condition still awaited, if set-up or healing did not finish.
     pub stuck: Option<String>,
-    /// Panics, each with its place, and nodes that did not start.
+    /// Panics, each with its source location, and nodes that did not start.
     pub failures: Vec<String>,
     /// Coverage counters.
     pub sums: Sums,
     /// The faults that were drawn.
     pub faults: Vec<Step>,
-    /// All that clients saw, and what nodes said.
+    /// The history of clients' operations and nodes' internal events.
     pub history: History,
 }
 
@@ -184,7 +184,7 @@ fn set_begun(at: Option<tokio::time::Instant>) {
     BEGUN.set(at);
 }
 
-/// Virtual time since the world on this thread began, if there is one: for logs.
+/// Returns the virtual time since this thread's simulation began, if one is running. Used for logs.
 pub fn virtual_time() -> Option<std::time::Duration> {
     BEGUN.get().map(|begun| begun.elapsed())
 }

@@ -1,4 +1,4 @@
-//! The storm: one fault after the other, drawn from the seed like cards, or as a script says.
+//! The nemesis: injects one fault after the other, drawn by the seed from a deck of cards (kinds of fault), or listed in a script.
 
 use super::{
     Course,
@@ -14,7 +14,7 @@ use std::rc::Rc;
 /// Extra cards in the deck of a wide storm.
 const WIDE: usize = 8;
 
-/// Makes faults until the storm is over, then heals.
+/// Injects faults until the storm is over, then heals the cluster.
 pub(super) async fn storm(world: Rc<World>) {
     let mut chosen = Chosen::default();
     world.net.be(world.options.storm.usual());
@@ -60,7 +60,7 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
         let card = lacking(world).unwrap_or_else(|| deck.swap_remove(card));
         let mut steps = match card {
             Card::Group => group(world, &storm),
-            // Peers tell an older disk by its handshake, which frames do not have.
+            // Peers detect a restored backup in the handshake, which frames mode does not have.
             Card::OldDisk if world.options.full && world.is_sound() => old_disk(world),
             card => one_or_more(world, draw(world, card)),
         };
@@ -101,7 +101,7 @@ async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
         let any = || draw(world, one_of(world, &deck));
         let fault = match world.env.random_below(4) {
             0 => {
-                // Two disks that are harmed at once are more than three replicas can bear.
+                // Three replicas cannot survive damage to two disks at once.
                 let harms = |fault: &Fault| matches!(fault, Fault::Wipe { .. } | Fault::Flip { .. });
                 let first = any();
                 let second = std::iter::repeat_with(any).find(|second| !(harms(&first) && harms(second)));
@@ -132,7 +132,7 @@ fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     [Step { pause_ms: 0, fault }].into_iter().chain(follow).collect()
 }
 
-/// Draws steps that restore a disk from a backup of an earlier boot, and later wipe it, as the peers' refusal advises.
+/// Draws steps that restore a disk from a backup of an earlier boot, and later wipe it, as the error from the refusing peers advises.
 fn old_disk(world: &World) -> Vec<Step> {
     let node = Who::Node(any(world));
     let restart = |(pause_ms, loses)| {
@@ -238,7 +238,7 @@ fn wide(world: &World) -> Fault {
 }
 
 fn link_quality(world: &World) -> Fault {
-    // One direction of one link, what one node sends or is sent, or all.
+    // One direction of one link, everything that one node sends, or all links.
     let (from, to) = match world.env.random_below(3) {
         0 => pair(world),
         1 => (any(world), 0),

@@ -1,7 +1,7 @@
 //! The simulated network of nodes and clients: frames in memory, or QUIC and TLS over simulated UDP.
 //!
-//! Faults speak of nodes and mean the same in both modes, but for what only datagrams can do (loss, repetition, disorder), which
-//! QUIC hides from frames.
+//! Faults refer to nodes and mean the same in both modes, except for loss, duplication and reordering: only datagrams suffer those,
+//! and QUIC hides them from the frames above.
 
 use super::{
     Options,
@@ -48,7 +48,7 @@ pub(super) struct Lan {
     wire: Wire,
     certificates: Certificates,
     nodes: u32,
-    /// First byte of all addresses: 127 has large packets and no discovery of their size, 10 small ones and discovery.
+    /// First byte of all addresses: 127 gives large packets without MTU discovery, 10 small ones with it.
     net: u8,
 }
 
@@ -67,9 +67,9 @@ pub(super) struct Rough {
     pub(super) jitter_ms: u64,
     /// Frames: maximum delay between the two ends noticing a broken connection.
     pub(super) apart_ms: u64,
-    /// Frames: one message in so many breaks its connection.
+    /// Frames: a message breaks its connection with a chance of 1 in this number.
     pub(super) break_one_in: u64,
-    /// Datagrams of a thousand that get lost, come twice, are much later than others.
+    /// Datagrams lost, per thousand; `twice` and `late` are the rates of duplicated and of long delayed ones.
     pub(super) lost: u16,
     pub(super) twice: u16,
     pub(super) late: u16,
@@ -210,7 +210,7 @@ impl Net {
         ]
     }
 
-    /// In frames: breaks clients' connections to a node.
+    /// In frames mode: breaks clients' connections to a node.
     pub(super) fn cut_clients<'a>(&self, node: u32, ways: impl Iterator<Item = &'a ClientPath>) {
         for way in ways {
             if let ClientPath::Frames(dialer) = way {
@@ -248,13 +248,13 @@ impl Net {
         }
     }
 
-    /// The network of frames; `None` in full mode.
+    /// Returns the hub that carries frames; `None` in full mode.
     pub(super) fn hub(&self) -> Option<Hub> {
         let Net::Frames(hub) = self else { return None };
         Some(hub.clone())
     }
 
-    /// In full mode: gives a node's life its sockets, and returns its certificates.
+    /// In full mode: attaches a booting node to the simulated LAN, and returns its certificates.
     pub(super) fn plug_in(&self, node: u32, env: &Env) -> Option<Pem> {
         let Net::Full(lan) = self else { return None };
         env.take_sockets_from(lan.wire.join(lan.of(node)));

@@ -22,7 +22,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 /// Wall-clock time at which worlds begin: 2026-01-01.
 pub(super) const EPOCH_MS: u64 = 1_767_225_600_000;
-/// Starts of a node in a row that may fail.
+/// Number of failed starts in a row after which a node counts as a failure of the run.
 const STARTS_MAX: u32 = 12;
 
 /// Deadline for a node's shutdown, allowing for leadership transfers and a slow disk.
@@ -37,9 +37,9 @@ async fn closes(node: &Node) {
 /// A node's slot, which keeps its disk across restarts.
 pub(super) struct Place {
     server: Server,
-    /// Backup of the disk, to go back to.
+    /// A backup of the disk, which a fault may restore.
     backup: Option<OldCopy>,
-    /// The disk went back to the backup: peers refuse the node until it has an empty one.
+    /// Whether the disk was restored from the backup: peers refuse the node until it has an empty disk.
     went_back: bool,
     starting: bool,
     life: Option<Life>,
@@ -60,7 +60,7 @@ struct Life {
     closes: Cell<bool>,
 }
 
-/// Starts nodes again that stopped by themselves: as an operator would.
+/// Restarts nodes that stopped by themselves, as an operator would.
 pub(super) async fn start_again(world: std::rc::Weak<World>, mut stops: mpsc::UnboundedReceiver<(u32, u64, String)>) {
     while let Some((id, number, why)) = stops.recv().await {
         let Some(world) = world.upgrade() else { return };
@@ -89,7 +89,7 @@ impl World {
         self.nodes.borrow().get(&node).and_then(|place| place.life.as_ref()).is_some_and(|life| life.number == number)
     }
 
-    /// The node, if it lives.
+    /// Returns the node, if it is up.
     pub(super) fn node(&self, node: u32) -> Option<Rc<Node>> {
         self.nodes.borrow().get(&node)?.server.node.clone()
     }
@@ -108,7 +108,7 @@ impl World {
         self.node(node).is_some()
     }
 
-    /// The tasks of a node's life, if it lives.
+    /// Returns the tasks of a node's current boot, if it is up.
     pub(super) fn tasks_of(&self, node: u32) -> Option<TaskSet> {
         self.nodes.borrow().get(&node).filter(|place| place.life.is_some()).map(|place| place.server.tasks.clone())
     }
@@ -135,7 +135,7 @@ impl World {
                 return;
             }
             if self.damaged.get().is_some_and(|damage| damage.node == id) && attempt > 1 {
-                // A disk that was damaged may be of no use at all: then the node gets another.
+                // A damaged disk may be unusable: then the node gets an empty one.
                 self.wipe(id);
             } else if attempt == STARTS_MAX {
                 return super::note_failure(format!("node {id} did not start: {why}"));
@@ -181,7 +181,7 @@ impl World {
             let ran = tokio::select! {
                 biased;
                 ran = runs.run() => ran,
-                // As a host program that hears a signal while its node closes.
+                // Drops `run` and calls `shutdown`, like a host program that gets a signal while its node closes.
                 () = closes(&runs), if gives_up => runs.shutdown().await,
             };
             let why = ran.err().map_or_else(|| "it was closed".into(), |error| error.to_string());
@@ -239,7 +239,7 @@ impl World {
         self.on_place(id, |place| place.server.end(outage));
         self.is_up(id, false);
         if !self.options.full {
-            // Below QUIC nobody tells them.
+            // In full mode (QUIC) clients must notice the outage themselves.
             self.cut_clients(id);
         }
         true
@@ -267,7 +267,7 @@ impl World {
         self.on_place(id, |place| place.backup = Some(place.server.disk.copy()));
     }
 
-    /// Puts the backup in the place of the disk of a node that is down, if there is one.
+    /// Replaces the disk of a node that is down with its backup, if there is one.
     pub(super) fn go_back(&self, id: u32) {
         let Some(backup) = self.on_place(id, |place| place.backup.take()) else { return };
         let env = self.env_of(TaskSet::default());
@@ -295,7 +295,7 @@ impl World {
             bit = true;
         });
         if bit {
-            // Nobody knows of damage in a segment before it is read: then no other node's files are damaged in this run.
+            // Damage in a segment stays unnoticed until it is read, so no other node's files may be damaged for the rest of the run.
             let hidden = if within.contains("wal") { Duration::ZERO } else { Duration::from_secs(86_400) };
             let now = Instant::now() + hidden;
             let at = self.damaged.get().filter(|damage| damage.node == id).map_or(now, |damage| damage.at.max(now));
@@ -310,7 +310,7 @@ impl World {
         life.map_or(0, |place| place.server.disk.unsynced_bytes())
     }
 
-    /// Does something to a node's disk.
+    /// Calls `act` with a node's disk.
     pub(super) fn on_disk(&self, node: u32, act: impl FnOnce(&SimDisk)) {
         let disk = self.nodes.borrow().get(&node).map(|place| place.server.disk.clone());
         if let Some(disk) = disk {
@@ -354,7 +354,7 @@ fn limits(options: &Options) -> SimLimits {
     SimLimits { sync_max: Duration::from_micros(options.storm.sync_us), ..SimLimits::default() }
 }
 
-/// A node's config: small files, so that they are recycled, and segments, so that they are sealed, within a run.
+/// Builds a node's config, with log files and segments small enough to be recycled and sealed within a run.
 fn config(options: &Options, net: &Net, id: u32) -> Config {
     let small = |n: u32| u16::try_from(n).expect("few nodes");
     let mut config = Config::local(small(id), small(options.nodes));

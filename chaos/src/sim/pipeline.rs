@@ -15,7 +15,7 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 /// Batches that the producer sends on one link before it opens another.
 const FRAMES: u64 = 400;
 
-/// Sends until the storm is over; each link is a process of its own, from `process` on.
+/// Sends until the storm is over; each link gets its own process id in the history, counting up from `process + 1`.
 pub(super) async fn produce(world: Rc<World>, process: u32) {
     let client = clients::connect(&world, process).await;
     let dialer = world.way_of(process + 1, Duration::from_micros(500)).dialer();

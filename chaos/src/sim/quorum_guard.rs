@@ -70,9 +70,9 @@ impl World {
     /// Picks a node whose files may be damaged: only one at a time, to protect the majority.
     pub(super) fn fragile(&self) -> Option<u32> {
         let may_others = match self.damaged.get() {
-            // Others need not know that it is replaced.
+            // The lost voters must have been replaced, but the nodes need not know that yet.
             Some(Damage { disk: true, .. }) => self.is_replaced(),
-            // It takes a while until anybody knows.
+            // A flipped bit takes a while to be noticed.
             Some(Damage { at, .. }) => at.elapsed() >= HEALS && self.is_whole(),
             None => self.is_whole(),
         };
@@ -94,7 +94,7 @@ impl World {
         next.filter(|_| self.all_live() && self.is_replaced())
     }
 
-    /// Whether any node may lose its disk: all live, no replica is being replaced, and no damage is young.
+    /// Whether any node may lose its disk: all are up, no replica is being replaced, and there is no recent damage.
     pub(super) fn is_sound(&self) -> bool {
         let healed = self.damaged.get().is_none_or(|damage| damage.at.elapsed() >= HEALS);
         healed && self.all_live() && self.is_whole()

@@ -12,7 +12,7 @@ use std::{
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Reach {
     live: BTreeSet<u32>,
-    /// How many faults slow a node.
+    /// Number of active faults that slow each node.
     ill: BTreeMap<u32, u32>,
     /// Nodes whose disks are slow.
     dragged: BTreeSet<u32>,

@@ -1,10 +1,10 @@
-//! Kept runs: a seed with the faults that it drew, written out, so that a change of the storm does not lose what was found.
+//! Scripts: runs saved as a seed plus the faults that it drew, so that a finding stays reproducible when storms change.
 
 use super::{Course, Options, Outcome, Step, Storm, run};
 use serde::{Deserialize, Serialize};
 use std::{path::Path, rc::Rc, sync::Arc};
 
-/// Most seeds under which a script is run until it reaches the states that it is kept for.
+/// Maximum number of seeds that a replay tries in order to reach the states in the script's `reaches`.
 const TRIES: u64 = 40;
 
 /// A run as a file: one JSON object.
@@ -12,7 +12,7 @@ const TRIES: u64 = 40;
 pub struct Script {
     /// Description of the problem that the run showed.
     pub about: String,
-    /// First seed of everything but the faults; 0 if absent.
+    /// The first seed to try, which decides everything but the listed faults; 0 if absent.
     #[serde(default)]
     pub seed: u64,
     /// Number of nodes.
@@ -41,7 +41,7 @@ pub struct Script {
     /// For a control, the rule that its bug must break; any rule, if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub breaks: Option<String>,
-    /// The faults, one after the other; those that the storm draws, if there are none.
+    /// The faults in order; if empty, the storm draws them.
     #[serde(default)]
     pub faults: Vec<Step>,
 }
@@ -89,7 +89,7 @@ impl Script {
         Ok(self.judge(&self.search(TRIES)?, &mut say))
     }
 
-    /// Returns the first run that is wrong or misses nothing, or else the last of `tries`.
+    /// Returns the first run that fails or reaches all states in `reaches`, or else the last of `tries` runs.
     fn search(&self, tries: u64) -> anyhow::Result<(u64, Outcome)> {
         let mut seed = self.seed;
         loop {
@@ -126,7 +126,7 @@ impl Script {
             queue: self.queue,
             storm: Arc::new(self.storm.clone()),
             script: (!self.faults.is_empty()).then(|| Rc::new(self.faults.clone())),
-            // The faults that the storm may draw are in the file: a script under another seed has the same deck.
+            // The file defines the deck, so it must not vary with the seed as in `Options::new`.
             course: Course::Deck,
             ..Options::new(self.seed)
         }

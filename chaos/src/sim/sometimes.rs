@@ -4,7 +4,7 @@
 use super::{Course, Fault, Options};
 use std::{collections::BTreeMap, fmt::Write as _};
 
-/// States that a set of runs must reach, as `observe::reached` of the product names them; those in capitals are the world's own.
+/// States that a set of runs must reach. Literals are names from the product's `observe::reached`; the simulator counts the constants.
 const INTERESTING: [&str; 22] = [
     LOSSY,
     TORN,
@@ -58,7 +58,7 @@ pub struct Sums {
     pub frames_ms: u64,
     /// Virtual time of runs in full mode.
     pub full_ms: u64,
-    /// Faults that did something, by kind.
+    /// Number of faults that had an effect, by kind.
     pub made: BTreeMap<String, u64>,
     /// How often each interesting state was reached.
     pub reached: BTreeMap<String, u64>,
@@ -103,7 +103,7 @@ impl Sums {
         }
     }
 
-    /// Simulated hours per mode, for a person.
+    /// Formats the simulated hours per mode.
     pub fn hours(&self) -> String {
         let hours = |ms: u64| ms as f64 / 3_600_000.0;
         format!("simulated: {:.2} h of frames, {:.2} h of QUIC over UDP", hours(self.frames_ms), hours(self.full_ms))
@@ -119,7 +119,7 @@ impl Sums {
         Some(format!("{} {}, at least {} are needed", reached[first], names[first], least[first]))
     }
 
-    /// How often an interesting state was reached, or a kind of fault did something.
+    /// Returns how often an interesting state was reached, or a kind of fault had an effect.
     pub fn times(&self, what: &str) -> u64 {
         match what {
             LOSSY => self.lossy_crashes,
@@ -127,14 +127,14 @@ impl Sums {
         }
     }
 
-    /// Interesting states that were never reached, and kinds of faults that never did anything.
+    /// Returns the interesting states that were never reached, and the kinds of fault that never had an effect.
     pub fn never(&self) -> Vec<&'static str> {
         let states = INTERESTING.into_iter().filter(|what| self.times(what) == 0);
         states.chain(Fault::KINDS.into_iter().filter(|kind| !self.made.contains_key(*kind))).collect()
     }
 }
 
-/// How often each interesting state was reached, a line each.
+/// Formats how often each interesting state was reached, one line per state.
 pub fn table(sums: &Sums) -> String {
     INTERESTING.iter().fold(String::from("sometimes:\n"), |mut out, what| {
         let _ = writeln!(out, "{:>10}  {what}", sums.times(what));

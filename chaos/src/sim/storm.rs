@@ -1,5 +1,5 @@
-//! A storm's definition as data: which faults, how often, over what kind of world. The ordinary one is the default; a kept run
-//! or a control may have one that goes for a single weakness.
+//! A storm's definition as data: which faults occur, how often, and the settings of the simulated world. The default is the ordinary
+//! storm; a script or a control may have one that targets a single weakness.
 
 use super::{faults::Step, net::Rough, uneven::Uneven};
 use highwater_raft::observe::digest;
@@ -18,7 +18,7 @@ pub enum Card {
     Blackout,
     /// A node is cut off.
     Alone,
-    /// Nothing gets from one node to another.
+    /// Traffic from one node to another is blocked.
     OneWay,
     /// Connections break.
     Break,
@@ -42,7 +42,7 @@ pub enum Card {
     Close,
     /// A node runs out of file descriptors.
     NoFiles,
-    /// A disk goes back to a backup, and is emptied a while later.
+    /// A disk is restored from a backup, and wiped a while later.
     OldDisk,
     /// A fault that only wide storms have.
     Wide,
@@ -61,21 +61,21 @@ pub struct Storm {
     pub groups: Vec<Vec<Step>>,
     /// Random variation of the pauses within a group of faults, in per cent.
     pub wobble: u64,
-    /// Virtual milliseconds between two draws: from, to.
+    /// Range of the pause between two draws, in virtual milliseconds.
     pub pause_ms: (u64, u64),
-    /// Longest usual time of a disk's sync, microseconds: the longer, the more is written and not synced.
+    /// Maximum duration of a normal disk sync, microseconds: the longer, the more unsynced data a crash can lose.
     pub sync_us: u64,
     /// Size of a write-ahead log file: the smaller, the more often one is recycled.
     pub wal_file_bytes: u64,
     /// Size of a segment.
     pub segment_bytes: u64,
-    /// Random time on top of what each message between nodes takes anyhow, milliseconds.
+    /// Maximum random extra delay of each message between nodes, milliseconds.
     pub jitter_ms: u64,
-    /// Topics come and go: the nodes' metadata change again and again.
+    /// Whether side topics are created and deleted throughout, so that the metadata keeps changing.
     pub topics: bool,
-    /// Members of the group.
+    /// Number of members of the consumer group.
     pub members: u32,
-    /// Polls of a member before it leaves and comes again, at least; at most six times as many.
+    /// Minimum number of polls before a member leaves and rejoins; the maximum is six times as many.
     pub member_polls: u64,
     /// Irregularities of timing, clocks and client links.
     #[serde(skip_serializing_if = "Uneven::is_even")]

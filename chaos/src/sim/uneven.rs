@@ -18,20 +18,20 @@ const RECORD_BYTES: u64 = 200;
 const QUIC_WINDOW: u64 = 12_000;
 /// Polls needed to empty a busy reader's prefetch buffer.
 const POLLS: u64 = 10;
-/// Times that one partition may fill that buffer before another's turn: two requests are in flight.
+/// Number of times that one partition may fill that buffer before another gets its turn: two requests are in flight.
 const TURNS: u64 = 2;
 
 /// Settings of the irregularities. All zero: time stands still while code runs, and all links are equal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Uneven {
-    /// Each look at the monotonic clock moves it by up to so many microseconds.
+    /// Each reading of the monotonic clock advances it by up to this many microseconds.
     pub look_us: u64,
     /// Task polls of nodes and clients are delayed with a chance of 1 in this.
     pub late_one_in: u64,
     /// Maximum delay of such a poll, milliseconds.
     pub late_ms: u64,
-    /// Frames: the two ends of a connection between nodes hear of its end up to so many milliseconds apart.
+    /// Frames: maximum delay between the two ends noticing a broken connection between nodes, milliseconds.
     pub apart_ms: u64,
     /// Maximum extra latency between a client and a node, milliseconds.
     pub far_ms: u64,
@@ -111,7 +111,7 @@ impl World {
             false => self.line_of(process, Duration::ZERO).rate.map(u64::from),
         };
         let line = rate.map_or(0, |rate| self.sums.borrow().acked * RECORD_BYTES * 1_000 / rate);
-        // On the average it takes half of the longest time.
+        // A busy reader spends half of `busy_ms` per poll on average.
         line + if busy { TURNS * POLLS * self.uneven().busy_ms / 2 } else { 0 }
     }
 

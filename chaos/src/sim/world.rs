@@ -1,4 +1,4 @@
-//! The world of one run: nodes with their disks and lives, the network, the history, and what all tasks ask of them.
+//! The world of one simulation run: nodes with their disks, the network and the history, plus the phases of the run.
 
 use super::{
     Options, Step, Sums, admins, clients, finish, jobs, nemesis,
@@ -32,7 +32,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 /// Time limit for set-up, and for healing; beyond it the run counts as stuck.
 const BOUND: Duration = Duration::from_secs(90);
-/// Polls of all tasks of all nodes per virtual second: a hundred times what a storm needs.
+/// Budget of task polls per virtual second, over all nodes: a hundred times what a storm needs. Exceeding it is a livelock.
 const POLLS_MAX: u64 = 20_000_000;
 
 /// The shared state of one simulation run.
@@ -47,7 +47,7 @@ pub(super) struct World {
     begun: Instant,
     calm: Cell<bool>,
     over: Cell<bool>,
-    /// The work queue has no jobs left, and there will be none.
+    /// Whether the work queue is empty and will get no more jobs.
     drained: Cell<bool>,
     /// The condition that the run is waiting for, for reports.
     waits: RefCell<String>,
@@ -59,7 +59,7 @@ pub(super) struct World {
     pub(super) votes: RefCell<Votes>,
     /// Failure count of each node's disk when it was last recorded.
     pub(super) failed: RefCell<BTreeMap<u32, u64>>,
-    /// Nodes that stopped by themselves.
+    /// Channel for nodes that stopped by themselves: node, boot number and reason.
     pub(super) stopped: mpsc::UnboundedSender<(u32, u64, String)>,
     /// The last leader of each partition of the topic, as boot and node.
     leaders: RefCell<BTreeMap<u32, (u64, u32)>>,
@@ -75,7 +75,7 @@ pub(super) struct World {
     pub(super) asked: RefCell<BTreeMap<u32, u64>>,
 }
 
-/// Runs a world; gives what was stuck, if anything, and what was reached.
+/// Runs a simulation; returns what it got stuck on, if anything, its coverage counters, and the faults that it drew.
 pub(super) async fn run(options: Options, history: Rc<RefCell<History>>) -> (Option<String>, Sums, Vec<Step>) {
     let clients = TaskSet::default();
     let env = Env::simulated(options.seed, EPOCH_MS, clients.clone());
@@ -157,7 +157,7 @@ async fn live(world: &Rc<World>) -> Result<(), String> {
         client.close();
     })
     .await?;
-    // Tagged, so that a client that spins is caught as a node is.
+    // Client tasks are tagged too, so that the poll budget catches a spinning client as it does a node.
     let workload = TaskSet::default();
     let mut tasks = tokio::task::JoinSet::new();
     for process in 1..=3 {
@@ -230,7 +230,7 @@ async fn bounded<T>(what: &str, future: impl Future<Output = T>) -> Result<T, St
 }
 
 impl World {
-    /// Microseconds since the world began.
+    /// Returns the microseconds since the run began.
     pub(super) fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
@@ -246,7 +246,7 @@ impl World {
         self.history.borrow_mut().push(self.now(), process, what);
     }
 
-    /// Says what the run waits for.
+    /// Records the condition that the run is waiting for, to be reported if it gets stuck.
     pub(super) fn waits(&self, what: String) {
         tracing::debug!(what, "waits");
         *self.waits.borrow_mut() = what;
@@ -264,7 +264,7 @@ impl World {
         self.note(process, What::Given { group, partition, offset, value, epoch, redelivered });
     }
 
-    /// Whether the group got all that is in the logs.
+    /// Whether the group received every record in `logs`.
     fn group_has(&self, logs: &finish::Logs) -> bool {
         let got = self.got.borrow();
         let has = |(partition, log): (&u32, &Vec<(u64, u64)>)| {
@@ -282,7 +282,7 @@ impl World {
         logs.iter().map(line).collect::<Vec<_>>().join(", ")
     }
 
-    /// All nodes, whether they live or not.
+    /// Returns the ids of all nodes, up or down.
     pub(super) fn everybody(&self) -> std::ops::RangeInclusive<u32> {
         1..=self.options.nodes
     }
@@ -313,7 +313,7 @@ impl World {
         self.leaders.borrow().get(&partition).copied().filter(|(life, node)| self.is_life(*node, *life))
     }
 
-    /// The nodes with a voting replica of a partition of the topic.
+    /// Returns the nodes with a voting replica of a partition of the topic.
     pub(super) fn voters_of(&self, partition: u32) -> Vec<u32> {
         let group = usize::try_from(partition).ok().and_then(|nth| self.groups.borrow().iter().nth(nth).copied());
         let known = self.everybody().filter_map(|node| self.node(node)).next();
@@ -357,7 +357,7 @@ impl World {
         self.is_calm() && (0..self.options.partitions).all(has)
     }
 
-    /// The work queue has no jobs left, and there will be none.
+    /// Whether the work queue is empty and will get no more jobs.
     pub(super) fn is_drained(&self) -> bool {
         self.drained.get()
     }
@@ -432,7 +432,7 @@ impl Host for WorldHost {
     }
 }
 
-/// A client for the final reads.
+/// Connects a client for the final reads.
 pub(super) async fn last_client(world: &World) -> Client {
     clients::connect(world, 99).await
 }

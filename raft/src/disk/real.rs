@@ -97,7 +97,7 @@ fn make_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<
     for made in missing {
         let above = made.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
         match sync(above) {
-            // It may be written and not read: its own file system decides when the name is durable.
+            // The parent is writable but not readable, so it cannot be synced: its file system decides when the name is durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 tracing::warn!(path = %above.display(), %error, "a new data directory's name may not survive a loss of power now");
             }
@@ -248,7 +248,7 @@ impl RealFile {
     fn write_blocks_now(&self, position: u64, parts: &[Bytes]) -> io::Result<()> {
         debug_assert!(is_whole(position, parts), "whole blocks");
         match self.write_direct(position, parts) {
-            // The file system has no such writes; what was written already is written again.
+            // The file system does not support direct writes: write everything again through the page cache.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.write_now(position, parts),
             other => other,
         }
@@ -288,7 +288,7 @@ impl RealFile {
 fn past_the_cache(file: &fs::File) -> io::Result<fs::File> {
     use std::os::{fd::AsRawFd, unix::fs::OpenOptionsExt};
     let direct = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).map_err(io::Error::other)?;
-    // By the handle: the file may have another name by now.
+    // Opened through its descriptor, since the file may have been renamed.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
     fs::OpenOptions::new().write(true).custom_flags(direct).open(path)
 }
@@ -301,7 +301,7 @@ fn past_the_cache(_: &fs::File) -> io::Result<fs::File> {
 /// Evicts the file's cached pages. Some kernels keep stale pages after a direct write (btrfs, when a readahead runs into the write).
 #[cfg(target_os = "linux")]
 fn forget(file: &fs::File) -> io::Result<()> {
-    // Pages that were not written yet would stay.
+    // Dirty pages would not be evicted, so they are written first.
     file.sync_data()?;
     Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
 }
@@ -401,7 +401,7 @@ mod tests {
     #[test]
     fn a_parent_that_cannot_be_read_stops_no_start() {
         let folder = tempfile::tempdir().unwrap();
-        // Modes do not bind root, so the error is given.
+        // File modes do not restrict root, so the test injects the error.
         let make = |name: &str, kind: io::ErrorKind| make_root(&folder.path().join(name), |_| Err(kind.into()));
         make("unreadable", io::ErrorKind::PermissionDenied).unwrap();
         assert!(folder.path().join("unreadable").is_dir());
@@ -424,7 +424,7 @@ mod tests {
         let plain = RealFile { file: open(), path: path.clone(), direct: OnceLock::from(None) };
         plain.write_blocks_now(4_096, &parts).unwrap();
         assert_eq!(plain.read_now(4_096, 9_999).unwrap(), parts.concat());
-        // Some systems let it be opened, and refuse the write: an odd position stands for that, where it is one.
+        // Some file systems accept `O_DIRECT` but refuse the write. An unaligned position provokes that, if alignment is enforced.
         let Ok(direct) = past_the_cache(&open()) else { return };
         let refuses = RealFile { file: open(), path, direct: OnceLock::from(Some(direct)) };
         if let Err(refused) = refuses.write_direct(1, &parts) {

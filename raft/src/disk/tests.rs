@@ -1,4 +1,4 @@
-//! The contract of [`Disk`] and [`File`], told by the real disk and by the simulated one: the log rests on each line.
+//! The contract of [`Disk`] and [`File`] that the log relies on: the real and the simulated disk must give the same transcript of results.
 
 use super::{BLOCK, Disk, File, RealDisk};
 use crate::{
@@ -89,7 +89,7 @@ async fn told(disk: &dyn Disk) -> String {
     told.write(&*one, 7, &["!"]).await;
     told.read(&*one, 0, 99).await;
     told.line("sync", one.sync().await, |()| "ok".into());
-    // Opened again it is the same, created or not.
+    // Opening an existing file with `create` gives the same file.
     let again = told.open("a/one", true).await.unwrap();
     told.read(&*again, 0, 2).await;
     told.write(&*again, 0, &["H"]).await;
@@ -125,7 +125,7 @@ async fn told(disk: &dyn Disk) -> String {
     told.line("write 3000 parts at 2", many.write_at(2, &parts).await, |()| "ok".into());
     let all = many.read_at(2, 99_999).await.unwrap();
     told.line("they are there", Ok(all == parts.concat()), |same| same.to_string());
-    // Blocks: parts of any length, above what is gathered at once, over what is there and behind the end; then bytes again.
+    // Block writes: parts of any length, more than one gather buffer, over existing data and past the end; then mixed with plain writes.
     let blocks = told.open("blocks", true).await.unwrap();
     let mut expected = vec![0; 3 << 20];
     for (position, len) in [(4_096, 12_288), (0, 8_192), (1 << 20, (2 << 20) - 4_096), (12_288, 1 << 20)] {
@@ -232,7 +232,7 @@ async fn the_simulated_disk_does_as_the_real_one() {
     "#);
 }
 
-/// Readers share the handle of the file of the write-ahead log that is being written.
+/// Readers of the current WAL file use the same handle as its writer.
 #[test]
 fn what_is_written_in_blocks_is_read_by_others_meanwhile() {
     const BLOCKS: u64 = 2_000;

@@ -40,7 +40,7 @@ struct Socket {
     failures: Seldom,
 }
 
-/// Receives that are tried again at once: each takes one error off the socket.
+/// Number of failed receives that are retried without a pause: each attempt clears one pending error of the socket.
 const TRIES_AT_ONCE: u32 = 8;
 /// Pause between further retries: the system may be short of memory.
 const TRY_AGAIN: Duration = Duration::from_millis(10);
@@ -75,7 +75,7 @@ fn registered(socket: std::net::UdpSocket, interest: Interest) -> io::Result<Asy
 
 impl Socket {
     async fn room(self: Arc<Self>) -> io::Result<()> {
-        // A descriptor of its own: the other one stays deaf to room.
+        // A duplicate descriptor is registered, so that the main one never reports writability.
         let socket = registered(self.io.get_ref().try_clone()?, Interest::WRITABLE)?;
         let _ = socket.writable().await?;
         self.full.store(false, Relaxed);
@@ -146,7 +146,7 @@ impl AsyncUdpSocket for Socket {
             }
             match received {
                 Ok(count) => {
-                    // Linux fills all that it can: there is no more, and whatever comes is news again.
+                    // Linux fills as many buffers as it can, so the socket is drained; the next datagram signals readiness again.
                     if cfg!(target_os = "linux") && count < bufs.len() {
                         ready.clear_ready();
                     }

@@ -74,7 +74,7 @@ impl Env {
         }
     }
 
-    /// Notes the end of something that the node cannot do without. [`Env::failed`] gives the first reason.
+    /// Fails the node because something that it cannot do without has ended. [`Env::failed`] returns the first reason.
     pub fn fail(&self, why: String) {
         tracing::error!(%why, "this node cannot go on");
         self.1.send_if_modified(|first| {
@@ -122,7 +122,7 @@ pub(crate) mod tests {
                 if killed.wait_for(|killed| *killed == Some(what)).await.is_err() {
                     std::future::pending::<()>().await;
                 }
-                // The first one to see it.
+                // Only the first task that takes the name panics.
                 if KILLED.with(|killed| killed.send_if_modified(|killed| killed.take().is_some())) {
                     return;
                 }

@@ -14,7 +14,7 @@ pub enum OpenError {
         /// The replica that is open.
         replica: ReplicaId,
     },
-    /// The log refused: another living replica of this group is here, or its data is damaged.
+    /// The log cannot be opened: another live replica of this group is on this node, or its data is damaged.
     #[error("group {group}: {source}")]
     Log {
         /// The group.

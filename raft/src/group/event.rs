@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 /// The owner of a group's state machine. Called on the group's thread, from Raft's tasks: an implementation only enqueues and wakes.
 pub trait Owner: Send + Sync + 'static {
-    /// Takes one event.
+    /// Receives one event of the group.
     fn event(&self, event: Event);
 }
 
@@ -36,7 +36,7 @@ pub enum Event {
     Restore {
         /// The serialized state machine, as in an earlier `MachineState`.
         machine: Bytes,
-        /// The next offset.
+        /// The offset that the next record will get.
         offset: u64,
         /// The last entry that the checkpoint includes.
         last: LogId,
@@ -45,7 +45,7 @@ pub enum Event {
     },
     /// A proposal got its index and went to the log's writer.
     HandedOver {
-        /// The number that the proposer gave.
+        /// The `proposal` number that was passed to `Group::propose`.
         proposal: u64,
         /// The log index that the proposal got.
         index: u64,
@@ -57,14 +57,14 @@ pub enum Event {
     },
     /// A proposal will not be applied, or its outcome is unknown.
     Refused {
-        /// The number that the proposer gave.
+        /// The `proposal` number that was passed to `Group::propose`.
         proposal: u64,
         /// The reason.
         why: Refusal,
     },
     /// Role, term, leader, readiness or membership changed.
     Role(Role),
-    /// This replica has left Raft: no vote, no ack, no apply.
+    /// This replica has failed and stopped: it no longer votes, acknowledges or applies entries.
     Failed {
         /// The cause.
         why: String,
@@ -96,7 +96,7 @@ pub struct AppliedAnswer {
 pub struct MachineState {
     /// The serialized state.
     pub machine: Bytes,
-    /// The next offset.
+    /// The offset that the next record will get.
     pub offset: u64,
 }
 

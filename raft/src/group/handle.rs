@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// A replica of a group, hosted here. Clones share; may be used from any thread.
+/// The handle of a Raft group's replica on this node. Clones refer to the same replica; usable from any thread.
 #[derive(Clone)]
 pub struct Group {
     pub(super) replica: Arc<Replica>,
@@ -74,12 +74,12 @@ impl Group {
         self.replica.progress()
     }
 
-    /// Drops whole segments below `start_offset` and moves the start of Raft's log past them.
+    /// Drops whole segments below `start_offset` and purges their entries from Raft's log.
     pub async fn compact(&self, start_offset: u64) -> io::Result<()> {
         self.replica.compact(start_offset).await
     }
 
-    /// The replica's log, for reads of applied entries.
+    /// Returns the replica's log, for reading applied entries.
     pub fn log(&self) -> log::Group {
         self.replica.shared.log.clone()
     }

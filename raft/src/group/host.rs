@@ -1,4 +1,4 @@
-//! The groups of one node.
+//! The host of a node's Raft groups, and its settings.
 
 use super::{Group, OpenError, Owner, RequestError};
 use crate::{
@@ -34,18 +34,18 @@ pub struct HostOptions {
     pub boot: BootId,
     /// Timing of heartbeats, elections and failure detection.
     pub timing: Timing,
-    /// Requests of one append stream that may be unanswered.
+    /// Maximum number of unanswered append requests to one follower.
     pub append_window: usize,
-    /// Bytes of one append stream that may be unanswered.
+    /// Maximum bytes of unanswered append requests to one follower.
     pub append_window_bytes: usize,
-    /// Maximum delay of a commit notification that no entry carries; zero sends it at once, which costs a lone entry a second round trip.
-    /// Under load one append in a hundred carries nothing else with 3 ms, one in twelve with 1 ms.
+    /// Maximum time for which a commit notification waits for an entry to travel with; zero sends it at once, which costs a lone entry a
+    /// second round trip. Under load, one append in a hundred is a bare commit notification with 3 ms, one in twelve with 1 ms.
     pub commit_hold: Duration,
-    /// Entry bytes of one append request.
+    /// Limit on the entry bytes in one append request.
     pub append_bytes: usize,
-    /// This node's rate limit for checkpoints and for entries that are no longer in memory. Both use separate connections.
+    /// This node's rate limit for sending checkpoints and entries that are no longer in memory. Both go over the bulk connections.
     pub catch_up_bytes_per_s: u64,
-    /// Payload bytes of one [`super::Event::Committed`].
+    /// Limit on the payload bytes in one [`super::Event::Committed`].
     pub apply_bytes: usize,
     /// Source of the arbiter progress that this node's heartbeats report, besides its disk's.
     pub arbiters: Option<Arbiters>,
@@ -72,19 +72,19 @@ impl HostOptions {
 /// Periods and deadlines of Raft and of the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Heartbeat interval of an active group; also the deadline of small requests.
+    /// Heartbeat interval of an active group; also the time that a campaign or a request to elect is given.
     pub heartbeat: Duration,
     /// Time after a follower's answer during which it is sent no heartbeat.
     pub heartbeat_min: Duration,
-    /// Least random part of an election timeout.
+    /// Lower bound of the random part of an election timeout; also caps the pause between election attempts.
     pub election_min: Duration,
-    /// Greatest random part of an election timeout; also the length of the leader lease.
+    /// Upper bound of the random part of an election timeout; also the length of the leader lease.
     pub election_max: Duration,
     /// Silence after which a node is suspected.
     pub suspicion: Duration,
     /// Delay between the election attempts of successive live voters.
     pub rank_step: Duration,
-    /// Pause between election attempts while no leader is known.
+    /// Initial pause between election attempts while no leader is known; it doubles with each attempt.
     pub retry: Duration,
     /// Time without a leader after which Raft's own election timer is switched on for the group.
     pub backstop: Duration,
@@ -125,7 +125,7 @@ pub trait Server: Send + Sync + 'static {
     fn request(&self, from: NodeId, body: Payload) -> Pin<Box<dyn Future<Output = Payload> + Send>>;
 }
 
-/// The groups of one node: registry, demux, failure detector, election driver. Clones share.
+/// The Raft groups of one node, with their message routing, failure detector and election drivers. Clones refer to the same host.
 #[derive(Clone)]
 pub struct RaftHost {
     node: Arc<Node>,
@@ -166,7 +166,7 @@ impl RaftHost {
         self.node.remove(group).await
     }
 
-    /// The group, if it is open here.
+    /// Returns the group's handle, if it is open on this node.
     pub fn group(&self, group: GroupId) -> Option<Group> {
         self.node.replica(group).map(|replica| Group { replica, node: self.node.clone() })
     }
@@ -176,7 +176,7 @@ impl RaftHost {
         self.node.set_peers(peers);
     }
 
-    /// Bytes sent so far to followers that were far behind.
+    /// Returns the bytes sent so far to followers that were far behind.
     #[cfg(test)]
     pub(super) fn caught_up_bytes(&self) -> u64 {
         self.node.net.pace.taken()
@@ -205,7 +205,7 @@ impl RaftHost {
         self.node.net.rpc.close();
     }
 
-    /// Asks another node's [`Server`]; a request to this node is served here.
+    /// Sends a request to a node's [`Server`] and waits for the answer; a request to this node bypasses the network.
     pub async fn request(&self, to: NodeId, body: Payload, deadline: Duration) -> Result<Payload, RequestError> {
         if to == self.node.net.node {
             let server = self.server.lock().unwrap_or_else(PoisonError::into_inner).clone();

@@ -18,7 +18,7 @@ use std::{io, sync::Arc};
 struct Found {
     segment: Segment,
     open: bool,
-    /// Index behind the last entry.
+    /// Index after the last entry (exclusive end).
     end: u64,
 }
 
@@ -37,8 +37,8 @@ fn found(state: &State, at: usize) -> Found {
 }
 
 impl Group {
-    /// Reads applied entries that take offsets, beginning with the one that holds `offset`: up to `bytes_max` of
-    /// payload, but at least one entry. Empty when `offset` is the next offset or beyond.
+    /// Reads applied entries that have records, beginning with the one that holds `offset`: up to `bytes_max` of
+    /// payload, but at least one entry. Empty when `offset` is at or past the end of the applied records.
     pub async fn read_applied(&self, offset: u64, bytes_max: usize) -> Result<Vec<Applied>, ReadError> {
         for _ in 0..super::group::TRIES {
             let planned = plan(&self.shared.state(), offset, bytes_max)?;
@@ -229,7 +229,7 @@ impl Group {
         }
     }
 
-    /// Offset of the first entry, not wholly below the log start, whose `max_timestamp` is at or above `timestamp_ms`.
+    /// Returns the offset of the first entry with `max_timestamp >= timestamp_ms`; entries wholly below the log start are skipped.
     pub async fn find_time(&self, timestamp_ms: i64) -> io::Result<Option<u64>> {
         for _ in 0..super::group::TRIES {
             if let Some(found) = self.search_time(timestamp_ms).await? {
@@ -273,7 +273,7 @@ impl Group {
         Ok(Some(stamps.find(|stamp| hit(stamp)).map(|stamp| stamp.offset)))
     }
 
-    /// Reads the checkpoint in front of the first retained segment, with which a follower behind the log start begins.
+    /// Reads the checkpoint at the start of the first retained segment. A follower that lags behind the log start is initialised from it.
     pub async fn base_checkpoint(&self) -> io::Result<Option<Checkpoint>> {
         let mut missing = None;
         loop {
@@ -412,7 +412,7 @@ async fn collect(
             return Ok(entries);
         }
         entries.push(applied);
-        // A damaged length only ends this read early: the next one verifies it.
+        // The peeked length is unverified. If it is damaged, this read only ends early, and the next read detects the damage.
         if bytes >= bytes_max || cursor.peek_len().await? > bytes_max - bytes {
             return Ok(entries);
         }

@@ -26,9 +26,9 @@ pub struct Options {
     pub wal_files_max: usize,
     /// Payload bytes after which the apply loop puts a segment boundary.
     pub segment_bytes: u64,
-    /// Payload bytes kept in memory, all groups together.
+    /// Cache size in bytes, all groups together: payloads plus a fixed overhead per entry.
     pub cache_bytes: usize,
-    /// Idle time after which one more frame proves that the last flush was synced.
+    /// Idle time after which a seal is written: an extra frame that proves to recovery that the last flush was synced.
     pub seal_after: Duration,
     /// Free bytes below which [`Directory::is_low`](super::Directory::is_low) is true.
     pub free_bytes_min: u64,
@@ -64,7 +64,7 @@ pub struct Stats {
     pub free_bytes: u64,
     /// Flushes that were slowed because the recycler was behind.
     pub stalls: u64,
-    /// Payload bytes in memory.
+    /// Bytes in the cache: payloads plus a fixed overhead per entry.
     pub cached_bytes: usize,
 }
 
@@ -185,7 +185,7 @@ impl Gauges {
         u64::try_from(self.base.elapsed().as_micros()).unwrap_or(u64::MAX - 1)
     }
 
-    /// Starts the clock of a flush unless it runs. Creating the next WAL file counts too, since the disk may hang there as well.
+    /// Starts timing a flush, unless that is under way. The time includes creating the next WAL file, since the disk may hang there too.
     pub(super) fn flush_begins(&self) {
         let _ = self.flush_began.compare_exchange(0, self.now() + 1, Relaxed, Relaxed);
     }

@@ -31,7 +31,7 @@ pub(super) struct Op {
 
 pub(super) enum Body {
     Append(Append),
-    /// Record of a group; without one, of the directory as a whole.
+    /// Record of a group or, with `None`, of the directory as a whole.
     Record(Option<GroupId>, Record),
     Close,
     Fail(io::Error),
@@ -55,7 +55,7 @@ pub(super) struct Append {
 pub(super) enum Job {
     /// Retires WAL files up to and including this sequence.
     Retire(u64),
-    /// Writes the checkpoint that was installed at this entry into files. Its record is durable; a later install may be on its way.
+    /// Writes the checkpoint installed at this entry into files. Its install record is durable; a later install may already be queued.
     Installed(Arc<Shared>, LogId),
     /// Deletes segments below both the log start and this purge point, whose record is durable.
     Purged(Arc<Shared>, LogId),
@@ -63,7 +63,7 @@ pub(super) enum Job {
     Forgotten(Owner),
     /// Makes a zero-filled WAL file, unless one is ready.
     Spare,
-    /// Answers when all jobs before it are done.
+    /// Answers when all earlier jobs are done.
     Barrier(oneshot::Sender<()>),
 }
 

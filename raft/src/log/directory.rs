@@ -39,11 +39,11 @@ pub(super) struct Inner {
     pub(super) core: Arc<Core>,
     pub(super) faulty: Mutex<BTreeMap<GroupId, (ReplicaId, String)>>,
     pub(super) notes: Mutex<BTreeMap<String, Bytes>>,
-    /// Locks that let one creation or removal of a group run at a time. Those of other groups go on beside it and share its flushes.
+    /// Locks that serialise the creation and removal of a group. Other groups are created or removed concurrently and share flushes.
     pub(super) changes: Changes,
 }
 
-/// Locks that groups share: the group's number modulo 64 selects one.
+/// Striped locks: a group's number modulo 64 selects its lock.
 pub(super) type Changes = [tokio::sync::Mutex<()>; 64];
 
 impl Inner {
@@ -54,7 +54,7 @@ impl Inner {
 }
 
 impl Directory {
-    /// Opens a directory and recovers its groups. Damaged groups are faulty; where it is unknown whose data are damaged, all are.
+    /// Opens a directory and recovers its groups. A damaged group is marked faulty; if damage cannot be traced to a group, all groups are.
     pub async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Result<Directory, OpenError> {
         let Opened { core, faulty, notes } = open::open(disk, options, env).await?;
         let changes = std::array::from_fn(|_| tokio::sync::Mutex::new(()));
@@ -62,14 +62,14 @@ impl Directory {
         Ok(Directory { inner: Arc::new(inner) })
     }
 
-    /// Random id, made at the first start and stored. Replaced by a new one when the directory as a whole is found damaged.
+    /// Returns the directory's random id, stored at the first start. It changes when the directory as a whole is found damaged.
     pub fn id(&self) -> DirectoryId {
         let since = self.noted(LIFE).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
         since.map_or(self.inner.core.common.id, DirectoryId)
     }
 
-    /// Number of times that the directory was opened, this one included; durable before it is given. A lower number
-    /// than before tells that the disk was replaced by an older copy of itself.
+    /// Returns how often the directory was opened, this time included; the count is durable before `open` returns. A lower
+    /// count than before shows that the disk was replaced by an older copy of itself.
     pub fn starts(&self) -> u64 {
         open::starts(&self.notes())
     }
@@ -111,7 +111,7 @@ impl Directory {
         Ok(Group::new(shared, self.inner.core.clone()))
     }
 
-    /// Handle of a group; `None` when it is unknown or faulty.
+    /// Returns the handle of a group; `None` when the group is unknown or was found faulty when the directory was opened.
     pub fn group(&self, group: GroupId) -> Option<Group> {
         let shared = self.inner.core.common.groups().get(&group).cloned()?;
         Some(Group::new(shared, self.inner.core.clone()))
@@ -145,8 +145,8 @@ impl Directory {
         self.notes().get(key).cloned()
     }
 
-    /// Reason why groups may be missing from [`Directory::groups`]: the write-ahead log as a whole was found damaged,
-    /// now or at an earlier start. All replica ids that were given out for this directory before that are dead.
+    /// Returns why groups may be missing from [`Directory::groups`]: the write-ahead log as a whole was found damaged,
+    /// now or at an earlier start. No replica id that was assigned to this directory before the damage may be used again.
     pub fn damaged(&self) -> Option<String> {
         self.noted(DAMAGED).map(|why| String::from_utf8_lossy(&why).into_owned())
     }
@@ -178,7 +178,7 @@ impl Directory {
 
     /// Flushes, stops the WAL thread and waits for the recycler. Returns the storage error that stopped the directory, if there was one.
     pub async fn close(&self) -> Option<io::Error> {
-        // A close during which storage fails gets no answer. The second one is answered once the failure is known.
+        // If storage fails during a `Close`, that one gets no answer. The second `Close` is answered once the failure is recorded.
         for _ in 0..2 {
             let (done, wait) = waiter();
             self.inner.core.submit(Body::Close, done);

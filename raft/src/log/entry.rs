@@ -13,9 +13,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Bytes of an entry's head.
 pub(super) const HEAD: usize = 32;
-/// Upper bound of indexes, which no log reaches: a higher one is damage, and adding one to a valid index cannot overflow.
+/// Exclusive upper bound of indexes. No log reaches it, so a higher index means damage, and adding one to a valid index cannot overflow.
 pub(super) const INDEX_END: u64 = 1 << 62;
-/// Average size of a payload's parts from which they are shared instead of copied, in bytes. Smaller parts are copied
+/// Average part size in bytes at or above which a payload's parts are shared instead of copied. Smaller parts are copied
 /// once, so that they pin no receive buffer and so that replication and apply find one part instead of a thousand.
 pub(super) const SHARE_FROM: usize = 16 << 10;
 
@@ -63,7 +63,7 @@ impl EntryHead {
         into.put_u32_le(crc);
     }
 
-    /// Reads and verifies a head; `None` when it is not one of `owner`.
+    /// Reads and verifies a head; `None` when it is damaged or does not belong to `owner`.
     pub(super) fn parse(bytes: &[u8], owner: Owner) -> Option<Self> {
         let mut head = bytes.get(..HEAD)?;
         let crc = crc32c::crc32c_append(owner.seed(), &head[..HEAD - 4]);

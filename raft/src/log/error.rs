@@ -69,7 +69,7 @@ pub enum ReadError {
     Damaged {
         /// First index of the segment.
         first: u64,
-        /// Index behind the last entry of the segment.
+        /// Index after the last entry of the segment (exclusive end).
         end: u64,
     },
     /// A disk operation failed.

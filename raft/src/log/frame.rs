@@ -8,8 +8,8 @@
 //!  footer   sync_seq u64 | digest of the frame before u32 | crc of the header u32 | crc u32
 //!  zeros to the next 4 KiB boundary
 //! ```
-//! Every CRC is seeded with the directory's id and the file's sequence *from its name*: what a recycled file held
-//! before never verifies. The footer's CRC is the frame's digest.
+//! Every CRC is seeded with the data directory's id and the sequence number *in the file's name*, so the old content of a
+//! recycled file never verifies. The footer's CRC is the frame's digest.
 
 use crate::{
     DirectoryId,
@@ -28,7 +28,7 @@ const MAGIC: u32 = 0x4657_5748;
 pub(super) const VERSION: u16 = 2;
 /// Flag of an empty frame, which only proves that the frame before it was synced.
 const SEAL: u16 = 1;
-/// Upper bound of a frame's bytes and of a directory's flushes, which none reaches: below it sums cannot overflow.
+/// Exclusive upper bound of a frame's body length and of `sync_seq`. No real log reaches it, and sums of values below it cannot overflow.
 const END: u64 = 1 << 48;
 
 /// Seed of the CRCs in one WAL file.
@@ -162,7 +162,7 @@ pub(super) enum Front {
     Good(Header),
     /// Bytes that do not verify as a frame.
     Bad,
-    /// A frame of a later release, with this format version. It is recognised as long as the CRC of its directory stays in place.
+    /// A frame of a later release, with its format version. Recognised only if that release keeps the directory's CRC in the same place.
     Version(u16),
 }
 
@@ -204,7 +204,7 @@ impl Header {
     pub(super) fn size(&self) -> u64 {
         size(self.items.len(), self.body)
     }
-    /// Digest that the next frame must name as that of the frame before it.
+    /// Returns the frame's digest, which the next frame must carry in its `before` field.
     pub(super) fn digest(&self) -> u32 {
         self.digest
     }

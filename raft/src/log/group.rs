@@ -20,7 +20,7 @@ pub struct Group {
     pub(super) core: Arc<Core>,
 }
 
-/// Number of times that a read looks up the place of its entries, whose file may be recycled meanwhile.
+/// Maximum attempts of a read. It looks up its entries again when their WAL file was recycled meanwhile.
 pub(super) const TRIES: usize = 8;
 
 impl Group {
@@ -51,17 +51,17 @@ impl Group {
         });
     }
 
-    /// Last entry; when there is none, the purge point or that of the installed checkpoint.
+    /// Returns the id of the last entry; in a log without entries, the purge point or the last entry of the installed checkpoint.
     pub fn last(&self) -> Option<LogId> {
         self.shared.state().last
     }
 
-    /// Purge point: this entry and those before it are gone for Raft.
+    /// Returns the purge point: Raft can no longer read this entry or any before it.
     pub fn purged(&self) -> Option<LogId> {
         self.shared.state().purged
     }
 
-    /// The purge point, then the first entry of each later term.
+    /// Returns the purge point, followed by the id of the first entry of each later term.
     pub fn terms(&self) -> Vec<LogId> {
         self.shared.state().terms.clone()
     }
@@ -90,7 +90,7 @@ impl Group {
             len: encoded.len,
             at,
         };
-        // Under the lock, so that the queue has the order of the state.
+        // Queued under the lock, so that records reach the WAL in the order in which the state changed.
         let queued = self.core.queue(Body::Append(append), done);
         drop(state);
         if let Err(refused) = queued {
@@ -110,7 +110,7 @@ impl Group {
         )))
     }
 
-    /// Truncates the log behind `index`.
+    /// Removes all entries after `index`.
     pub fn truncate_after(&self, index: u64, done: Done) {
         self.truncate(index + 1, done);
     }
@@ -136,8 +136,8 @@ impl Group {
         });
     }
 
-    /// Restarts the log behind `checkpoint`, with one durable record. Entries and segments that it covers are
-    /// removed; entries behind it stay if they continue it.
+    /// Installs `checkpoint` as the new start of the log, with one durable record. Entries and segments that it covers are
+    /// removed; later entries stay only if the log's entry at `checkpoint.last` has the same term.
     pub fn install(&self, checkpoint: Checkpoint, done: Done) {
         if self.shared.state().contradicts(checkpoint.last) {
             self.truncate(checkpoint.last.index + 1, Box::new(|_| ()));
@@ -198,7 +198,7 @@ impl Group {
         }
     }
 
-    /// Reads the entry at `from`, and those behind it that are in the same kind of place (memory, WAL file or segment).
+    /// Reads the entry at `from` and the following ones that are in the same kind of storage (memory, WAL file or segment).
     async fn read_some(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         for _ in 0..TRIES {
             let planned = plan(&self.shared.state(), from, to, bytes_max)?;
@@ -221,8 +221,8 @@ impl Group {
         read.inspect_err(|error| self.mark_faulty_if_damaged(error))
     }
 
-    /// Reason why this replica is faulty, if that was found since the start. No peer can repair it: its id is dead,
-    /// and another replica takes its place.
+    /// Returns why this replica is faulty, if damage was found since the directory was opened. No peer can repair it: its id
+    /// is never used again, and a new replica takes its place.
     pub fn fault(&self) -> Option<String> {
         self.shared.state().fault.clone()
     }
@@ -260,11 +260,11 @@ impl Group {
         self.shared.state().applied
     }
 
-    /// Sets a segment boundary behind the entry `base.last`; `base` becomes the base checkpoint of the next segment.
+    /// Sets a segment boundary after the entry `base.last`; `base` becomes the base checkpoint of the next segment.
     pub fn seal(&self, base: Checkpoint) {
         let mut state = self.shared.state();
         let open = state.segments.last().map_or(0, |segment| segment.first);
-        // After a restart the apply loop passes boundaries again.
+        // After a restart the apply loop reports boundaries again that are already set.
         let passed = base.last.index < open || state.moved.is_some_and(|moved| base.last.index < moved.index);
         let known = state.seals.back().is_some_and(|last| base.last.index <= last.last.index);
         if !passed && !known {

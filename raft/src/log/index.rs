@@ -54,7 +54,7 @@ impl SparseIndex {
         self.before(self.lines.partition_point(|line| line.index <= index))
     }
 
-    /// Position from which to search for an offset. Of lines with the same offset the last counts: entries before it take none.
+    /// Position from which to search for an offset. If lines share an offset the last is used: the entries between them have no records.
     pub(super) fn position_of_offset(&self, offset: u64) -> u64 {
         self.before(self.lines.partition_point(|line| line.offset <= offset))
     }

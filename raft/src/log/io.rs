@@ -1,4 +1,4 @@
-//! Small functions for files and errors that all parts of the log use; they use none of those parts.
+//! File and error helpers for all modules of the log. They import none of those modules, which avoids import cycles.
 
 use super::Done;
 use crate::disk::Disk;

@@ -40,7 +40,7 @@ pub(super) async fn load(common: &Common, owner: Owner, known: Replayed) -> io::
     Ok(Ok(shared))
 }
 
-/// Lists the segments that the WAL knows of, the open one last. Files of moves that were never recorded are deleted.
+/// Lists the segments that the WAL has recorded, the open one last. Deletes segment files that are unrecorded, replaced or below `from`.
 async fn segments(
     common: &Common,
     owner: Owner,
@@ -56,7 +56,7 @@ async fn segments(
     let mut open = None;
     for (name, found) in names.iter().filter_map(|name| Some((name, Segment::parse(name)?))) {
         if found.damaged && names.iter().any(|n| Some(n.as_str()) == name.strip_suffix(segment::ASIDE)) {
-            // Entries from a peer have replaced it since.
+            // The damaged segment has been replaced by entries from a peer.
             common.disk.remove(&format!("{folder}/{name}")).await?;
         } else if found.first < from {
             common.disk.remove(&format!("{folder}/{name}")).await?;
@@ -69,7 +69,7 @@ async fn segments(
         }
     }
     let open = match open {
-        // A reader set it aside as a sealed segment, but the process ended before the WAL was told of the seal.
+        // A reader renamed it as a damaged sealed segment, but the process ended before the WAL recorded the seal.
         Some(open) if open.damaged => {
             return Ok(Err(format!("the open segment from entry {} is damaged", open.first)));
         }

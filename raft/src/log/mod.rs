@@ -1,5 +1,5 @@
 //! The durable log of one data directory: a shared write-ahead log, and segments of applied entries per group.
-//! No Raft words here: a *group* is a numbered sequence of entries with a vote beside it.
+//! The module knows nothing of Raft: a *group* is a numbered sequence of entries with a vote beside it.
 //!
 //! ```text
 //!  append ─▶ slots (readable at once) ─▶ queue ─▶ WAL thread: one frame, one write, one fdatasync ─▶ Done
@@ -15,8 +15,8 @@
 //! * **Invariant:** recovery writes to no old file, and what it could not prove flushed is in a new, synced file before
 //!   anybody sees it.
 //!
-//! A bit that flips in the last flush before it is sealed (50 ms later) cannot be told from a torn write: the flush is cut off.
-//! Deliberately not here: when to trim, what an entry means, who is leader.
+//! A flush is *sealed* by the next frame, an empty one after 50 ms of idleness. A bit that flips in the last flush before that cannot be
+//! told from a torn write: the flush is cut off. The group's *owner* decides when to trim, what an entry means and who is leader.
 
 mod applied;
 mod cache;
@@ -94,7 +94,7 @@ pub struct Stamp {
     pub index: u64,
     /// First offset of the entry's records; an entry without records has `offset == offset_end`.
     pub offset: u64,
-    /// Offset behind the last record.
+    /// Offset after the last record (exclusive end).
     pub offset_end: u64,
     /// Highest record timestamp in milliseconds; -1 when there is none.
     pub max_timestamp: i64,

@@ -130,8 +130,8 @@ async fn store_identity(disk: &dyn Disk, id: DirectoryId) -> io::Result<()> {
     write_whole(disk, "", IDENTITY, encode_identity(id)).await
 }
 
-/// Key of the note that counts the starts of the directory. It is in each file's first frame, so it is durable before a start
-/// answers anything: a peer that remembers a higher count, or the same one from another process, has seen data that this disk lost.
+/// Key of the note that counts the starts of the directory. The note is in each file's first frame, so it is durable before the node
+/// answers anything. A peer that remembers a higher count, or the same count from another process, has seen data that this disk lost.
 const STARTS: &str = "log.starts";
 
 /// Number of starts according to these notes.
@@ -141,7 +141,7 @@ pub(super) fn starts(notes: &BTreeMap<String, Bytes>) -> u64 {
 
 type Jobs = mpsc::UnboundedReceiver<Job>;
 
-/// Creates the WAL file that this process writes, with the table and the records that are not proven synced; durable on return.
+/// Creates this process's first WAL file, durably. Its first frame has the table of hard state and the old, possibly unsynced tail.
 async fn first_file(common: &Arc<Common>, mut recovered: Recovered) -> io::Result<(Wal, Recovered, Jobs)> {
     recovered.spares.drain(..).for_each(|spare| common.spares.add(spare));
     for (sequence, file, end) in std::mem::take(&mut recovered.files) {
@@ -195,7 +195,7 @@ async fn remove_forgotten(disk: &dyn Disk, replayed: &BTreeMap<GroupId, Replayed
 
 type Faulty = BTreeMap<GroupId, (ReplicaId, String)>;
 
-/// Opens the groups; those whose files are damaged become faulty (the next table says so).
+/// Opens the groups. A group with damaged files is marked faulty, which the table at the start of the next WAL file records.
 async fn groups(common: &Common, mut wal: Wal, replayed: BTreeMap<GroupId, Replayed>) -> io::Result<(Wal, Faulty)> {
     let mut faulty = Faulty::new();
     for (group, known) in replayed {

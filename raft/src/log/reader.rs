@@ -1,4 +1,4 @@
-//! Cold reads on threads of their own, so that no caller blocks its thread on a disk.
+//! Reader threads for cold reads (entries that are not cached), so that no caller blocks its own thread on a disk.
 
 use super::{
     Entry, LogId,
@@ -84,7 +84,7 @@ pub(super) struct Cold {
     pub(super) position: u64,
 }
 
-/// Number and total bytes of the first entries that are neighbours in one file, so that one read fetches them.
+/// Returns how many leading entries lie close together in one file, so that one read fetches them, and the length of that read.
 fn run(colds: &[Cold]) -> (usize, u64) {
     let first = colds[0];
     let (mut count, mut end) = (1, first.position + first.head.size());
@@ -132,8 +132,8 @@ fn take_apart(bytes: &Bytes, owner: Owner, colds: &[Cold]) -> Vec<Option<Entry>>
     colds.iter().map(entry).collect()
 }
 
-/// Makes the error for an entry that does not verify or whose file is gone: `NotFound` if the entry has another
-/// place by now, else damage. So a retry always finds another place, and none goes on for ever.
+/// Makes the error for an entry that does not verify or whose file is gone: `NotFound` if the entry has moved
+/// meanwhile, else damage. So a caller retries only with a new location, and never for ever.
 fn moved_or_damaged(shared: &Shared, cold: &Cold, what: &str) -> io::Error {
     let LogId { term, index } = cold.head.id;
     let state = shared.state();

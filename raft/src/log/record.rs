@@ -1,7 +1,7 @@
 //! Records of WAL frames, except appends, which are in `entry`.
 //!
-//! Records of a group are applied in WAL order to its [`Hard`] state, by the WAL thread (for the table that starts the
-//! next file) and by recovery with the same function.
+//! Records of a group are applied in WAL order to its [`Hard`] state. The WAL thread (for the table that starts the
+//! next file) and recovery use the same function for that.
 
 use super::{Checkpoint, LogId, entry::INDEX_END};
 use crate::{GroupId, ReplicaId};
@@ -38,7 +38,7 @@ pub(super) enum Record {
     Truncate {
         next: u64,
     },
-    /// Moves the purge point to `upto`. `skip`: entries up to it that were not applied are gone too, and segments restart behind it.
+    /// Moves the purge point to `upto`. `skip`: it passes unapplied entries, which are dropped, and segments start afresh after it.
     Purge {
         upto: LogId,
         skip: bool,
@@ -73,7 +73,7 @@ pub(super) struct Moved {
     pub(super) segment: u64,
     /// Synced length of the open segment in bytes.
     pub(super) segment_len: u64,
-    /// Next offset before the first entry of the open segment.
+    /// Offset at which the open segment begins.
     pub(super) segment_offset: u64,
     /// First entry of each term up to `upto`.
     pub(super) terms: Vec<LogId>,
@@ -87,14 +87,14 @@ pub(super) struct Hard {
     pub(super) faulty: Option<String>,
     pub(super) purged: Option<LogId>,
     pub(super) moved: Option<Moved>,
-    /// Last entry that is known as applied. Not part of the table: each file has a record of its own for it, behind the table.
+    /// Last entry known to be applied. Not encoded in the table: each WAL file repeats it in an `Applied` record after the table.
     pub(super) applied: Option<LogId>,
 }
 
 /// Table with the hard state of all groups: the first record of each WAL file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Table {
-    /// Older files that are live (sequence, end in bytes); bytes behind the end are not part of the log.
+    /// Older WAL files that are still needed (sequence, end in bytes); bytes past the end are not part of the log.
     pub(super) files: Vec<(u64, u64)>,
     /// Places of known damage (file, position of the record, or of the frame when its directory is damaged): the
     /// groups concerned are marked as faulty in `groups`.
@@ -138,7 +138,7 @@ impl Hard {
 }
 
 impl Moved {
-    /// State of a log whose segments restart behind `upto`.
+    /// Returns the state of a log whose segments start afresh after `upto`, as after an install.
     pub(super) fn restart(upto: LogId, offset: u64) -> Self {
         Self { upto, offset, segment: upto.index + 1, segment_len: 0, segment_offset: offset, terms: vec![upto] }
     }

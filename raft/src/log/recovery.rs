@@ -6,10 +6,10 @@
 //!  newest file            ─▶ replay; its last frame, if it does not verify, is torn: cut
 //!                            if it verifies but nothing is behind it: maybe in memory only: what came of it goes to a new file
 //! ```
-//! Old files are never appended to. A last frame that is carried over to the new file does not count in the old one any more.
+//! Old files are never appended to. The unproven last frame (the *tail*) is copied to the new file and then ignored in the old one.
 //!
-//! * **Invariant:** files behind the one that is read as the newest hold nothing that was acknowledged. None may be
-//!   missing, up to the highest name and the one in `wal/newest`: a missing file may have held acknowledged data.
+//! * **Invariant:** files after the newest one with a table hold nothing that was acknowledged. None of them may be missing,
+//!   up to the highest sequence in the folder or in `wal/newest`: a missing file may have held acknowledged data.
 
 use super::{
     OpenError,
@@ -120,7 +120,7 @@ pub(super) async fn recover(disk: &dyn Disk, id: DirectoryId, fresh: bool, env: 
     Ok(out)
 }
 
-/// Finds the newest file that starts with a table. Files behind it are empty, or their front is damaged.
+/// Finds the newest file that starts with a table. Later files are empty, or their first frame is damaged.
 async fn newest(
     disk: &dyn Disk,
     id: DirectoryId,
@@ -195,8 +195,8 @@ impl Recovered {
         }
     }
 
-    /// Takes the tail's records for the first frame of the next file, behind its table: not as they were, but as their effects that
-    /// the table does not have. Replaying them twice changes nothing. Also returns their old places (group, position, length).
+    /// Takes the tail, rewritten as records for the first frame of the next file. They restate only those effects of the tail that the
+    /// table lacks, and replaying them twice changes nothing. Returns the old location (group, position, length) of each, then the records.
     pub(super) fn take_tail(&mut self) -> (Vec<(u64, u64, u64)>, Vec<Raw>) {
         let tail = std::mem::take(&mut self.tail);
         let Some(tail_at) = tail.iter().map(|(_, start, ..)| *start).min() else { return Default::default() };
@@ -235,7 +235,7 @@ impl Recovered {
         carried.into_iter().unzip()
     }
 
-    /// Notes that the tail's records, which were at `was` of file `from`, are at `starts` of file `now`.
+    /// Updates entry locations after the tail was copied: the record at `was[i]` in file `from` is at `starts[i]` in file `now`.
     pub(super) fn relocate(&mut self, was: &[(u64, u64, u64)], from: u64, now: u64, starts: &[u64]) {
         for ((group, start, len), to) in was.iter().zip(starts) {
             self.replay.relocate(GroupId(*group), (from, *start, *len), (now, *to));

@@ -9,9 +9,9 @@ use crate::{DirectoryId, GroupId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Key of the note that tells of damage to the directory as a whole.
+/// Key of the note that describes damage to the directory as a whole.
 pub(super) const DAMAGED: &str = "log.damaged";
-/// Key of the note that holds the directory's new id since such damage.
+/// Key of the note with the id that the directory was given after it was found damaged as a whole.
 pub(super) const LIFE: &str = "log.life";
 
 /// State of groups and notes after the records replayed so far.
@@ -21,7 +21,7 @@ pub(super) struct Replay {
     pub(super) notes: BTreeMap<String, Bytes>,
     /// Places of damage (file, position) that an earlier recovery has reported.
     pub(super) known_damages: BTreeSet<(u64, u64)>,
-    /// Places of damage that is new.
+    /// Places of damage (file, position) that this recovery is the first to find.
     pub(super) damages: Vec<(u64, u64)>,
     /// Reason why no group of the directory can be trusted.
     pub(super) all_faulty: Option<String>,
@@ -170,8 +170,8 @@ impl Replay {
         }
     }
 
-    /// Ends the replay: marks groups that must not be opened. After damage to the directory as a whole it is unknown
-    /// which replicas were created in it, so it goes on under a new id, which `life` makes.
+    /// Ends the replay and marks groups that must not be opened as faulty. After damage to the directory as a whole it is unknown
+    /// which replicas were created in it, so the directory gets a new id, which `life` returns.
     pub(super) fn finish(&mut self, life: impl FnOnce() -> DirectoryId) {
         if let Some(why) = &self.all_faulty {
             self.notes.insert(DAMAGED.into(), why.clone().into());
@@ -186,7 +186,7 @@ impl Replay {
         }
     }
 
-    /// Notes that entries at `from..from + len` of one file are at `to` of another now.
+    /// Updates the locations of a group's entries whose bytes `from..from + len` of `file` were copied to position `to` of `file_now`.
     pub(super) fn relocate(&mut self, group: GroupId, (file, from, len): (u64, u64, u64), (file_now, to): (u64, u64)) {
         let Some(known) = self.groups.get_mut(&group) else { return };
         for entry in known.entries.values_mut() {
@@ -224,7 +224,7 @@ impl Replayed {
         }
     }
 
-    /// First missing entry behind those in segments; `None` when there is no gap.
+    /// Returns the index of the first gap in the entries that follow the segments; `None` when there is no gap.
     pub(super) fn hole(&self) -> Option<u64> {
         let first = self.hard.moved.as_ref().map_or(0, |m| m.upto.index + 1);
         (first..).zip(self.entries.keys()).find(|(expected, index)| expected != *index).map(|(expected, _)| expected)

@@ -4,8 +4,8 @@ use super::{Applied, Entry, Group, ReadError, io::damaged, reader::For, segment:
 use std::io;
 
 impl Group {
-    /// Finds the first entry at or above the log start that `keeps` accepts, and returns its offset. `keeps` must accept all entries
-    /// behind an accepted one, so that few are read: first in steps that double, then by halves. Entries without offsets are passed over.
+    /// Returns the offset of the first entry at or above the log start that `keeps` accepts; entries without records are skipped. `keeps`
+    /// must accept all entries after an accepted one: the search reads only a few, in steps that double and then by bisection.
     pub async fn first_kept(&self, keeps: impl Fn(&Entry) -> bool) -> io::Result<Option<u64>> {
         let first = self.read_applied(self.start_offset(), 1).await.map_err(unreadable)?.into_iter().next();
         let Some(first) = first else { return Ok(None) };
@@ -13,7 +13,7 @@ impl Group {
             return Ok(Some(first.stamp.offset));
         }
         let end = self.applied().map_or(0, |applied| applied.index + 1);
-        // Entries up to `old` go. From `found` on they stay, or take no offsets.
+        // `keeps` rejects entries up to `old`. Entries from `found` on are accepted or have no records.
         let (mut old, mut found, mut kept, mut step) = (first.entry.index, end, None, 1);
         while old + 1 < found {
             let probe = if kept.is_none() && found == end { old + step } else { old + (found - old) / 2 };
@@ -31,7 +31,7 @@ impl Group {
         Ok(kept)
     }
 
-    /// Finds the first entry of `from..to` that takes offsets.
+    /// Finds the first entry of `from..to` that has records.
     async fn serving(&self, mut from: u64, to: u64) -> io::Result<Option<Applied>> {
         while from < to {
             let applied = self.read_range(from, to, 1).await.map_err(unreadable)?;
@@ -86,7 +86,7 @@ impl Group {
         let (common, path) = (self.core.common.clone(), segment.path(self.shared.owner));
         let read = move || async move { common.disk.open(&path, false).await?.len().await };
         let len = match self.core.readers.run(For::Consumers, read).await? {
-            // Removed, or set aside, since.
+            // The file was deleted, or renamed as damaged, meanwhile.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
             other => other?,
         };

@@ -1,4 +1,4 @@
-//! Scan of one WAL file: frames that verify, records that do not, and places where a frame should be.
+//! Scan of one WAL file: finds its valid frames, the damaged records in them, and the gaps where a frame is unreadable.
 
 use super::{
     LogId,
@@ -95,7 +95,7 @@ fn continues(before: Option<(u64, u32)>, header: &Header) -> bool {
     before.is_none_or(|(sync_seq, digest)| header.sync_seq == sync_seq + 1 && header.before == digest)
 }
 
-/// Finds the next frame behind `at` that was written after flush `after`.
+/// Finds the next frame past position `at` whose `sync_seq` is above `after`.
 fn later_frame(seed: Seed, bytes: &Bytes, at: usize, after: u64) -> Option<usize> {
     let step = usize::try_from(ALIGN).expect("a page");
     let mut probe = at + step;

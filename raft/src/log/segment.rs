@@ -6,10 +6,10 @@
 //!  entry   len u32 | note len u32 | kind u8 | 0 ×7 | term u64 | index u64 | offset u64 | offset_end u64
 //!          | max_timestamp i64 | payload crc u32 | head crc u32 (over head and note, seeded by the owner) | note | payload
 //! ```
-//! Each write begins a block of 4 KiB, so an entry stands where the one before it ended or at the next block.
-//! Files of version 1 have no such gaps, except those that a later release continued.
-//! The name tells all that a start needs, so that sealed data cost it nothing. The index beside it is derived: in
-//! doubt it is built again from the segment.
+//! Each write starts on a 4 KiB boundary, so an entry begins either where the previous one ended or at the next block.
+//! Files of version 1 have no such gaps, unless a later release appended to them.
+//! The file name holds all that start-up needs, so sealed segments are not opened then. The index file beside a segment is
+//! derived data: if it is missing or does not verify, the index is rebuilt from the segment.
 //!
 //! * **Invariant:** no block of a segment is written again once it was synced: the entries in it may be the only copy.
 //! * **Invariant:** a segment is never truncated below its recorded length; bytes behind that do not count.
@@ -46,9 +46,9 @@ pub(super) struct Segment {
     pub(super) first: u64,
     /// Entry before the first one; `None` at the beginning of the log.
     pub(super) base: Option<LogId>,
-    /// Next offset before the first entry.
+    /// Offset at which the segment begins.
     pub(super) offset: u64,
-    /// Synced length in bytes. A sealed segment ends with its file: its length is 0 here until somebody asked for it.
+    /// Synced length in bytes. For a sealed segment found at start-up it is 0 until retention reads the file's length.
     pub(super) len: u64,
     /// Sparse index, once it was built or read.
     pub(super) index: Option<Arc<SparseIndex>>,
@@ -61,7 +61,7 @@ pub(super) fn folder(owner: Owner) -> String {
     format!("{GROUPS}/{:016x}-{:016x}", owner.group.0, owner.replica.0)
 }
 
-/// Replica whose folder `path` is.
+/// Parses the path of a replica's folder; `None` for other paths.
 pub(super) fn owner(path: &str) -> Option<Owner> {
     let (group, replica) = path.strip_prefix(GROUPS)?.strip_prefix('/')?.split_once('-')?;
     let number = |digits| u64::from_str_radix(digits, 16).ok();
@@ -70,7 +70,7 @@ pub(super) fn owner(path: &str) -> Option<Owner> {
 }
 
 impl Segment {
-    /// The empty segment that begins behind `base`.
+    /// Returns an empty segment that begins after the entry `base`, at `offset`.
     pub(super) fn behind(base: Option<LogId>, offset: u64) -> Self {
         let index = Some(Arc::new(SparseIndex::default()));
         let first = base.map_or(0, |b| b.index + 1);
@@ -99,8 +99,8 @@ impl Segment {
         parts.next().is_none().then_some(Self { first, base, offset, len: 0, index: None, damaged })
     }
 
-    /// Whether `entries` are all entries of this segment, when `next` is the one behind it: indexes, terms and
-    /// offsets must continue from its base to that of `next`.
+    /// Whether `entries` are exactly the content of this segment, which `next` follows: indexes, terms and
+    /// offsets must continue from this segment's base to that of `next`.
     pub(super) fn is_whole(&self, next: &Segment, entries: &[Applied]) -> bool {
         let (mut last, mut offset) = (self.base, self.offset);
         for Applied { entry, stamp } in entries {
@@ -247,8 +247,8 @@ impl Cursor {
     pub(super) async fn next(&mut self) -> io::Result<Option<(Applied, u64)>> {
         while let Some(found) = self.here_or_at_the_next_block().await? {
             let index = found.0.entry.index;
-            // The first release continued within the last block: entries that it wrote and did not record stand there, and
-            // again from the next block on.
+            // The first release appended within the last block. Entries that it wrote there without recording them in the WAL are
+            // repeated from the next block on: skip the duplicates.
             if self.last.is_none_or(|last| index > last) {
                 self.last = Some(index);
                 return Ok(Some(found));
@@ -268,7 +268,7 @@ impl Cursor {
         let next = self.position.next_multiple_of(BLOCK);
         let Some(last) = self.last.filter(|_| next > self.position) else { return Err(error) };
         if next >= self.end {
-            // The caller knows which entries must be there.
+            // A sealed segment may end with padding. The caller checks that no entry is missing.
             return if self.sealed { Ok(None) } else { Err(error) };
         }
         let gap = usize::try_from(next - self.position).expect("below a block");

@@ -23,8 +23,8 @@ use crate::disk::BLOCK;
 use bytes::Bytes;
 use std::{io, sync::Arc};
 
-/// Payload bytes that are written and synced at once: few enough not to delay the WAL's own syncs. With 4 MiB and
-/// no pause behind each write, 64 records in flight had a p99 of 15 ms; with these it is 5 ms.
+/// Payload bytes that are written and synced at once: few enough not to delay the WAL's own syncs. With 64 records in flight the
+/// p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the pause.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// Applied entries for one write to a segment.
@@ -111,7 +111,7 @@ async fn fill(common: &Common, shared: &Shared, batch: &mut Batch) -> io::Result
     Ok(())
 }
 
-/// Writes a batch to its segment, syncs, and publishes it.
+/// Writes a batch to its segment, syncs it, and updates the group's state so that readers find it there.
 async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()> {
     let Batch { restarts, segment, items, seal } = batch;
     let path = segment.path(shared.owner);

@@ -6,7 +6,7 @@
 //!            ├─ kept while cached ─┤─ in the WAL ─┤─ queued ─┤
 //!                                           applied ▲    last ▲
 //! ```
-//! * **Invariant:** slots are dense and end with `last`; behind `moved` none is missing.
+//! * **Invariant:** slots have no gaps and end with `last`; every entry after `moved` (the last one in a segment) has a slot.
 //! * **Invariant:** a queued slot has its payload; any other slot can be read from disk.
 //! * **Invariant:** slots up to `applied` carry stamps (those up to `moved` have them in segments too).
 
@@ -23,7 +23,7 @@ use std::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-/// Group as its handle, the WAL thread, the recycler and the readers share it.
+/// State of a group that is shared by its handle, the WAL thread, the recycler and the readers.
 pub(super) struct Shared {
     pub(super) owner: Owner,
     state: Mutex<State>,
@@ -96,19 +96,19 @@ pub(super) struct State {
     pub(super) moved: Option<LogId>,
     /// The next offset after `moved`.
     pub(super) moved_offset: u64,
-    /// Last moved entry that the WAL knows of, durably: only segment boundaries up to it may become the purge point.
+    /// Last entry whose move to a segment is durably recorded in the WAL. Only segment boundaries up to it may become the purge point.
     pub(super) recorded: Option<LogId>,
     /// Segments, ascending; the last one is open. Never empty.
     pub(super) segments: Vec<Segment>,
-    /// Segment boundaries that the recycler has not reached.
+    /// Pending segment boundaries, as the base checkpoints of the segments that the recycler has yet to begin.
     pub(super) seals: VecDeque<Checkpoint>,
     pub(super) restart: Option<Checkpoint>,
-    /// Installed checkpoint that is in no file yet.
+    /// Installed checkpoint that is not yet written to a checkpoint file.
     pub(super) installed: Option<Checkpoint>,
     pub(super) start_offset: u64,
     /// Count of truncations and installs, which distinguishes entries that had the same index.
     pub(super) epoch: u32,
-    /// Counts restarts of the segments, so that work for earlier segments is recognised.
+    /// Count of the times that an install or purge reset the segments. A segment write begun under an older count is discarded.
     pub(super) restarts: u32,
     pub(super) checkpointer: Option<Arc<Checkpointer>>,
     /// Whether the replica was removed or replaced.
@@ -139,7 +139,7 @@ impl State {
         self.slots.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    /// First retained segment: the last one that begins at or below the log start, as far as the WAL knows of the entry before it.
+    /// Returns the first retained segment: the last one that begins at or below the log start and whose base is not past `recorded`.
     pub(super) fn first_kept(&self) -> Option<&Segment> {
         let known = |segment: &&Segment| segment.offset <= self.start_offset && segment.base <= self.recorded;
         self.segments.iter().rev().find(known).or(self.segments.first())
@@ -203,7 +203,7 @@ impl State {
         self.last = next.checked_sub(1).and_then(|index| self.id_of(index)).or(self.purged);
     }
 
-    /// Moves the purge point. Returns whether entries went with it that were not applied.
+    /// Moves the purge point. Returns whether it passed entries that were never applied.
     pub(super) fn purge(&mut self, upto: LogId) -> bool {
         if self.purged >= Some(upto) {
             return false;
@@ -225,12 +225,12 @@ impl State {
         skip
     }
 
-    /// Whether there are entries behind `last` that do not continue it.
+    /// Whether the log has entries after `last.index` but not the entry `last` itself, so that they conflict with it.
     pub(super) fn contradicts(&self, last: LogId) -> bool {
         self.next() > last.index + 1 && self.slot(last.index).is_none_or(|slot| slot.head.id != last)
     }
 
-    /// Restarts the log behind a checkpoint and keeps the entries behind it.
+    /// Makes a checkpoint the new start of the log and keeps the entries after it.
     pub(super) fn install(&mut self, checkpoint: &Checkpoint) {
         self.epoch += 1;
         let gone = usize::try_from((checkpoint.last.index + 1).saturating_sub(self.first)).unwrap_or(usize::MAX);
@@ -257,8 +257,8 @@ impl State {
         self.segments = vec![Segment::behind(Some(last), offset)];
     }
 
-    /// Notes the places of flushed entries: `at` are their positions behind `base` in `file`. `carried_from` is the
-    /// file from which they were copied.
+    /// Stores the WAL locations of flushed entries from index `first` on: `at` has their positions in `file`, relative to `base`.
+    /// `carried_from` is the retiring file from which they were copied; `None` for new entries.
     pub(super) fn place(
         &mut self,
         first: u64,

@@ -4,7 +4,7 @@
 //!  wait ─▶ take all that waits ─▶ (rotate) ─▶ one frame ─▶ write ─▶ fdatasync ─▶ places, `Done`s in order ─▶ wait
 //!    └─ idle for `seal_after` with an unsealed flush ─▶ a frame of what was applied since, or of nothing, synced
 //! ```
-//! The flush in progress is the batching window: there is no timer in front of a lone append.
+//! Operations that arrive during a flush form the next frame. There is no batching timer, so a lone append is written at once.
 
 use super::{
     Done, LogId,
@@ -27,10 +27,10 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Bytes and records of one frame at most (one record may be larger).
+/// Maximum bytes and records of one frame (a single record may be larger).
 const FRAME_BYTES: u64 = 8 << 20;
 const FRAME_RECORDS: usize = 4096;
-/// Number of full files that do not retire yet: recent ones hold most entries that are not applied.
+/// Number of the newest full files that are not retired yet, since they hold most of the unapplied entries.
 const KEEP_FULL: usize = 1;
 /// Delay of a flush for each WAL file above the limit.
 const SLOW: Duration = Duration::from_millis(5);
@@ -52,12 +52,12 @@ pub(super) struct Wal {
     pub(super) groups: BTreeMap<GroupId, Hard>,
     pub(super) notes: BTreeMap<String, Bytes>,
     pub(super) damages: Vec<(u64, u64)>,
-    /// Sequence below which no file is needed. The last of them may still be in `common.files` for a moment.
+    /// Sequence below which all files are retired. The last retired file may still be in `common.files` for a moment.
     pub(super) retired: u64,
     pub(super) cache: Cache,
     /// Bytes written since the recycler was last asked to free files, excluding the recycler's own records.
     pub(super) fresh: u64,
-    /// Groups with entries that are not applied yet, as far as the WAL knows.
+    /// Groups with appended entries that are not yet recorded as applied; checked when the log is idle.
     pub(super) applying: BTreeMap<GroupId, Weak<Shared>>,
 }
 
@@ -235,8 +235,8 @@ impl Wal {
         Ok(starts)
     }
 
-    /// Seals the last flush: one frame behind it proves that it was synced. If that was done (`sealed`), writes only
-    /// what groups have applied since.
+    /// Seals the last flush with one more frame, which proves to recovery that the flush was synced. The frame holds new `Applied`
+    /// records; if the flush is already `sealed` and there are none, nothing is written.
     async fn seal(&mut self, sealed: bool) -> io::Result<()> {
         let mut raw = self.applied();
         if sealed && raw.is_empty() {
@@ -255,7 +255,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Records how far groups have applied since the last time. Later starts know it too, and refuse to truncate those entries.
+    /// Returns an `Applied` record for each group that has applied more entries, so that later starts refuse to truncate them.
     fn applied(&mut self) -> Vec<Raw> {
         let (mut news, groups) = (Vec::new(), &mut self.groups);
         self.applying.retain(|group, shared| {
@@ -299,8 +299,8 @@ impl Wal {
         Raw::of(None, &Record::Table(table))
     }
 
-    /// Asks the recycler to free the oldest files: at each new file, or as soon as there are too many, since each
-    /// start leaves one. Half a file must have been written since the last time.
+    /// Asks the recycler to free the oldest files, after a rotation or when there are too many (each start adds a file). Asks only
+    /// if half a file was written since the last request. After a rotation also asks for a spare file.
     fn written(&mut self, rotated: bool) {
         let is_due = rotated || self.common.files.totals().0 > self.common.options.wal_files_max;
         if is_due && self.fresh >= self.common.options.wal_file_bytes / 2 {
@@ -331,7 +331,7 @@ impl Wal {
         len - pieces.iter().filter(own).map(|piece| piece.len).sum::<u64>()
     }
 
-    /// Ends synced operations: updates hard state and places, calls `done` in order, then shrinks the cache.
+    /// Completes synced operations: updates hard state and entry locations, calls `done` in order, then shrinks the cache.
     fn complete(&mut self, batch: Vec<Op>, starts: &[u64]) {
         for (op, start) in batch.into_iter().zip(starts) {
             match op.body {

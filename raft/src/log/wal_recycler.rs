@@ -1,7 +1,7 @@
 //! The recycler thread: recycles WAL files, and does all other work that no append should wait for.
 //!
-//! A WAL file goes in this order: applied entries to segments (synced) → restart checkpoint of each group that had
-//! some → the rest carried forward → a `Retired` record, synced → recycled. A crash in between repeats work, loses none.
+//! A WAL file is retired in these steps: move applied entries to segments (synced) → write restart checkpoints → copy the other
+//! entries to the newest file ("carry forward") → sync a `Retired` record → recycle. A crash in between repeats work but loses none.
 
 use super::{
     Checkpoint, Entry, LogId, checkpoint,
@@ -29,9 +29,9 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Time in which an owner must give a restart checkpoint. Without one the next start only takes longer.
+/// Time limit for a group's owner to supply a restart checkpoint. A missing checkpoint only makes the next start slower.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
-/// Pause before an owner that gave no checkpoint is asked again: the files of all groups would wait for it each time.
+/// Pause before an owner that timed out is asked again. Otherwise each WAL file, which all groups share, would wait for that owner.
 const SILENT: Duration = Duration::from_secs(60);
 /// Payload bytes carried forward in one record.
 const CARRY_BYTES: usize = 1 << 20;
@@ -96,7 +96,7 @@ impl WalRecycler {
         walfiles::make_spare(&*self.common.disk, &self.common.spares, name, self.common.options.wal_file_bytes).await
     }
 
-    /// Retires files up to `upto`, oldest first. Stops behind one from which many entries had to be carried forward.
+    /// Retires files up to `upto`, oldest first. Stops early after a file of which more than a quarter had to be carried forward.
     async fn retire(&mut self, upto: u64) -> io::Result<()> {
         let files = self.common.files.ends();
         let usual = self.common.options.wal_file_bytes.next_multiple_of(BLOCK);
@@ -219,7 +219,7 @@ impl WalRecycler {
     }
 }
 
-/// Records in the WAL that a replica is faulty, so that the next start knows it without the damaged file. Returns whether it is.
+/// Returns whether a replica is faulty. If so, records that in the WAL, so that the next start knows it without the damaged file.
 async fn note_fault(core: &Core, shared: &Shared) -> io::Result<bool> {
     let (fault, noted, gone) = {
         let state = shared.state();
@@ -281,7 +281,7 @@ async fn ask(shared: &Shared) -> Option<Checkpoint> {
     answer.ok().flatten()
 }
 
-/// Next run of neighbouring entries that stand in `file`.
+/// Returns the next consecutive entries that are still stored in `file`, up to `CARRY_BYTES` of payload but at least one.
 fn next_carry(shared: &Shared, file: u64) -> Option<Vec<Cold>> {
     let state = shared.state();
     let mut run: Vec<Cold> = Vec::new();

@@ -3,7 +3,7 @@
 //! `wal/<sequence, 16 hex digits>.wal`; `wal/spare-<number>`. A file is recycled by renaming it, never by rewriting
 //! it under its name: the sequence in the name seeds every CRC in it.
 //!
-//! `wal/newest` names the newest of them: without it a log that lost its last file would look like a shorter one.
+//! `wal/newest` holds the sequence of the newest WAL file: without it a log that lost its last file would look like a shorter one.
 //!
 //! ```text
 //!  magic u32 | version u16 | 0 ×2 | directory id u64 | sequence u64 | crc u32
@@ -49,7 +49,7 @@ pub(super) struct LiveFiles(Mutex<BTreeMap<u64, Live>>);
 #[derive(Clone)]
 pub(super) struct Live {
     pub(super) file: Arc<dyn File>,
-    /// Position behind the last frame.
+    /// Position after the last frame.
     pub(super) end: u64,
 }
 
@@ -113,7 +113,7 @@ pub(super) fn encode_newest(id: DirectoryId, sequence: u64) -> Bytes {
     out.freeze()
 }
 
-/// Sequence of the newest file according to `wal/newest`. A damaged note is ignored: it guards against one fault, not two.
+/// Returns the newest file's sequence from `wal/newest`. If that is damaged it is ignored, so a second fault (a lost file) goes unnoticed.
 pub(super) async fn newest(disk: &dyn Disk, id: DirectoryId) -> io::Result<Option<u64>> {
     let noted = noted(disk).await?;
     let ours = noted.filter(|(of, _)| *of == id).map(|(_, sequence)| sequence);
@@ -171,8 +171,8 @@ pub(super) async fn make_spare(disk: &dyn Disk, spares: &Spares, name: u64, byte
     Ok(())
 }
 
-/// Makes a spare of a retired file, or deletes it. An `oversized` one, which a large record made, would never
-/// shrink, and each start reads its files whole.
+/// Turns a retired file into a spare, or deletes it if there are enough spares. A file that a large record made `oversized` is
+/// deleted too: it would never shrink, and each start reads WAL files whole.
 pub(super) async fn recycle(disk: &dyn Disk, spares: &Spares, sequence: u64, oversized: bool) -> io::Result<()> {
     let from = path(sequence);
     if oversized || spares.count() >= SPARES {

@@ -1,8 +1,8 @@
-//! openraft's state machine: hands committed entries to the owner and keeps what the log needs of them.
+//! openraft's state machine: hands committed entries to the owner, and gives the log the resulting stamps and checkpoints.
 //!
 //! **Invariant:** one `Committed` at a time: the next is sent after the answer to the one before.
-//! **Invariant:** boundaries are a function of the log alone: the entry with which the payload bytes since the last one
-//! reach the log's limit ends a segment, on every replica.
+//! **Invariant:** segment boundaries depend on the log alone, so they are the same on every replica: a segment ends with the entry that
+//! brings the payload bytes since the last boundary to the log's limit.
 //! **Invariant:** a checkpoint is taken between two applies, so machine, membership and applied id belong together.
 
 use super::{
@@ -31,7 +31,7 @@ pub(crate) struct Applier {
 }
 
 impl Applier {
-    /// Gives the owner the newest checkpoint of the log, if there is one.
+    /// Creates the applier, and restores the owner's state from the log's newest checkpoint if there is one.
     pub(super) async fn start(shared: Arc<Shared>) -> io::Result<Self> {
         let base = shared.log.base_checkpoint().await?;
         let newest =
@@ -80,7 +80,7 @@ impl Applier {
         self.shared.applied.send_replace(Some(last));
     }
 
-    /// Applies entries `from..end`, in chunks bounded by bytes and cut at boundaries.
+    /// Applies entries `from..end`, in chunks bounded by bytes and cut at segment boundaries.
     async fn apply_range(&mut self, mut from: u64, end: u64) -> io::Result<()> {
         while from < end {
             let entries = self.shared.log.read(from, end, self.shared.options.apply_bytes).await?;
@@ -97,7 +97,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes entries up to and including the next segment boundary, and updates `beside`.
+    /// Takes entries up to and including the next segment boundary, and updates `beside`. Also returns whether a boundary was reached.
     fn chunk(&mut self, entries: &mut impl Iterator<Item = log::Entry>) -> io::Result<(Vec<Committed>, bool)> {
         let limit = self.shared.log.boundary_bytes();
         let mut chunk = Vec::new();
@@ -165,7 +165,7 @@ impl RaftStateMachine<Types> for Applier {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        // The entries are headers: they say which range is committed and who waits for it.
+        // The entries carry no payload: they only give the committed range and the responders that wait for it.
         let mut range: Option<(u64, u64)> = None;
         let mut waiting = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {

@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-/// Entries by which the target of a transfer may lag: it takes over once it has them.
+/// Maximum lag, in entries, of the target of a leadership transfer; it takes over once it has caught up.
 const TRANSFER_BEHIND_MAX: u64 = 1_024;
 /// How long a change of membership may take; a joint change is two entries.
 const CHANGE: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ const CHANGE: Duration = Duration::from_secs(10);
 const COMPACT: Duration = Duration::from_secs(10);
 
 impl Replica {
-    /// Read-index, see [`crate::group::Group::barrier`].
+    /// Runs a read-index barrier, see [`crate::group::Group::barrier`].
     pub(crate) async fn barrier(&self) -> Result<u64, BarrierError> {
         let after = self.shared.options.timing.election_max;
         if self.is_silent() {
@@ -56,7 +56,7 @@ impl Replica {
     }
 
     pub(crate) fn stand_first(&self) {
-        // When the replica is gone nobody minds.
+        // An error means that the replica has stopped, and the command no longer matters.
         let _ = self.commands.send(Command::StandFirst);
     }
 

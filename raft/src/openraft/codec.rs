@@ -4,7 +4,7 @@
 //! message:  version u8 │ kind u8 │ group u64 │ from u64 │ to u64 │ body (see Request)
 //! entry:    term u64 │ kind u8 │ len u32; the contents of all entries lie behind all heads, in order
 //! ```
-//! A payload is never copied: it is a part of the message that is sent, and a slice of the one that came.
+//! Payloads are never copied: they become parts of an outgoing message, and are slices of an incoming one.
 
 use super::types::{Content, Entry, LogId, Membership, Proposal, StoredMembership, Types, Vote, log_id};
 use crate::{GroupId, NodeId, Payload, ReplicaId, log};
@@ -49,13 +49,13 @@ pub(super) struct Route {
     pub(super) to: ReplicaId,
 }
 
-/// Bytes of a route with version and kind.
+/// Encoded size of a route, including the message's version and kind.
 const ROUTE_BYTES: usize = 26;
 
 /// A request between replicas.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// An append of the stream with this number; later streams of a sender have higher numbers.
+    /// An append, with the number of its stream. Each new stream of a sender has a new number.
     Append {
         stream: u64,
         append: AppendEntriesRequest<Types>,

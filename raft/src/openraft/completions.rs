@@ -41,7 +41,7 @@ impl Completions {
             let mut taken = Vec::new();
             while completed.recv_many(&mut taken, AT_ONCE).await > 0 {
                 for (done, result) in taken.drain(..) {
-                    // A callback that panics leaves its own waiter hanging, but no other.
+                    // A panicking callback fails the node, but the remaining callbacks still run.
                     vital.attempt("way back from the log", || done(result));
                 }
             }
@@ -57,7 +57,7 @@ impl CompletionSender {
     pub(super) fn back(&self, done: impl FnOnce(io::Result<()>) + Send + 'static) -> Done {
         let way = self.clone();
         Box::new(move |result| {
-            // Nobody is there any more: then nobody waits.
+            // An error means that the runtime is gone, and the waiter with it.
             let _ = way.0.send((Box::new(done), result));
         })
     }

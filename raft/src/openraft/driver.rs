@@ -1,13 +1,12 @@
 //! The election driver, which replaces openraft's ticks: heartbeats of a leader, elections of a follower.
 //!
-//! A leader's group is heartbeaten while it took a proposal lately or has uncommitted entries; else it is left alone and
-//! its lease lapses. A follower starts elections when its leader's node is suspected or was started anew, when its
-//! leader has left the group, when nobody is known to lead, or when it is asked to. The k-th live voter tries k steps after
-//! the others, from the moment at which the lease that it gave ends, and again until a leader is known. In a group that was
-//! founded just now one replica campaigns first; the others wait out a lease.
+//! A leader sends heartbeats while it has recent proposals or uncommitted entries; otherwise the group is idle and its lease lapses.
+//! A follower starts elections when its leader's node is suspected or has restarted, when its leader has left the group, when no leader is
+//! known, or when it is asked to. Live voters campaign by rank: rank k waits k times `rank_step` after the lease that it granted ends,
+//! and retries until a leader is known. In a newly founded group one replica campaigns first; the others wait out a lease.
 //!
-//! **Invariant:** a group with a live quorum is not leaderless for ever: after the back-stop openraft's own timer is on.
-//! **Invariant:** timers of all groups beat together, so that messages of one beat leave together.
+//! **Invariant:** a group with a live quorum is not leaderless for ever: after `Timing::backstop`, openraft's own election timer is on.
+//! **Invariant:** the heartbeat timers of all groups of a node are aligned, so that their heartbeats leave together.
 
 use super::{
     codec::Request,
@@ -42,7 +41,7 @@ pub(super) enum Command {
         /// The leader's term.
         term: u64,
     },
-    /// A replica has just started and does not know who leads.
+    /// A request from a replica that has just started, asking the leader to announce itself.
     Greet {
         /// The replica that asks.
         from: ReplicaId,
@@ -61,7 +60,7 @@ const TRIES_APART: u32 = 4;
 /// Time for which a stopped leader keeps asking voters to elect. A voter unreachable for longer notices the loss in other ways.
 const ASKED_AT_MOST: Duration = Duration::from_secs(60);
 
-/// Simulation: the number of drivers assumed to run before this one when the failure detector wakes those of all groups at once.
+/// Factor on a simulated delay: the number of drivers assumed to run before this one when the failure detector wakes all of them at once.
 const DRIVERS_BEFORE: u32 = 50;
 
 type Lives = BTreeMap<NodeId, Life>;
@@ -89,9 +88,9 @@ struct Driver {
     /// Send times of the latest heartbeats, as many as fit in a lease.
     beats_sent: VecDeque<Instant>,
     greeted: Lives,
-    /// Replicas that asked who leads.
+    /// Replicas that sent `Greet` since the previous step.
     newcomers: Vec<ReplicaId>,
-    /// When this replica last asked who leads.
+    /// When this replica last sent `Greet` to find the leader.
     asked: Option<Instant>,
 }
 
@@ -99,7 +98,7 @@ struct Driver {
 #[derive(Clone, Copy)]
 struct Leaderless {
     since: Instant,
-    /// Start of the delay by rank; moved forward when another replica's campaign is seen.
+    /// The instant from which the rank delay counts; moved forward when another replica's campaign is seen.
     base: Instant,
     term: u64,
     /// Earliest time of the next attempt.
@@ -198,7 +197,7 @@ impl Driver {
     async fn lead(&mut self, now: Instant, role: &Role, lives: &Lives) -> Option<Instant> {
         if self.leads != Some(role.term) {
             self.leads = Some(role.term);
-            // A quorum has just elected it.
+            // A quorum has just elected this replica, so an earlier silence has no reason any more.
             self.replica.end_silence();
             tracing::debug!(group = %self.replica.shared.group, term = role.term, "leads");
             observe::leads(self.replica.shared.group, self.replica.shared.replica, role.term);
@@ -211,11 +210,11 @@ impl Driver {
         back.append(&mut self.newcomers);
         let beat = !back.is_empty();
         if beat {
-            // They may not know any more who leads, and the back-off towards them is long.
+            // Returning replicas may not know the leader, and replication to them may be in a long back-off.
             let _ = self.replica.raft.trigger().reset_backoff(back).await;
         }
         if self.abandoned == Some(role.term) {
-            // Nobody is elected who lacks entries that this replica has: they go on to be sent.
+            // Replication goes on: a candidate that lacks entries of this replica would not get its vote.
             if beat {
                 observe::reached("leader that gave up goes on sending");
             }
@@ -224,7 +223,7 @@ impl Driver {
         }
         let active = now - *self.replica.stirred.borrow() < self.timing().idle || self.has_uncommitted();
         if active && self.active_since.is_none() {
-            // The first one waits for the next beat, with those of all other groups.
+            // The first heartbeat waits for the next period, to leave with those of all other groups.
             (self.active_since, self.sent) = (Some(now), Some(self.beats(now)));
             self.beats_sent.clear();
         } else if !active {
@@ -235,7 +234,7 @@ impl Driver {
         }
         let due = match sabotage::on(Bug::LateLeaderGivesUp) {
             true => self.on_beat(now),
-            // However late this replica is.
+            // One heartbeat per period, however late in it this replica runs.
             false => self.sent != Some(self.beats(now)),
         };
         if beat || (active && due) {
@@ -265,7 +264,7 @@ impl Driver {
         if role.members.values().filter(|member| member.voter).count() < 2 || now - active_since <= patience {
             return None;
         }
-        // When that was sent which a quorum has answered.
+        // Time since the sending of the newest message that a quorum has answered.
         let acked = self.replica.raft.data_metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed());
         if acked.is_some_and(|acked| acked <= patience) {
             return None;
@@ -290,7 +289,7 @@ impl Driver {
         Some(until)
     }
 
-    /// Replicas whose node was started anew or is no longer suspected.
+    /// Returns the replicas whose node has restarted or recovered from a suspicion since the previous step.
     fn came_back(&self, role: &Role, lives: &Lives) -> Vec<ReplicaId> {
         let back =
             role.members.iter().filter(|(_, member)| is_back(self.greeted.get(&member.node), lives.get(&member.node)));
@@ -350,8 +349,8 @@ impl Driver {
         let unknown = if waits { self.opened + lease } else { self.opened };
         let lease_end = self.replica.shared.contact().map_or(unknown, |contact| contact.at + lease);
         let campaigning = self.replica.raft.server_metrics().borrow_watched().state == ServerState::Candidate;
-        // A new term without a leader is another's campaign, most likely the one that leadership is being handed to: it
-        // has passed a pre-vote, and whoever ran against it now would end its term.
+        // A new term without a leader means that another replica campaigns, most likely the target of a leadership transfer. It has passed
+        // a pre-vote, and campaigning against it now would end its term.
         let another = !campaigning && self.seen_term.is_some_and(|seen| seen < role.term);
         let request = self.patience.stretch(self.timing().heartbeat);
         let head_start = if another { request } else { Duration::ZERO };
@@ -369,7 +368,7 @@ impl Driver {
             standing.term = role.term;
             standing.base = now + head_start;
         }
-        // A campaign gets the time of one request before the next begins.
+        // A running campaign gets one request's time before the next begins.
         let mut due = standing.base + if campaigning { request } else { wait };
         let backstop = standing.since + backstop;
         due = standing.next.map_or(due, |next| due.max(next));
@@ -382,7 +381,7 @@ impl Driver {
             let timing = &self.replica.shared.options.timing;
             let most = self.patience.stretch(timing.election_min);
             let pause = (timing.retry * (1 << standing.tries.min(8))).min(most);
-            // Two who try at once split the votes, with equal pauses again and again. The first tries only find leases not over yet.
+            // Jitter keeps two candidates from splitting the vote repeatedly. The first attempts need none: they meet unexpired leases.
             let apart = if standing.tries < TRIES_APART { Duration::ZERO } else { pause };
             let spread = u64::try_from(apart.as_micros()).unwrap_or(u64::MAX);
             due = now + pause + Duration::from_micros(self.replica.env.random_below(spread));
@@ -396,12 +395,12 @@ impl Driver {
             self.replica.raft.runtime_config().tick(true);
             self.ticking = true;
         }
-        // The back-stop does not wait for a turn that is further away.
+        // Wake up for the back-stop even if this replica's next attempt is later.
         Some(if self.ticking { due } else { due.min(backstop) })
     }
 
-    /// Whether this replica votes in the newest or the last committed membership. A leader that removed itself may be the only replica left
-    /// with that entry, and no candidate without it can win.
+    /// Whether this replica may campaign: it is a voter in the newest or in the last committed membership. The latter matters for a leader
+    /// that removed itself: it may be the only replica left with that entry, and no candidate without it can win.
     fn may_stand(&self, role: &Role) -> bool {
         let me = self.replica.shared.replica;
         let metrics = self.replica.raft.server_metrics();
@@ -416,7 +415,7 @@ impl Driver {
         let grace = self.opened + self.timing().suspicion;
         let heard = self.replica.shared.contact().filter(|contact| contact.term == role.term);
         match (role.leader, heard) {
-            // Just started: a leader that lives says so when it is greeted.
+            // This replica has just started: a live leader will answer `Greet` with a heartbeat.
             (_, None)
                 if now < grace && role.members.values().filter(|member| member.voter).count() > 1 && !self.is_new() =>
             {
@@ -459,7 +458,7 @@ impl Driver {
     }
 }
 
-/// Counts the live voters that campaign before this one: in the order of replica ids, rotated by the group.
+/// Counts the live voters that campaign before `replica`. The order is that of replica ids, rotated by the group id.
 fn rank(
     group: GroupId,
     replica: ReplicaId,
@@ -509,8 +508,8 @@ pub(super) fn ask_to_elect(replica: &Replica) {
     tell_voters(replica, &role, &Request::Elect { term: role.term });
 }
 
-/// Asks the other voters to elect, retrying until each has heard. For a replica that stops: its node lives on, so nothing else would tell
-/// them.
+/// Asks the other voters to elect, retrying until each has answered or `ASKED_AT_MOST` has passed. Used when a leading replica stops: its
+/// node lives on, so the failure detector would not tell them.
 pub(super) fn ask_until_heard(replica: &Replica) {
     let role = replica.role.borrow().clone();
     let timing = &replica.shared.options.timing;
@@ -535,7 +534,7 @@ fn greet(replica: &Replica, role: &Role) {
 fn tell_voters(replica: &Replica, role: &Role, request: &Request) {
     let shared = &replica.shared;
     for (node, route) in other_voters(shared, role) {
-        // Best effort: it is repeated, and the others' own timers are behind it.
+        // Best effort: the request is repeated, and the voters' own timers are the fallback.
         let _ = shared.net.rpc.tell(node, Lane::Control, shared.group.0, ELECT, request.encode(route));
     }
 }
@@ -550,7 +549,7 @@ mod tests {
     use super::*;
     use crate::{BootId, transport::detector::Suspicion};
 
-    /// Members 1..=n, each at the node of its own number; the last is a learner.
+    /// Returns members 1..=n, each on the node of its own number; the last is a learner.
     fn members(n: u32) -> BTreeMap<ReplicaId, Member> {
         (1..=n).map(|id| (ReplicaId(id.into()), Member { node: NodeId(id), voter: id < n })).collect()
     }

@@ -9,7 +9,7 @@ use ::openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRe
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks that any decoded value round-trips: a second encoding equals the first.
+/// Decodes `data` with the decoder that `what` selects, and checks that a decoded value survives another encoding and decoding.
 pub(crate) fn message(what: u8, data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let payload = Payload::from(bytes.clone());
@@ -39,7 +39,7 @@ pub(crate) fn message(what: u8, data: &[u8]) {
             let stored = log::Entry { index: 7, term: 3, kind, payload };
             let Ok(entry) = codec::from_log(stored) else { return };
             let again = codec::from_log(codec::to_log(entry.clone())).expect("what was encoded decodes");
-            // A blank entry has no content, whatever stood in it.
+            // A blank entry decodes without content, whatever bytes were stored in it.
             assert_eq!(again, entry);
             assert!(kind == BLANK || matches!(entry.payload, Content::Normal(_) | Content::Membership(_)));
         }

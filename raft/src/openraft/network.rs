@@ -1,8 +1,8 @@
 //! openraft's network layer to the other replicas of its group, over [`Rpc`](crate::transport::rpc::Rpc).
 //!
 //! Votes, heartbeats and transfers are unary and take the control lane; appends are a pipelined
-//! [`Stream`](super::stream) on the data lane; checkpoints take the bulk lane. Which replica is meant is in each
-//! message; to which node it goes was said by the membership.
+//! [`Stream`](super::stream) on the data lane; checkpoints take the bulk lane. Each message names its target replica; the group's
+//! membership gives the node to send it to.
 
 use super::{
     codec::{Malformed, Reply, Request, Route},
@@ -37,7 +37,7 @@ const CHECKPOINT_BYTES_PER_S: usize = 64 << 10;
 /// Pause before retrying a checkpoint that was too large to send; it may be smaller by then.
 const TOO_LARGE_AGAIN: Duration = Duration::from_secs(30);
 
-/// Makes the clients of one replica.
+/// The factory of one replica's RPC clients.
 pub(super) struct Factory(pub(super) Arc<Shared>);
 
 /// A replica's RPC client for one other replica.
@@ -230,7 +230,7 @@ impl RaftNetworkV2<Types> for Client {
                 tokio::time::sleep(TOO_LARGE_AGAIN).await;
             }
             if reply.is_err() {
-                // Here and not in a pause of openraft's, which nothing ends when the node is back.
+                // Wait here rather than in openraft's back-off, which nothing cuts short when the node is back.
                 net.until_trusted(self.node).await;
             }
             reply

@@ -46,7 +46,7 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    /// A number for an append stream: never used before by this process, nor by an earlier one of this node.
+    /// Returns a new number for an append stream. Numbers count up from a random start, so that they do not repeat after a restart.
     pub(super) fn next_stream(&self) -> u64 {
         self.streams.fetch_add(1, Relaxed)
     }
@@ -60,7 +60,7 @@ impl Net {
         let trusted = |lives: &BTreeMap<NodeId, Life>| {
             !lives.get(&node).is_some_and(|life| matches!(life.state, State::Suspected(_)))
         };
-        // An error is the detector's end, and this node's.
+        // An error means that the failure detector has stopped, and this node stops with it.
         let _ = self.lives.clone().wait_for(trusted).await;
     }
 
@@ -70,7 +70,7 @@ impl Net {
     }
 }
 
-/// The replicas of a node, and what they share.
+/// The replicas of a node, and their shared state.
 pub(crate) struct Node {
     options: Arc<HostOptions>,
     directory: log::Directory,
@@ -166,7 +166,7 @@ impl Node {
         }
     }
 
-    /// The log of a replica, made if it is not there.
+    /// Returns the log of a replica, and creates it if it is missing.
     async fn log_of(&self, group: GroupId, replica: ReplicaId) -> Result<log::Group, OpenError> {
         match self.directory.group(group).filter(|log| log.replica() == replica) {
             Some(log) => Ok(log),

@@ -9,7 +9,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A rate for all that a node sends over its bulk connections.
+/// The rate limiter shared by all bulk connections of a node.
 pub(crate) struct Pace {
     bytes_per_s: u64,
     free_at: Mutex<Instant>,
@@ -40,7 +40,7 @@ impl Pace {
         from - now
     }
 
-    /// Bytes booked so far.
+    /// Returns the bytes booked so far.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> u64 {
         self.taken.load(Relaxed)

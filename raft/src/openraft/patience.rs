@@ -3,7 +3,7 @@
 //! On an overloaded machine answers come late, and each election adds load. So timeouts double with each failed term until the answers
 //! arrive in time; a stable leader resets them.
 //!
-//! **Invariant:** a leader that was lost once is replaced as fast as ever.
+//! **Invariant:** a single loss of the leader causes no back-off.
 //! **Invariant:** no replica relies on another's back-off: it delays a replica's own actions, never what it grants or refuses.
 
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Patience {
             self.lost = 0;
         }
         if term != seen {
-            // Nobody stood before the first term.
+            // Term 0 had no election, so it does not count as failed.
             self.lost = self.lost.saturating_add(u32::from(!led && seen > 0));
             self.seen = Some((term, now));
         }
@@ -72,7 +72,7 @@ mod tests {
             terms.map(look).collect::<Vec<_>>()
         };
         assert_eq!(waits(&mut patience, 0..=8), [1, 1, 1, 1, 2, 4, 8, 8, 8]);
-        // A leader that commits and is lost soon changes nothing.
+        // A leader that commits but is lost before `CALM` leaves the back-off as it is.
         patience.look(start + 9 * S, 8, Some(8));
         patience.look(start + 10 * S, 9, Some(8));
         assert_eq!(patience.stretch(S), 8 * S);

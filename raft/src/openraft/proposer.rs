@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** Raft gets proposals in the order of [`Replica::propose`]; each has exactly one outcome: it is applied,
 //! or refused.
-//! The queue is unbounded because its owner holds permits for all that is in it.
+//! The queue needs no bound, because the group's owner holds byte permits for all proposals in it.
 
 use super::{
     replica::Replica,
@@ -30,14 +30,14 @@ pub(super) async fn propose(replica: Arc<Replica>, mut proposals: mpsc::Unbounde
     while let Some(Proposed { proposal, term, payload }) = proposals.recv().await {
         let now = clock::now();
         if last.is_none_or(|last| now - last > replica.shared.options.timing.heartbeat) && lease_lapses(&replica) {
-            // A quorum is asked once; if it does not answer, Raft refuses the proposal.
+            // The barrier renews the lease. It is tried once; if no quorum answers, Raft refuses the proposal.
             let _ = replica.barrier().await;
         }
         last = Some(now);
         replica.stirred.send_replace(now);
         let outcome = Outcome::new(replica.shared.clone(), proposal);
         let write = replica.raft.write(Proposal { payload, id: Some(proposal) }).with_leader(term).responder(outcome);
-        // An error is Raft's end: the outcome was told when the responder was dropped.
+        // An error means that Raft has stopped: dropping the responder has already reported the outcome.
         let _ = write.await;
     }
 }

@@ -1,4 +1,4 @@
-//! A replica: Raft over its log, and the tasks beside it. All of them end with [`Replica::stop`] or with Raft.
+//! A replica: an openraft instance over its log, and its helper tasks. All of them end with [`Replica::stop`] or with Raft.
 
 use super::{
     apply::Applier,
@@ -185,7 +185,7 @@ impl Replica {
         });
     }
 
-    /// Leaves Raft and tells the owner why.
+    /// Shuts Raft down after a failure and tells the owner why. Only the first call has an effect.
     async fn fail(&self, why: String) {
         if self.failed.swap(true, Relaxed) {
             return;
@@ -194,7 +194,7 @@ impl Replica {
         if self.role.borrow().leading {
             driver::ask_until_heard(self);
         }
-        // A core that does not end is no reason to say nothing.
+        // The owner must be told even if openraft's core does not stop.
         let _ = tokio::time::timeout(LEAVE, self.raft.shutdown()).await;
         self.role.send_modify(|role| {
             let members = std::mem::take(&mut role.members);
@@ -246,7 +246,7 @@ impl Replica {
         let _ = self.raft.shutdown().await;
     }
 
-    /// Computes the role anew; tells the owner if it changed.
+    /// Recomputes the role, and tells the owner if it changed.
     fn publish(&self) {
         let role = self.observe();
         let changed = self.role.send_if_modified(|current| {
@@ -282,7 +282,7 @@ impl Replica {
     fn leader(&self, metrics: &RaftServerMetrics<Types>, leading: bool) -> Option<(ReplicaId, NodeId)> {
         let leader = metrics.current_leader?;
         if leader == self.shared.replica {
-            // After a restart the saved vote may name this replica; it does not lead for that.
+            // After a restart the saved vote may name this replica although it does not lead.
             return leading.then_some((leader, self.shared.net.node));
         }
         let known = metrics.membership_config.membership().get_node(&leader).copied();
@@ -291,7 +291,7 @@ impl Replica {
     }
 }
 
-/// Capacity of the state machine's queue. When it is full the core waits: a replica that applies nothing for minutes takes no appends.
+/// Capacity of the state machine's queue. When full, openraft's core waits: a replica that applies nothing for minutes takes no appends.
 const COMMITS_MAX: u64 = 1 << 16;
 /// Capacity of the core's queue of notifications from the state machine and replication. If this and the machine's queue were both full,
 /// the two would deadlock. So it exceeds what followers can answer while the core waits: they are sent only entries that it had appended
@@ -305,12 +305,12 @@ const LEAVE: Duration = Duration::from_secs(5);
 /// whose followers are slow, but within its lease, would otherwise never hear from a quorum.
 fn answered_within(timing: &Timing) -> (Duration, Duration) {
     let vote = timing.election_min.max(timing.election_max * 7 / 8);
-    // openraft wants room for a pause and a tick, which is a fifth of the period.
+    // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election timeout.
     let answer = vote.saturating_sub(timing.heartbeat_min) * 4 / 5;
     (timing.heartbeat.max(answer), vote)
 }
 
-/// openraft's settings: its ticks are off, since the driver elects, and it builds no checkpoints by a policy of its own.
+/// Returns openraft's settings: ticks are off, since the driver starts elections, and openraft never builds snapshots on its own.
 fn config(options: &HostOptions) -> Config {
     let timing = &options.timing;
     let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -333,8 +333,8 @@ fn config(options: &HostOptions) -> Config {
         enable_tick: false,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(sabotage::on(Bug::LeaderRestore)),
-        // It would also hold back the read-index that wakes an idle group; the driver keeps a leader without a quorum
-        // silent itself.
+        // openraft's probing after a quorum loss would also hold back the read-index that wakes an idle group; the driver itself
+        // silences a leader without a quorum.
         quorum_loss_probe_interval: None,
         ..Config::default()
     }
@@ -348,7 +348,7 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
     loop {
         let changed = tokio::select! {
             biased;
-            // The core may go on without the task that fell, and whoever waits for that waits for ever.
+            // openraft's core may outlive a task that panicked, and anything that waits for that task would wait for ever.
             Ok(_) = panic_report.wait_for(Option::is_some) => false,
             changed = metrics.changed() => changed.is_ok(),
             // The first entry of a term makes its leader ready.
@@ -359,7 +359,7 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
         }
         drop(metrics.borrow_and_update());
         term = applied.borrow_and_update().map(|last| last.term);
-        // Its peers may know of a new leader before its own owner does.
+        // Simulation only: on a real node, peers may learn of a new leader before this replica's owner does.
         if let Some(time) = replica.env.dawdle() {
             tokio::time::sleep(time).await;
         }
@@ -378,7 +378,7 @@ async fn checkpoints(replica: Arc<Replica>) {
     let (ask, mut asked) = mpsc::unbounded_channel::<oneshot::Sender<log::Checkpoint>>();
     replica.shared.log.set_checkpointer(Box::new(move |reply| drop(ask.send(reply))));
     while let Some(reply) = asked.recv().await {
-        // A dropped reply says that there is none.
+        // Dropping `reply` tells the log that there is no checkpoint.
         let taken = replica.raft.external_state_machine_request(move |applier: &mut Applier| {
             Box::pin(async move {
                 if let Some(checkpoint) = applier.checkpoint().await {

@@ -1,12 +1,12 @@
 //! The server side of requests between replicas.
 //!
-//! [`Demux`] runs on the network's thread: it reads the route of a message, finds the replica and hands over; it never
-//! waits and never creates anything. The rest runs on the group's runtime.
+//! [`Demux`] runs on the network's thread: it reads a message's route and queues the message for that replica; it never waits and never
+//! creates a replica. The rest runs on the group's runtime.
 //!
 //! **Invariant:** appends of one sender are given to Raft in the order in which they came, and answered in that order.
 //! **Invariant:** the queues here are bounded by the senders' windows.
-//! **Invariant:** a leader whose node reports a hung disk is ignored. Otherwise a majority without it would acknowledge for ever what it
-//! queues, and its appends would renew the leases that block the next election.
+//! **Invariant:** a leader whose node reports a hung disk is ignored. Otherwise its followers, a majority on their own, would keep
+//! acknowledging the entries that pile up for that disk, and its appends would renew the leases that block the next election.
 
 use super::{
     codec::{Reply, Request},
@@ -81,7 +81,7 @@ impl Service for Demux {
     }
 }
 
-/// The append stream of the replica that leads.
+/// The incoming append stream from the leader.
 struct Incoming {
     from: ReplicaId,
     number: u64,
@@ -89,7 +89,7 @@ struct Incoming {
     answers: mpsc::UnboundedSender<ReplySender>,
 }
 
-/// Serves one replica until its messages end.
+/// Serves the messages for one replica until their channel closes.
 pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedReceiver<Inbound>) {
     let mut incoming = None;
     while let Some(Inbound { from, message, answer }) = messages.recv().await {
@@ -100,8 +100,8 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
                 continue;
             }
         };
-        // A non-member is heard: a new leader may have been added by entries that this replica lacks. A removed member wins no
-        // pre-vote, as every majority has the entry that removed it, and so raises no term.
+        // Messages of non-members are accepted: a new leader may have been added by entries that this replica lacks. A removed member wins
+        // no pre-vote, as every majority has the entry that removed it, and so raises no term.
         if replica.role.borrow().members.get(&route.from).is_some_and(|member| member.node != from) {
             tracing::warn!(%from, replica = %route.from, "a message in the name of another node's replica");
             continue;
@@ -112,7 +112,7 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
                 answer.send(Reply::Stopped.encode());
                 continue;
             }
-            // Not the life that is heard of now: what a former one sent may come later.
+            // The boot id of the message's connection, not the detector's current one: messages of an earlier boot may arrive late.
             let boot = answer.boot();
             replica.shared.heard(Contact {
                 term: append.vote.leader_id.term,
@@ -127,7 +127,7 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
                 let current =
                     incoming.take().filter(|current: &Incoming| current.from == route.from && current.number == stream);
                 let current = current.unwrap_or_else(|| accept(&replica, route.from, stream));
-                // Both ends live as long as `current`; after a stream has ended the answers say so.
+                // Both channels live as long as `current`; requests to a stream that has ended are answered with `StreamEnded`.
                 let _ = current.requests.send(append);
                 let _ = current.answers.send(answer);
                 incoming = Some(current);

@@ -1,7 +1,7 @@
 //! openraft's log storage over [`log::Group`].
 //!
-//! **Invariant:** what openraft reads for apply and at start has no content but memberships: payloads are read once, by
-//! the [`Applier`](super::apply::Applier), and by replication.
+//! **Invariant:** the entries that openraft reads for apply and at start carry no content except memberships. Payloads are read only by
+//! the [`Applier`](super::apply::Applier), once, and by replication.
 //! **Invariant:** `tail` holds the content of all unapplied entries that are not commands.
 
 use super::{
@@ -33,7 +33,7 @@ const READ_TRIES: u32 = 10;
 /// Pause between read attempts: the system may be out of files or memory.
 const READ_AGAIN: Duration = Duration::from_millis(200);
 
-/// The log of one replica as openraft sees it. Clones share.
+/// The log of one replica as openraft sees it. Clones refer to the same log.
 #[derive(Clone)]
 pub(super) struct Store(pub(super) Arc<Shared>);
 
@@ -118,7 +118,7 @@ impl Store {
         }
     }
 
-    /// Entries without the content of commands; no disk is read.
+    /// Returns the entries in `range` without the payloads of commands, and without reading the disk.
     fn headers(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
         let terms = self.0.log.terms();
         let mut headers = Vec::with_capacity(usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(0));
@@ -164,7 +164,7 @@ impl RaftLogReader<Types> for Store {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        // Raft takes an error for the end of this replica, and it is one follower that waits: what may pass is tried again.
+        // openraft treats an error as fatal for this replica, although only one follower is waiting: transient errors are retried.
         let mut tries = 0;
         let entries = loop {
             let read = self.0.log.read(start, end, self.0.options.append_bytes).await;
@@ -189,7 +189,7 @@ impl RaftLogReader<Types> for Store {
     }
 }
 
-/// The last entry of each term within `first..=last`, from the first entry of each term.
+/// Returns the id of the last entry of each term within `first..=last`. `terms` lists the first entry of each term.
 fn key_log_ids(terms: &[log::LogId], first: log::LogId, last: log::LogId) -> Vec<LogId> {
     let mut ids = Vec::new();
     for (i, start) in terms.iter().enumerate() {
@@ -252,7 +252,7 @@ impl RaftLogStorage<Types> for Store {
         let store = self.clone();
         let done = shared.way.back(move |result| {
             let good = result.is_ok();
-            // Raft first: a commit may wait for it.
+            // Notify Raft before the owner: a commit may be waiting for this flush.
             flushed.io_completed(result);
             if good {
                 store.note_kept(last);
@@ -265,7 +265,7 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        // Records of one group are durable in order: what follows the truncation is flushed with or after it.
+        // No need to wait: a group's records become durable in order, so later appends are flushed with or after the truncation.
         let log = &self.0.log;
         log.may_cut(last.as_ref().map_or(0, |last| last.index + 1))?;
         observe::cut(self.0.group, self.0.replica, last.as_ref().map_or(0, |last| last.index + 1));
@@ -302,7 +302,7 @@ mod tests {
         let keys = |terms: &[log::LogId], first, last| {
             key_log_ids(terms, first, last).iter().map(|id| (id.leader_id.term, id.index)).collect::<Vec<_>>()
         };
-        // Leaders 2: 2–3 and 5: 4–5, as in openraft's own example.
+        // Term 2 has entries 2–3 and term 5 has 4–5, as in openraft's own example.
         assert_eq!(keys(&[id(2, 2), id(5, 4)], id(2, 2), id(5, 5)), [(2, 3), (5, 5)]);
         // Purged in the middle of a term, and right before the next.
         assert_eq!(keys(&[id(1, 10), id(2, 20)], id(1, 11), id(2, 25)), [(1, 19), (2, 25)]);

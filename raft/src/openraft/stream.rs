@@ -1,14 +1,14 @@
-//! Appends to one follower: many in flight, bounded in number and in bytes, answered in order.
+//! The pipeline of appends to one follower: many in flight, bounded in number and in bytes, answered in order.
 //!
-//! **Invariant:** one stream is one run of messages on one lane and key; at the first error it ends, and what was in
-//! flight is forgotten. openraft then begins another from what it knows to match.
-//! **Invariant:** an append with entries never waits; one that only tells of a commit is kept back for a moment, and the
-//! next one, which tells the same and more, goes in its place. Else each lone entry would cost two round trips.
+//! **Invariant:** a stream sends on one key, and on one lane at a time. It ends at the first error and forgets the appends in flight;
+//! openraft then starts another from the last entry known to match.
+//! **Invariant:** only an append without entries (a commit notification) is held back, for `commit_hold`; the next append, which carries
+//! the same commit index or a later one, replaces it. Otherwise each lone entry would cost two round trips.
 //! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no other traffic. The
 //! stream switches connections only with nothing in flight, which preserves order.
 //!
-//! There is no deadline that matters on an append (openraft takes an error as a reason to begin again from an earlier
-//! entry): the failure detector ends the calls to a node that it suspects.
+//! The deadline of an append is very long, because openraft answers an error by resending from an earlier entry. Instead, the failure
+//! detector ends the calls to a node that it suspects.
 
 use super::{
     codec::{Reply, Request},
@@ -39,7 +39,7 @@ use tokio::time::Sleep;
 
 /// Deadline of an append: far above the suspicion timeout, and above the time a full connection takes to drain over a slow link.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Pause between retries while a connection is full. It drains, or it ends and this stream with it.
+/// Pause between retries while a connection's send queue is full. Either the queue drains, or the connection and this stream end.
 const ROOM: Duration = Duration::from_millis(2);
 
 /// A stream that sends the appends of `input` and yields their answers.
@@ -134,7 +134,7 @@ impl<'c, S> Pipeline<'c, S> {
     fn take(&mut self, append: AppendEntriesRequest<Types>) {
         let before = self.held.take();
         let hold = self.client.shared.options.commit_hold;
-        // The first one of a stream is a probe: its answer is waited for.
+        // A stream's first append is never held back: it is a probe, and openraft waits for its answer.
         if append.entries.is_empty() && self.begun && !hold.is_zero() {
             if before.is_none() {
                 self.hold.as_mut().reset(clock::now() + hold);
@@ -181,7 +181,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
-            // Answers first: nothing is sent behind an error that is already known.
+            // Read answers first, so that nothing is sent after an error that has already arrived.
             if let Some(first) = this.in_flight.front_mut()
                 && let Poll::Ready(answer) = first.answer.as_mut().poll(cx)
             {
@@ -217,7 +217,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
             };
             match input.poll_next_unpin(cx) {
                 Poll::Ready(Some(append)) => {
-                    // Only here: asking for the request is what waits for openraft's back-off.
+                    // Checked only after polling `input`, because that poll is where openraft's back-off waits.
                     if this.client.shared.net.is_suspected(this.client.node) {
                         this.end();
                         return Poll::Ready(Some(Err(AskError::Suspected { node: this.client.node }.into())));

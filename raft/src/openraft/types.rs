@@ -14,7 +14,7 @@ use ::openraft::{
 };
 use std::{any::Any, fmt, sync::Arc};
 
-/// openraft's parameters.
+/// openraft's type parameters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Types;
 
@@ -63,7 +63,7 @@ pub(super) fn own_id(id: &LogId) -> log::LogId {
 pub(crate) struct Proposal {
     /// The proposed bytes.
     pub(super) payload: Payload,
-    /// The proposer's number, on the replica that proposed.
+    /// The number that the group's owner gave the proposal; set only on the replica that proposed it.
     pub(super) id: Option<u64>,
 }
 

@@ -1,18 +1,18 @@
 //! Watch channels for openraft, which sends on several of them for each entry, often while nobody waits: such a send
 //! takes the value's lock and no other. They behave like tokio's.
 //!
-//! **Invariant:** the version counts the values; it changes only under the value's write lock, so that whoever holds
-//! the value's lock knows the version of what it reads.
-//! **Invariant:** no wake-up is lost. A receiver enters its waker, *then* reads senders and version once more; a sender
-//! raises the version (the last one: takes itself out), *then* reads how many wait. All four are `SeqCst`, so at least
-//! one of the two sees the other. A sender that sees anyone takes the whole list; a receiver that registers later reads a newer
+//! **Invariant:** the version counts the values sent. It changes only under the value's write lock, so a reader that holds the value's
+//! lock knows the version of the value that it reads.
+//! **Invariant:** no wake-up is lost. A receiver registers its waker, *then* reads the sender count and the version again; a sender
+//! raises the version (or, when dropped, lowers the sender count), *then* reads the number of waiters. All four steps are `SeqCst`, so
+//! at least one side sees the other. A sender that sees a waiter takes the whole list; a receiver that registers later reads the newer
 //! version, since both hold the list's lock.
-//! **Invariant:** wakers are called and dropped outside of all locks: either may run a task, or drop one with its
+//! **Invariant:** wakers are called and dropped outside of all locks: either may run a task, or drop a task with its
 //! receivers.
-//! **Invariant:** a receiver has at most one waker in the list. It stays when `changed` is dropped, for most are called
-//! again at once by the same task (`select`); a send may then wake that task in vain. It goes with the receiver.
+//! **Invariant:** a receiver has at most one waker in the list, removed when the receiver is dropped. It stays when a `changed` future is
+//! dropped, since the same task usually calls `changed` again at once (`select`); a send may then wake that task in vain.
 //!
-//! A closure or holder of a guard that panics leaves the value as it then is; the locks' poison is ignored.
+//! A panic in a closure, or while a guard is held, leaves the value as it then is; lock poisoning is ignored.
 
 use openraft_rt::{
     OptionalSend, OptionalSync, RecvError,
@@ -91,7 +91,7 @@ impl Watches for Watch {
 
 impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
     fn send(&self, mut value: T) -> Result<(), SendError<T>> {
-        // Only a hint, as others may come and go meanwhile.
+        // The count is only a hint: receivers may be added or dropped meanwhile.
         if self.0.receivers.load(Relaxed) == 0 {
             return Err(SendError(value));
         }
@@ -168,12 +168,12 @@ impl<T> Receiver<T> {
             return Poll::Ready(changed);
         }
         self.shared.waiting.enter(&mut self.waiter, cx.waker());
-        // A sender that came before the waker did not see it.
+        // Check again: a send just before the registration did not see the waker.
         self.news().map_or(Poll::Pending, Poll::Ready)
     }
 
     fn news(&mut self) -> Option<Result<(), RecvError>> {
-        // Senders first: what the last one sent comes before its end.
+        // Read the sender count first, so that the last sender's final value is seen before the channel counts as closed.
         let closed = self.shared.senders.load(SeqCst) == 0;
         let version = self.shared.version.load(SeqCst);
         if mem::replace(&mut self.seen, version) != version {

@@ -1,9 +1,9 @@
 //! A disk in memory that loses what was not synced.
 //!
-//! Each file has what programs read (`current`) and what survives a loss of power (`synced`, and of each write since
-//! then some sectors, none or all: by the seed). Names survive once their folder was synced; of the name changes since
-//! then a prefix survives. A folder is a name in the folder above: where that is lost, all in it is gone, synced or not.
-//! A failed sync behaves as Linux does: the pages are clean afterwards and never get written.
+//! Each file has the content that programs read (`current`) and the content that survives a power loss (`synced`). Of each unsynced
+//! write none, some or all sectors survive, as the seed decides. A name survives once its folder was synced; of later name changes a
+//! prefix survives. A folder is itself a name in its parent: if that name is lost, so is all content of the folder, synced or not.
+//! A failed sync behaves as on Linux: the pages count as clean afterwards and are never written.
 //! After [`SimDisk::crash`] no call of that boot completes any more.
 
 mod names;
@@ -67,7 +67,7 @@ pub struct SimDisk {
 /// A journal entry: a disk operation, recorded when it took effect.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Bytes came into the page cache.
+    /// A write to a file, in the page cache only.
     Wrote {
         /// The file.
         inode: u64,
@@ -83,7 +83,7 @@ pub enum Step {
         /// The file's new length.
         len: u64,
     },
-    /// The first changes of a file since its last sync are on the medium.
+    /// A sync made the oldest unsynced changes of a file durable.
     Synced {
         /// The file.
         inode: u64,
@@ -92,7 +92,7 @@ pub enum Step {
     },
     /// A file or folder was created, removed or renamed, in memory only.
     Named(NameChange),
-    /// Names in a folder are on the medium.
+    /// A sync made the names in this folder durable.
     FolderSynced(String),
 }
 
@@ -309,17 +309,17 @@ impl SimDisk {
         }
     }
 
-    /// The next sync of a file fails, and what it was to make durable is lost for good.
+    /// Makes the next sync of any file fail; the writes that it covered never become durable.
     pub fn fail_next_sync(&self) {
         self.world().syncs_to_fail += 1;
     }
 
-    /// The next write fails when some of its sectors are written.
+    /// Makes the next write fail after a random prefix of its sectors was written.
     pub fn fail_next_write(&self) {
         self.world().writes_to_fail += 1;
     }
 
-    /// The next read fails.
+    /// Makes the next read fail.
     pub fn fail_next_read(&self) {
         self.world().reads_to_fail += 1;
     }
@@ -341,7 +341,7 @@ impl SimDisk {
         self.world().full = full;
     }
 
-    /// Every access waits until `time` has passed.
+    /// Delays every access until `time` has passed. Has no effect on a disk without sync latency (`SimLimits::instant`).
     pub fn stall(&self, time: Duration) {
         self.world().stall_until = Some(tokio::time::Instant::now() + time);
     }
@@ -351,7 +351,7 @@ impl SimDisk {
         self.world().drag = (times > 1).then(|| (within.to_owned(), times));
     }
 
-    /// Bytes that a loss of power could take now.
+    /// Returns the number of bytes that are written but not synced, which a power loss could drop.
     pub fn unsynced_bytes(&self) -> u64 {
         let world = self.world();
         let pending = world.inodes.values().flat_map(|i| &i.pending);

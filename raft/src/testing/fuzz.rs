@@ -18,7 +18,7 @@ pub struct Target {
     pub run: fn(&[u8]),
     /// Seed inputs, made by the encoders of this release.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Bytes that may be allocated at a time beyond 64 times the input.
+    /// Allowance for allocated bytes at any moment, in addition to 64 times the input's length.
     pub allocates_max: usize,
 }
 
@@ -30,7 +30,7 @@ pub const TARGETS: &[Target] = &[
         name: "peer_message",
         run: peer_message,
         seeds: crate::openraft::fuzz::seeds,
-        // A framer reserves what a header announces.
+        // The frame decoder reserves as many bytes as a header announces.
         allocates_max: 2 << 20,
     },
     Target {
@@ -49,7 +49,7 @@ pub const TARGETS: &[Target] = &[
         name: "wal_recovery",
         run: log::fuzz::recovery,
         seeds: log::fuzz::recovery_seeds,
-        // The new file, the cache of a directory, the pages of its disk.
+        // Room for the new WAL file, the directory's cache and the simulated disk's content.
         allocates_max: 16 << 20,
     },
     Target { name: "segment", run: log::fuzz::segment, seeds: log::fuzz::segment_seeds, allocates_max: 2 << 20 },

@@ -1,13 +1,13 @@
 //! A network in virtual time: one [`Hub`] per world, one [`SimNetwork`] per boot of a node.
 //!
-//! Models what QUIC shows to us: each node dials each peer once per lane; a connection carries four ordered streams;
-//! a message is late, or it and all behind it are lost with the connection, and then both ends hear `down`: at once, or one of them
-//! up to [`Timing::apart`] later, and what that one sends meanwhile vanishes.
+//! Models QUIC as the transport sees it: each node dials each peer once per lane, and a connection carries four ordered streams.
+//! A message is either delayed, or lost together with all later ones when its connection breaks. Both ends then get `down`: at once, or
+//! one of them up to [`Timing::apart`] later, and messages that this end sends meanwhile are lost.
 //! While a link is blocked, messages are held as by retransmission: they arrive after healing, unless the connection
-//! was given up ([`Timing::notice`]) before. Each message arrives as one fresh `Bytes`, as from a wire.
+//! timed out ([`Timing::notice`]) before. Each message arrives as one newly allocated `Bytes`, as from a real network.
 //!
 //! **Invariant:** same seed and same calls, same history ([`Hub::fingerprint`]).
-//! **Invariant:** nothing that a boot sends after it was cut is delivered (asserted).
+//! **Invariant:** nothing that a boot (one run of a node's process) sends after `Hub::cut` is delivered (asserted).
 //! **Invariant:** the inbox is called without any lock held, in a task of the receiving node.
 
 mod hub;

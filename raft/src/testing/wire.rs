@@ -6,7 +6,7 @@
 //! **Invariant:** same seed and same calls, same history ([`Wire::fingerprint`]).
 //! **Invariant:** nothing that a host sends after it was cut is delivered (asserted). Earlier datagrams are, also to the next boot at the
 //! same address.
-//! Not here: what the datagrams say.
+//! The content of datagrams is not interpreted.
 
 mod socket;
 
@@ -108,7 +108,7 @@ struct Datagram {
 }
 
 impl Wire {
-    /// A network without hosts; what becomes of datagrams is drawn from `seed`.
+    /// Creates a network without hosts; delay, loss and duplication of datagrams are drawn from `seed`.
     pub fn new(seed: u64, quality: LinkQuality) -> Wire {
         Wire(Arc::new(Mutex::new(State {
             rng: Env::simulated(seed, 0, TaskSet::default()),
@@ -149,7 +149,7 @@ impl Wire {
         self.state().names.insert(address.to_owned(), at);
     }
 
-    /// From now on each receive of the host's sockets fails.
+    /// Makes every later receive on the host's bound sockets fail.
     pub fn break_sockets(&self, host: IpAddr) {
         let mut state = self.state();
         for (_, bound) in state.bound.iter_mut().filter(|(at, _)| at.ip() == host) {
@@ -158,7 +158,7 @@ impl Wire {
         }
     }
 
-    /// Nothing from `from` reaches `to` until healed.
+    /// Drops all datagrams from `from` to `to` until the link is unblocked or healed.
     pub fn block(&self, from: IpAddr, to: IpAddr) {
         self.state().blocked.insert((from, to));
     }
@@ -168,19 +168,19 @@ impl Wire {
         self.state().blocked.remove(&(from, to));
     }
 
-    /// Removes all blocks, and the quality of single links.
+    /// Removes all blocks and all per-link qualities.
     pub fn heal(&self) {
         let mut state = self.state();
         state.blocked.clear();
         state.links.clear();
     }
 
-    /// From now on all links have this quality, but for those that have their own.
+    /// Sets the quality of all links that have no quality of their own.
     pub fn set_quality(&self, quality: LinkQuality) {
         self.state().quality = quality;
     }
 
-    /// From now on the link has a quality of its own, until healed.
+    /// Sets the quality of the link from `from` to `to`, until `heal` is called.
     pub fn set_quality_of(&self, from: IpAddr, to: IpAddr, quality: LinkQuality) {
         self.state().links.insert((from, to), quality);
     }
@@ -190,7 +190,7 @@ impl Wire {
         self.state().counts
     }
 
-    /// A digest of the time, endpoints, length and outcome of every datagram sent: equal for equal histories.
+    /// Returns a digest of the ports, length and delay (or loss) of every datagram sent: equal for equal histories.
     pub fn fingerprint(&self) -> u64 {
         self.state().fingerprint
     }
@@ -258,7 +258,7 @@ impl State {
                 waiting.insert((at, sent), datagram);
             }
         }
-        // Its task looks when the first of them is due.
+        // Wakes the receiving task, so that it sets its timer for the earliest datagram.
         if let Some(waker) = self.bound.get_mut(&to).and_then(|bound| bound.waker.take()) {
             waker.wake();
         }
@@ -319,7 +319,7 @@ impl Datagrams for SimHost {
             return Err(io::ErrorKind::AddrInUse.into());
         }
         state.bound.insert(address, Bound { life: self.life, waker: None, broken: false });
-        // Nobody read what came while nobody listened.
+        // Datagrams that arrived while no socket was bound are lost.
         let now = Instant::now();
         if let Some(mail) = state.mail.get_mut(&address) {
             mail.retain(|(at, _), _| *at >= now);

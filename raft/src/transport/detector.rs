@@ -3,10 +3,10 @@
 //! A pure machine (time is an argument) and the task around it. Every 100 ms each node sends each peer a heartbeat with its [`BootId`] and
 //! the health of its arbiters and disk: a node whose network answers while an arbiter is wedged or a flush hangs is as good as dead.
 //!
-//! **Invariant:** late heartbeats of a boot id that was replaced by another change nothing. It is taken back only when it goes on
-//! while the other is silent: then that was a second process with this node's id.
+//! **Invariant:** late heartbeats with a boot id that was replaced by another change nothing. The old boot id is accepted again only if its
+//! heartbeats go on while the new one is silent: then the new one was a second process with the same node id.
 //! **Invariant:** a stall of the detector itself is not taken for the silence of its peers.
-//! Not here: what follows from a suspicion (elections by rank, the group's business).
+//! Acting on a suspicion, by electing a new leader, is left to each Raft group.
 
 use super::{
     Lane,
@@ -56,7 +56,7 @@ pub enum State {
 pub enum Suspicion {
     /// No heartbeat in time.
     Silent,
-    /// The arbiter with this number made no progress.
+    /// The peer's arbiter (a thread that runs actors) with this number made no progress.
     Arbiter(u16),
     /// The peer's oldest unfinished flush takes too long.
     Disk,
@@ -117,7 +117,7 @@ const BEAT_VERSION: u8 = 1;
 const IDLE: u32 = u32::MAX;
 
 impl Beat {
-    /// `version u8 │ boot u64 │ flush ms u32 │ arbiters u16 │ age ms u32 each`, little-endian.
+    /// Encodes the heartbeat as `version u8 │ boot u64 │ flush ms u32 │ arbiters u16 │ age ms u32 each`, little-endian.
     fn encode(&self) -> Payload {
         let ms = |age: &Duration| u32::try_from(age.as_millis()).unwrap_or(IDLE - 1).min(IDLE - 1);
         let arbiters = &self.vouched.arbiters[..self.vouched.arbiters.len().min(usize::from(u16::MAX))];
@@ -178,7 +178,7 @@ pub enum Output {
 pub enum Ended {
     /// The peer is suspected and may come back.
     Suspected(Suspicion),
-    /// Another boot of the node was heard.
+    /// The peer has restarted: a heartbeat came with this new boot id.
     Replaced(BootId),
 }
 
@@ -218,12 +218,12 @@ impl Seen {
 const DEAD_KEPT: usize = 8;
 
 impl Machine {
-    /// A machine without peers.
+    /// Creates a machine without peers.
     pub fn new(timing: Timing) -> Self {
         Machine { timing, peers: BTreeMap::new(), ticked: None }
     }
 
-    /// The view of all peers.
+    /// Returns the liveness of all peers.
     pub fn lives(&self) -> BTreeMap<NodeId, Life> {
         self.peers.iter().map(|(node, seen)| (*node, seen.life)).collect()
     }
@@ -287,8 +287,8 @@ impl Machine {
     }
 
     fn tick(&mut self, now: Instant) -> Vec<Output> {
-        // Silence while this detector was not running says nothing about the others. Each tick counts as one interval all the
-        // same, or a detector that is always late would never suspect anybody.
+        // Silence while this detector was stalled says nothing about the peers. Each tick still counts as one interval, or a detector
+        // that is always late would never suspect a peer.
         let gap = self.ticked.map_or(Duration::ZERO, |last| now - last);
         let slept = if gap > 2 * self.timing.heartbeat { gap - self.timing.heartbeat } else { Duration::ZERO };
         self.ticked = Some(now);
@@ -333,7 +333,7 @@ pub struct Detector {
     lives: watch::Receiver<BTreeMap<NodeId, Life>>,
 }
 
-/// Heartbeats that may wait for the detector's thread; one too many is lost, as on a network.
+/// Capacity of the queue of heartbeats to the detector's thread; any more are dropped, as on a network.
 const WAITING_MAX: usize = 1024;
 
 impl Detector {
@@ -392,7 +392,7 @@ impl Task {
         let mut ticks = tokio::time::interval(self.options.timing.heartbeat);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            // Heartbeats that wait are read before the clock: silence is judged by what came.
+            // Queued heartbeats go before the tick, so that a peer whose heartbeat has arrived is not judged silent.
             let input = tokio::select! {
                 biased;
                 changed = peers.changed() => match changed {
@@ -421,7 +421,7 @@ impl Task {
         match output {
             Output::Beat(to) => {
                 let beat = Beat { boot: self.options.boot, vouched: (self.options.vouch)() };
-                // A peer that is not connected is silent in both directions: nothing to do about it here.
+                // An error needs no handling: a peer that is not connected is silent too, and will be suspected.
                 let _ = self.rpc.tell(to, Lane::Control, 0, HEARTBEAT, beat.encode());
             }
             Output::Publish => self.publish(),
@@ -438,7 +438,7 @@ impl Task {
                 // The verdict is published first: a caller whose call fails checks at once whether the node is suspected.
                 self.publish();
                 self.rpc.fail_pending(node);
-                // Connections to a replaced life are ended by the new one's HELLO: here they may be the new one's already.
+                // After a restart the new boot's HELLO ends the old connections; the current ones may already be the new boot's.
                 if matches!(ended, Ended::Suspected(_)) {
                     self.rpc.network().disconnect(node, Lane::Data);
                     self.rpc.network().disconnect(node, Lane::Bulk);
@@ -451,13 +451,13 @@ impl Task {
 /// Fuzzes heartbeats. Checks that a decoded one round-trips without growing, and that the machine learns the sender's boot id from it.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
-    // In two parts: a number may lie across them.
+    // Split the payload in two, so that a number may straddle the parts.
     let (front, rest) = data.split_at(data.len() / 3);
     let payload = Payload::new([front, rest].map(bytes::Bytes::copy_from_slice));
     let Some(mut beat) = Beat::decode(&payload) else { return };
     let again = beat.encode();
     assert!(again.len() <= payload.len(), "{} bytes of {}", again.len(), payload.len());
-    // Nobody encodes an age that stands for none.
+    // Encoding caps ages below `IDLE`, the marker for no flush.
     let longest = Duration::from_millis(u64::from(IDLE - 1));
     beat.vouched.arbiters.iter_mut().for_each(|age| *age = longest.min(*age));
     assert_eq!(Beat::decode(&again).as_ref(), Some(&beat));

@@ -58,9 +58,9 @@ pub trait Network: Send + Sync + 'static {
 pub struct Peer {
     /// The peer.
     pub node: NodeId,
-    /// `host:port` of its data and bulk connections.
+    /// The peer's `host:port` for data and bulk connections.
     pub address: String,
-    /// `host:port` of its control connection.
+    /// The peer's `host:port` for the control connection.
     pub control_address: String,
 }
 
@@ -68,9 +68,9 @@ pub struct Peer {
 pub trait Inbox: Send + Sync + 'static {
     /// Delivers a message from an identified peer; `boot` is the boot id from its HELLO.
     fn message(&self, from: NodeId, boot: BootId, lane: Lane, message: Payload);
-    /// The lane is connected in both directions, so that what is asked now can be answered. Not called again before a `down`.
+    /// Reports that the lane is connected in both directions, so requests sent now can be answered. Not called again before a `down`.
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);
-    /// The lane to or from that peer broke: answers that were expected over it will not come.
+    /// Reports that the lane to or from the peer broke: answers that were expected over it will not come.
     fn down(&self, peer: NodeId, lane: Lane);
     /// Reports a message that was queued for a connection that never came up: the peer gets no `down`, and may be waiting for it.
     fn lost(&self, _peer: NodeId, _lane: Lane, _message: &Payload) {}
@@ -91,7 +91,7 @@ pub enum SendError {
         /// The peer.
         node: NodeId,
     },
-    /// The bytes that wait for this peer and lane are at their limit.
+    /// The send queue for this peer and lane is full.
     #[error("{waiting} bytes wait for node {node}, limit {limit}")]
     Full {
         /// The peer.

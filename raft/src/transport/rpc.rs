@@ -5,10 +5,10 @@
 //! **Invariant:** a call's message is handed to the network before `call` returns, so calls with one `(to, lane, key)` keep
 //! their order. Answers are matched by id and may overtake each other.
 //! **Invariant:** each call ends once: by its answer, by its deadline, or by the loss of the lane; nothing waits for ever.
-//! **Invariant:** a call whose answer could not be sent ends as soon as there is a way back, not at its deadline: a lane may have
-//! lost the connection in one direction only.
+//! **Invariant:** a call whose answer could not be sent fails as soon as the connection back to the caller is up again, not at its
+//! deadline: a lane may have lost its connection in one direction only.
 //! **Invariant:** ids begin at a random number per process, so that an answer to a former boot never matches a call of this one.
-//! Not here: retries (the caller knows what may be repeated) and identity (`from` is the connection's).
+//! Retries are left to the caller, which knows what may be repeated. The sender's identity (`from`) is that of the connection.
 //!
 //! ```text
 //!  kind u8 │ service u8 │ zero u16 │ id u64 │ key u64 │ body …          (little-endian)
@@ -33,22 +33,22 @@ use tokio::sync::oneshot;
 #[doc(hidden)]
 pub use crate::released::rpc::*;
 
-/// Appends of Raft entries.
+/// Service id of Raft's appends and heartbeats.
 pub const APPEND: u8 = 1;
-/// Votes and pre-votes.
+/// Service id of votes and pre-votes.
 pub const VOTE: u8 = 2;
-/// Checkpoints to a follower behind the log start.
+/// Service id of checkpoints sent to a follower that is behind the log start.
 pub const SNAPSHOT: u8 = 3;
-/// Leadership transfer and requests to elect.
+/// Service id of leadership transfers and requests to elect.
 pub const ELECT: u8 = 4;
-/// Heartbeats of the failure detector.
+/// Service id of the failure detector's heartbeats.
 pub const HEARTBEAT: u8 = 5;
-/// Broker-to-broker requests.
+/// Service id of broker-to-broker requests.
 pub const BROKER: u8 = 6;
 
-/// Bytes in front of each body.
+/// Size of the header in front of each body.
 pub const HEADER_BYTES: usize = 20;
-/// Lost answers remembered per peer and lane, to notify their callers later.
+/// Maximum number of lost answers remembered per peer and lane, to notify their callers later.
 const OWED_MAX: usize = 4096;
 
 /// The handler of one service's calls. Called on the network's thread: hands over at once and never waits.
@@ -87,7 +87,7 @@ pub enum CallError {
         /// The call's deadline.
         after: Duration,
     },
-    /// The peer's service dropped the request: its target is gone there.
+    /// The peer's service dropped the request, for example because its target is gone, or the peer could not send the answer.
     #[error("node {node} dropped the request")]
     Dropped {
         /// The called node.
@@ -118,7 +118,7 @@ pub struct Stats {
     pub pending: u64,
 }
 
-/// Calls, one-way messages and services of one node. Clones share.
+/// The RPC endpoint of one node: calls, one-way messages and services. Clones refer to the same endpoint.
 #[derive(Clone)]
 pub struct Rpc {
     shared: Arc<Shared>,
@@ -142,7 +142,7 @@ struct Shared {
 type Outcome = oneshot::Sender<Result<Payload, CallError>>;
 
 impl Rpc {
-    /// Registers itself as the network's inbox; the network is told its peers afterwards.
+    /// Creates the endpoint and registers it as the network's inbox; set the network's peers afterwards.
     pub fn new(network: Arc<dyn Network>, env: Env) -> Arc<Rpc> {
         let shared = Arc::new(Shared {
             network: network.clone(),
@@ -156,12 +156,12 @@ impl Rpc {
             unserved: AtomicU64::default(),
             answers_lost: AtomicU64::default(),
         });
-        // The network keeps a weak reference: it outlives us in no cycle.
+        // The network gets a weak reference, to avoid a reference cycle.
         network.set_inbox(Arc::new(Receiver(Arc::downgrade(&shared))));
         Arc::new(Rpc { shared })
     }
 
-    /// The underlying network.
+    /// Returns the underlying network.
     pub fn network(&self) -> &Arc<dyn Network> {
         &self.shared.network
     }
@@ -183,7 +183,7 @@ impl Rpc {
     /// Sends a request like `call`, but reports at once whether the network took it.
     ///
     /// # Errors
-    /// When the network did not take it.
+    /// Fails if the network refuses the message.
     pub fn try_call(
         &self,
         to: NodeId,
@@ -305,7 +305,7 @@ impl Shared {
         // A lost `Dropped` notice does not count as another lost answer.
         self.answers_lost.fetch_add(u64::from(header.kind != Kind::Dropped), Relaxed);
         let mut owed = self.owed();
-        // A way back that came since was paid for without this one.
+        // Try again under the lock: if the lane came up since the failed send, `pay` has already run without this call.
         let dropped = Header { kind: Kind::Dropped, ..header };
         if self.network.send(to, lane, header.key, dropped.before(&Payload::default())).is_ok() {
             return;
@@ -512,7 +512,7 @@ fn behind(message: &Payload, mut skip: usize) -> Payload {
 /// Fuzzes headers. Checks that a split message can be joined and split again with the same result.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
-    // In two parts: a header may lie across them.
+    // Split the message in two, so that the header may straddle the parts.
     let (front, rest) = data.split_at(data.len() / 3);
     let message = Payload::new([front, rest].map(Bytes::copy_from_slice));
     let Some((header, body)) = Header::split(&message) else { return };

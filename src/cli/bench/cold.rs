@@ -30,7 +30,7 @@ fn forget_below(directory: &Path) -> std::io::Result<()> {
             forget_below(&entry.path())?;
             continue;
         }
-        // A file that is gone meanwhile is as cold as can be.
+        // A file that was deleted meanwhile needs no eviction.
         let Ok(file) = File::open(entry.path()) else { continue };
         file.sync_all()?;
         fadvise(&file, 0, None, Advice::DontNeed)?;

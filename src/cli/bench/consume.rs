@@ -176,7 +176,7 @@ async fn write(client: &Client, topic: &TopicName, args: &Args) -> anyhow::Resul
     }
     producer.close().await.map_err(advise)?;
     let took = start.elapsed();
-    // An earlier failure shows here alone.
+    // A record that failed before the close is reported only by its receipt.
     for receipt in open {
         receipt.await.map_err(advise)?;
     }
@@ -229,7 +229,7 @@ async fn read(client: &Client, topic: &TopicName) -> anyhow::Result<Volume> {
 }
 
 pub(in crate::cli) async fn latency(context: Context, args: LatencyArgs) -> anyhow::Result<ExitCode> {
-    // A connection each: what the consumer is sent waits for no packet of the producer's.
+    // Producer and consumer have separate connections, so that deliveries never queue behind the producer's packets.
     let (client, nearby) = (context.client().await?, context.client().await?);
     let disk = args.bed.probe(&context)?;
     let measured = on_bed(&client, &args.bed, async |topic: TopicName, _: u32| {
@@ -277,7 +277,7 @@ async fn one_by_one(
         to_ack.saturating_record(u64::try_from(acked.as_micros())?);
         wake_up.saturating_record(u64::try_from(handed.saturating_sub(acked).as_micros())?);
         before_ack += u64::from(handed < acked);
-        // The next fetch left by now, and has half the way of a record that is acknowledged.
+        // The next fetch is already sent and needs only half a round trip, so it is parked after this pause.
         to_park = acked.max(handed);
     }
     consumer.close().await.map_err(advise)?;

@@ -77,7 +77,7 @@ impl Bed {
     }
 }
 
-/// Where a node of `dev` keeps its data: it runs in the folder of its config.
+/// Returns the data directory of a `dev` node, resolved from the folder of its config, in which the node runs.
 fn data_dir(node: &ClusterNode) -> anyhow::Result<PathBuf> {
     let folder = node.config.parent().unwrap_or(Path::new("."));
     Ok(folder.join(config::load(&node.config)?.node.data_dir))
@@ -160,7 +160,7 @@ async fn on_bed(
     let name: TopicName = format!("bench-{unique:016x}").parse()?;
     let admin = client.admin();
     let topic = NewTopic::new(name.clone()).partitions(bed.partitions).replication_factor(bed.replicas);
-    // Not cut off: what is half made could not be removed.
+    // Signals do not interrupt the creation: a half-created topic could not be removed.
     let measured = match admin.create_topic(topic).await {
         Ok(made) => tokio::select! {
             biased;
@@ -245,10 +245,10 @@ async fn load_once(
     let producer = Rc::new(producer.buffer_bytes(buffer).build());
     let (value, topic) = (Bytes::from(vec![b'x'; args.bed.size]), topic.clone());
     let sender = producer.clone();
-    // All that is acknowledged, the warm-up too: as the client counts its batches.
+    // The mean batch size counts all acknowledged records, warm-up included, because the client's batch counter does too.
     let (acknowledged, batches_before) = (Rc::new(Cell::new(0u64)), client.stats().batches_acknowledged);
     let counted = acknowledged.clone();
-    // Full batches everywhere need as many records for each partition.
+    // With `--batch-bytes` the senders are spread evenly over the partitions, so that each can fill its batches.
     let partitions = args.batch_bytes.map(|_| args.bed.partitions);
     let send = move |task: usize| {
         let (producer, value, topic, count) = (sender.clone(), value.clone(), topic.clone(), acknowledged.clone());
@@ -295,7 +295,7 @@ fn print(
                 output::say(format!("a node before the load: {idle:.0} MB at most; this program: {binary:.1} MB"))?;
             }
         }
-        // Ours were printed when they were there.
+        // Highwater's own figures were already printed after each load.
         output::Output::Json => {
             for figures in beside {
                 output::say(serde_json::to_string(figures)?)?;

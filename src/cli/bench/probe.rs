@@ -22,7 +22,7 @@ pub(super) struct Probe {
 
 /// Appends per probe.
 const ROUNDS: usize = 300;
-/// Bytes of the file, written once before: overwriting needs no new blocks, as in the write-ahead log.
+/// Size of the probe file, which is zero-filled first so that, as in the write-ahead log, writes allocate no new blocks.
 const FILE_BYTES: usize = 4 << 20;
 
 /// Writes `size` bytes and syncs them, again and again, in a file below `directory`.

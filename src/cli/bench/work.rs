@@ -58,7 +58,7 @@ pub(in crate::cli) struct Args {
 /// The records in flight, each with its start time and the sender waiting for its completion.
 type Waiting = Rc<RefCell<BTreeMap<u64, (Instant, oneshot::Sender<()>)>>>;
 
-/// Figures of whole jobs, with the 50th and 99th percentile of their parts.
+/// Figures of one load, with the 50th and 99th percentile of a job's two phases: send to delivery, and delivery to completion.
 #[derive(serde::Serialize)]
 struct Row {
     #[serde(flatten)]
@@ -207,7 +207,7 @@ async fn fill(client: &Client, record: &Record, records: u64) -> anyhow::Result<
     producer.close().await.map(drop).map_err(advise)
 }
 
-/// Takes batches of a backlog, each after the one before is done, and prints how long they took to come.
+/// Drains a backlog one batch at a time, and prints the rate and the latency of acquiring a batch.
 async fn drain(
     context: &Context,
     args: &Args,

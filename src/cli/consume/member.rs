@@ -8,8 +8,8 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Joins the group; removes from `left` the partitions that the group has read already. Also returns the numbers of removed records that it
-/// reported.
+/// Joins the group, and removes from `left` (end offsets by partition) the partitions that the group has read to their end. Also returns
+/// the counts, by topic and partition, of unread records that it reported as removed by retention.
 pub(super) async fn join(
     client: &Client,
     args: &Args,

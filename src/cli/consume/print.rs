@@ -44,7 +44,7 @@ impl Printer {
         Ok(Self { jobs })
     }
 
-    /// Prints the records, and resolves to the bytes of each when all are written to stdout. They are printed even if the future is dropped.
+    /// Prints the records and returns each one's length in bytes, once all are on stdout. They are printed even if the future is dropped.
     pub(super) async fn print(&self, records: Arc<[Delivery]>) -> anyhow::Result<Vec<usize>> {
         let (done, printed) = oneshot::channel();
         let _ = self.jobs.send((records, done)).await;

@@ -23,8 +23,8 @@ fn in_pipe() -> usize {
     bytes.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0)
 }
 
-/// Waits until the reader of stdout has taken all or has ended, and returns the bytes that it left behind. A reader that takes nothing
-/// for `patience` leaves none: it may read only once this process has ended.
+/// Waits until the reader of stdout has emptied the pipe or exited, and returns the number of unread bytes. Returns 0 if the reader
+/// makes no progress for `patience`: it may start reading only once this process has ended.
 pub(super) async fn abandoned(patience: Duration) -> usize {
     let (stdout, mut last) = (io::stdout(), (0, clock::now()));
     loop {
@@ -52,7 +52,7 @@ pub(super) struct Unseen {
 }
 
 impl Unseen {
-    /// Remembers a record that was printed as so many bytes.
+    /// Remembers a printed record; `bytes` is the length of its output.
     pub(super) fn printed(&mut self, partition: u32, offset: u64, bytes: usize) {
         self.bytes = self.bytes.wrapping_add(bytes);
         self.lines.push_back((partition, offset, self.bytes));

@@ -97,7 +97,7 @@ impl<R: Read> Lines<R> {
             }
             lines.push(Input::Line(Bytes::copy_from_slice(&line)));
             line.clear();
-            // The next read may wait for somebody to type: what is here goes out before it.
+            // The next read may block on a terminal, so the lines read so far are returned first.
             if !self.input.buffer().contains(&b'\n') {
                 break;
             }
@@ -151,7 +151,7 @@ const MARKS: [(&[u8], Mark); 3] = [
 /// Reads just enough to detect a byte order mark; returns the mark, if any, and the other bytes read.
 fn begin(input: &mut impl Read) -> io::Result<(Option<Mark>, Vec<u8>)> {
     let mut start = Vec::new();
-    // Never further than to where it is no mark: somebody may type.
+    // Reads byte by byte and stops as soon as no mark can match: a further read may block on a terminal.
     while MARKS.iter().any(|(mark, _)| mark.len() > start.len() && mark.starts_with(&start)) {
         if input.by_ref().take(1).read_to_end(&mut start)? == 0 {
             return Ok((None, start));
@@ -161,7 +161,7 @@ fn begin(input: &mut impl Read) -> io::Result<(Option<Mark>, Vec<u8>)> {
     if *form == Mark::Utf8 {
         return Ok((Some(*form), Vec::new()));
     }
-    // Other files begin with these two bytes, too: those stay as they are.
+    // Binary data may begin with the same two bytes; it passes unchanged unless what follows decodes as text.
     let mut look = vec![0; LOOK_BYTES];
     let mut read = 0;
     while read < 2 {
@@ -190,7 +190,7 @@ fn is_text(bytes: &[u8], little: bool) -> bool {
         match c {
             Ok(c) if c.is_control() && !c.is_ascii_whitespace() => return false,
             Ok(_) => {}
-            // The first half of a character may be all that was read.
+            // The sample may end in the middle of a surrogate pair.
             Err(_) => return text.peek().is_none(),
         }
     }
@@ -278,7 +278,7 @@ mod tests {
         ] {
             assert_eq!(read(&bytes, false).unwrap(), lines, "{how}");
         }
-        // Characters in two halves, wherever blocks end.
+        // Surrogate pairs survive being split between two reads.
         let crabs = "🦀".repeat(LOOK_BYTES);
         for before in ["", "x"] {
             let text = format!("{before}{crabs}");
@@ -296,7 +296,7 @@ mod tests {
             let mut lines = Lines::open(Box::new(Cursor::new(bytes.to_vec())), false).unwrap();
             lines.next().unwrap()
         };
-        // These begin with the two bytes by chance.
+        // These inputs begin with a UTF-16 byte order mark by chance.
         for bytes in [&b"\xff\xfe\x00\xd8\x01\x02"[..], b"\xfe\xff\x00\x01", b"\xff\xfe\x03"] {
             assert_eq!(lines(bytes), [Input::Line(Bytes::copy_from_slice(bytes))]);
         }

@@ -7,7 +7,7 @@ use crate::{
 };
 use serde::Serialize;
 
-/// Ids shown to a person; JSON has all.
+/// Maximum number of ids shown to a person; JSON output has all.
 const SHOWN_MAX: usize = 10;
 
 /// The id of one input line's record.
@@ -31,7 +31,7 @@ impl Scheduled {
         Self { topic, schedule, ids_max, ids: Vec::new() }
     }
 
-    /// Keeps a record's id. Only the acknowledgement of a quorum is sure to carry one.
+    /// Stores an acknowledged record's id (`partition:offset`). Only a quorum acknowledgement is sure to carry the offset.
     pub(super) fn note(&mut self, line: u64, acked: &Acked) {
         if let Some(offset) = acked.offset.filter(|_| self.ids.len() < self.ids_max) {
             self.ids.push(Id { line, id: format!("{}:{offset}", acked.partition) });
@@ -48,15 +48,15 @@ impl Scheduled {
         format!("to cancel: `highwater schedule cancel {topic} {}`", ids.join(" "))
     }
 
-    /// Names the user's topic in an error about partitions, which it shares with its schedule.
+    /// Replaces the schedule topic's name by the user's topic in an unknown-partition error: both have the same partitions.
     pub(super) fn rename(&self, error: &mut SendError) {
         if let SendError::UnknownPartition { topic, .. } = error {
             topic.clone_from(&self.topic);
         }
     }
 
-    /// Returns a function that appends an explanation to messages that name the schedule's topic. The name stays, since leaders and
-    /// settings are the schedule's own.
+    /// Returns a function that appends an explanation to messages that name the schedule topic. The name is not replaced, since that
+    /// topic has its own leaders and settings.
     pub(super) fn explainer(of: Option<&Self>) -> impl Fn(String) -> String + use<> {
         let names = of.map(|it| (it.schedule.clone(), it.topic.clone()));
         move |said| match names.as_ref().filter(|(schedule, _)| said.contains(schedule.as_str())) {

@@ -59,7 +59,7 @@ impl Builder {
         }
     }
 
-    /// Limits the bytes that are fetched ahead, from 64 KiB on. Default: 16 MiB. Each leader may exceed it by one batch.
+    /// Limits the bytes that are fetched ahead; at least 64 KiB. Default: 16 MiB. Each leader may exceed it by one batch.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(ROOM_MIN);
         self
@@ -71,7 +71,7 @@ impl Builder {
         self
     }
 
-    /// Sets the bytes at which the broker answers before the wait is over. Default: 1.
+    /// Sets how many bytes must be available for the broker to answer a fetch before its wait is over. Default: 1.
     pub fn fetch_bytes_min(mut self, bytes: u32) -> Self {
         self.options.fetch_bytes_min = bytes;
         self
@@ -103,19 +103,19 @@ impl Builder {
         self
     }
 
-    /// Sets the session time, from 1 s to 30 min: the group gives this member's partitions to others after so long a silence, and the
-    /// member stops giving records when it has not heard from the group for as long. Default: what the nodes' config says (`[groups]
-    /// session_grace_ms`, 10 s).
+    /// Sets the session time-out, from 1 s to 30 min: the group reassigns this member's partitions after so long a silence, and the member
+    /// stops delivering records when it has not heard from the group for as long. Default: `[groups] session_grace_ms` of the nodes' config
+    /// (10 s).
     pub fn session(mut self, session: Duration) -> Self {
         let longest = Duration::from_millis(limits::SESSION_GRACE_MS_MAX);
         self.session = Some(session.clamp(Duration::from_millis(limits::SESSION_GRACE_MS_MIN), longest));
         self
     }
 
-    /// Sets where this member starts in partitions without a committed offset. Default: what the member that created the group said. A
-    /// group that this member creates then starts at the end, and **never sees what was produced before**.
+    /// Sets where this member starts in partitions without a committed offset. Default: the start position of the member that created the
+    /// group. A group that is created without this setting starts at the end, and **never sees what was produced before**.
     ///
-    /// A committed offset counts for more than this setting ([`Notice::StartIgnored`](super::Notice));
+    /// A committed offset takes precedence over this setting ([`Notice::StartIgnored`](super::Notice));
     /// [`Admin::reset_group`](crate::client::Admin::reset_group) moves it.
     pub fn start(mut self, start: Position) -> Self {
         self.start = Some(start);
@@ -125,11 +125,9 @@ impl Builder {
     /// Limits the time that the program may take for the records that it was given (Kafka: `max.poll.interval.ms`). Default: 5 min; at most
     /// a year.
     ///
-    /// After that time, partitions that the group takes back leave without waiting for the program. And a program that has neither asked
-    /// for
-    /// more nor committed since, although there are records for it, counts as hanging: it leaves the group (at the earliest after a
-    /// session)
-    /// until it asks again, and the records that it had in hand are given to others.
+    /// After that time, revoked partitions are released without waiting for the program. A program that has neither polled nor committed
+    /// for that long (and for at least a session), although there are records for it, counts as hanging: the member leaves the group until
+    /// the program polls again, and its unfinished records go to other members.
     pub fn process_time_max(mut self, time: Duration) -> Self {
         self.process_time_max = time.min(Duration::from_millis(limits::PATIENCE_MS_MAX));
         self
@@ -165,7 +163,7 @@ impl Builder {
             cluster.topic(&name).await?;
             followed.push(name);
         }
-        // Old metadata could lack partitions that are no additions.
+        // Stale metadata could lack existing partitions, which would then count as added later and be read from their first record.
         cluster.refresh().await?;
         let mut topics = Vec::new();
         for name in followed {
@@ -212,7 +210,7 @@ impl Builder {
     }
 }
 
-/// Join that is under way. When it is given up the member leaves again: it may have joined, and others would wait for it for a session.
+/// Guard of a join in progress. If the join is cancelled it leaves the group, which would otherwise wait a session for this member.
 struct Joining {
     membership: Arc<Membership>,
     shared: Arc<Shared>,

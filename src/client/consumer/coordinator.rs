@@ -13,7 +13,7 @@ use crate::{
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use tokio::time::Instant;
 
-/// Time that one node has for an answer that is not parked; the next attempt may find another coordinator.
+/// Time-out of one attempt at a request that is not parked; the next attempt may find another coordinator.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// Lateness of an answer at which other nodes are asked whether the coordinator has moved.
 const LATE: Duration = Duration::from_millis(250);
@@ -34,8 +34,8 @@ impl Coordinator {
         Self { group, node: Mutex::default() }
     }
 
-    /// Asks the coordinator until an answer comes that another attempt would not change; only for requests that may be carried out twice.
-    /// Also returns the time at which the answered request was sent.
+    /// Sends a request to the coordinator, and retries transient failures until the request time-out; only for requests that may be carried
+    /// out twice. Returns the answer, and the time at which the answered request was sent.
     pub(in crate::client) async fn ask(
         &self,
         inner: &Inner,
@@ -58,8 +58,8 @@ impl Coordinator {
         }
     }
 
-    /// Asks the coordinator once. The answer may be `parked` there for so long, and take `slack` beyond that. Gives up when another node
-    /// turns out to be the coordinator first.
+    /// Sends a request to the coordinator once. The coordinator may hold it for `parked`, and the answer may take `slack` longer. Fails
+    /// early when another node turns out to be the coordinator.
     pub(super) async fn ask_once(
         &self,
         inner: &Inner,
@@ -121,7 +121,7 @@ impl Coordinator {
     }
 }
 
-/// Whether another attempt may have another result.
+/// Whether the error is transient, so that a retry may succeed.
 pub(super) fn passes(error: &RequestError) -> bool {
     match error {
         RequestError::Refused { refused } => refused.code.is_retriable() || matches!(refused.code, Code::Internal),

@@ -2,8 +2,8 @@
 //!
 //! **Invariant:** credit that is out (granted and not handled) never exceeds the total, over all subscriptions together, ended ones
 //! included.
-//! **Invariant:** when all that was received is handled, no subscription waits with less than the smallest share: the next batch may need
-//! it.
+//! **Invariant:** once all received records are handled, no subscription waits with less than the smallest share, which its next batch may
+//! need.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ impl Ledger {
     pub(super) fn received(&mut self, source: u64, amount: u32) {
         if let Some(share) = self.shares.get_mut(&source) {
             share.held = share.held.saturating_add(amount);
-            // A broker that sends more than it was granted does wrong, but its records count.
+            // A broker must not send more than it was granted, but if it does the records are counted.
             share.out = share.out.max(share.held);
         }
     }
@@ -71,8 +71,8 @@ impl Ledger {
         self.shares.values().fold(0, |sum, share| sum.saturating_add(share.held))
     }
 
-    /// Finds a subscription that holds more than its share while another has too little for a batch, and would not get enough. Credit
-    /// cannot be taken back, so such a subscription has to be started anew.
+    /// Finds an idle subscription with more than its share of credit, while another cannot get enough for one batch. Credit cannot be taken
+    /// back, so the caller has to restart that subscription.
     pub(super) fn hoarder(&self) -> Option<u64> {
         let (share_max, left) = self.split();
         let live = || self.shares.iter().filter(|(_, share)| !share.ended);
@@ -83,7 +83,7 @@ impl Ledger {
         idle.max_by_key(|(_, share)| share.out).map(|(source, _)| *source)
     }
 
-    /// Largest share of a subscription, and the credit that is not out.
+    /// Returns the largest share that a subscription may have, and the credit that is not granted.
     fn split(&self) -> (u32, u32) {
         let parties = self.shares.values().filter(|share| !share.ended).count();
         let parties = u32::try_from(parties).unwrap_or(u32::MAX).max(1);
@@ -93,8 +93,8 @@ impl Ledger {
         (share_max, whole.saturating_sub(out))
     }
 
-    /// Shares out free credit; returns the grants by subscription. Small amounts wait, so that not each record costs a frame, except when
-    /// all that was received is handled and the credit that is out may be too little for the next batch: then nothing would ever come.
+    /// Shares out free credit; returns the grants by subscription. Small amounts are held back, so that not each record costs a frame,
+    /// unless a subscription has nothing left to handle and maybe too little credit for its next batch: it would stall for ever.
     pub(super) fn grants(&mut self) -> Vec<(u64, u32)> {
         let (share_max, mut left) = self.split();
         let mut grants = Vec::new();

@@ -5,7 +5,7 @@
 //! - a fetch is given up only when none of its partitions is wanted from it any more: its answer may be arriving, and a slow line would
 //!   bring the same bytes again and again. Partitions that are wanted beside it get a second fetch;
 //! - leaders take turns when there is too little room for all;
-//! - answers are judged by the cursors, so one that arrives late does no harm.
+//! - the cursors check each answer against their version and position, so a late answer does no harm.
 
 use super::{
     Mode, Shared, Vital,
@@ -47,8 +47,8 @@ const ANSWER_SLACK: Duration = Duration::from_secs(1);
 pub(super) const ROOM_MIN: usize = 64 << 10;
 /// Most fetches under way at one node.
 const FLIGHTS_MAX: usize = 2;
-/// Most subscriptions at one node. Each takes a link and a share of the credit, and partitions that are added one by one get one each: when
-/// one more is needed, a single one replaces them all.
+/// Most subscriptions at one node. Each takes a link and a share of the credit, and each partition that is added later opens another. At
+/// the limit, a single new subscription replaces them all.
 const SUBSCRIPTIONS_MAX: usize = 4;
 /// Delay of an offset look-up after which the client checks whether the partition's leader has changed.
 const POSITIONS_LATE: Duration = Duration::from_millis(250);
@@ -62,10 +62,10 @@ enum Landed {
     GivenUp,
 }
 
-/// Position that is looked up, with the leader that was asked.
+/// Offset look-up for one partition: its cursor, the position to resolve, and the leader that was asked.
 type Question = (Want, Position, Route);
 
-/// Request for a partition's position: its number, the leader that was asked, and when.
+/// Offset look-up in flight: the id of its request, the leader that was asked, and the time of sending.
 struct Asked {
     id: u64,
     of: Route,
@@ -84,11 +84,11 @@ pub(super) struct Fetcher {
     shared: Arc<Shared>,
     _vital: Vital,
     under_way: FuturesUnordered<BoxFuture<'static, Landed>>,
-    /// Fetches under way by number; numbers rise.
+    /// Fetches in flight by request id, so the oldest comes first.
     flights: BTreeMap<u64, Flight>,
     /// Node that was last asked for records.
     turn: Option<NodeId>,
-    /// Request whose answer counts for a partition's position, by the version of the partition's cursor.
+    /// Latest offset look-up for each partition and cursor version; only its answer counts.
     asked: BTreeMap<(TopicPartition, u64), Asked>,
     followed_at: Option<Instant>,
     node_pauses: BTreeMap<NodeId, Instant>,
@@ -141,7 +141,7 @@ impl Fetcher {
         let now = clock::now();
         let follow_at = self.follow(now);
         let cursors = lock(&self.shared.cursors);
-        // The mode is read under the same lock, as the cursors' wishes change with it.
+        // The mode is read under the cursors' lock, as a change of mode also resets their fetch positions.
         let mode = self.shared.mode()?;
         let (wants, wants_later) = cursors.wanted(now);
         let (sought, sought_later) = cursors.sought(now);
@@ -188,7 +188,7 @@ impl Fetcher {
         match mode {
             Mode::Poll => self.plan_fetches(by_node, &places),
             Mode::Push => {
-                // Polls from before there was a listener go: their records would come without credit.
+                // Long polls from before the listener started are aborted: their records would come without credit.
                 self.abort_all();
                 self.plan_subscriptions(&by_node);
             }
@@ -228,7 +228,7 @@ impl Fetcher {
         Some(now + FOLLOW_EVERY)
     }
 
-    /// Leader of a partition, or when to try again (`None`: when one is known).
+    /// Returns the leader of a partition. The error is the end of that node's pause, or `None` while no leader is known.
     fn route(&self, partition: TopicPartition, now: Instant) -> Result<Route, Option<Instant>> {
         let route = self.shared.inner.cluster.route(partition).ok_or(None)?;
         match self.node_pauses.get(&route.node).filter(|until| **until > now) {
@@ -237,7 +237,7 @@ impl Fetcher {
         }
     }
 
-    /// Handles a partition without a known leader: where waiting does not help, the program is told.
+    /// Handles a partition without a usable leader: tells the program if it is offline or its topic was deleted.
     fn unled(&self, want: Want, again_at: Option<Instant>) {
         if let Some(refused) = self.shared.inner.cluster.offline(want.partition).filter(|_| again_at.is_none()) {
             self.shared.unserved(want, &refused);
@@ -267,7 +267,7 @@ impl Fetcher {
             if wants.iter().all(covered) {
                 continue;
             }
-            // The oldest fetch goes on, and one more behind it gets all the rest.
+            // The oldest fetch goes on, and a second one asks for all partitions that it does not cover.
             let (stay, anew) = here.split_at(here.len().min(FLIGHTS_MAX - 1));
             let wants: Vec<_> = wants.into_iter().filter(|(want, _)| !stay.iter().any(|id| covers(id, want))).collect();
             let is_second = !stay.is_empty();
@@ -490,7 +490,7 @@ impl Fetcher {
                 self.subscriptions.insert(id, subscription);
             }
         }
-        // Credit is granted first: the rest is all that any subscription can still hope for.
+        // Free credit is granted first, so that the search for a subscription with too much sees the final shares.
         self.shared.grant(&self.subscriptions);
         if let Some(id) = self.shared.hoarder() {
             self.subscriptions.remove(&id);

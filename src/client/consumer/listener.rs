@@ -12,8 +12,8 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Handler of records, one after the other. A record is done when the future is, whatever an ordinary closure returned: use [`fallible`]
-/// for one that can fail.
+/// Handler that gets records one after the other. A record counts as done when its future completes; use [`fallible`] for a closure that
+/// can fail.
 pub trait Listener: Send + 'static {
     /// Handles a record. The next record, of any partition, comes when the future is done. `Break` means that this record was not handled
     /// and none will be any more: the consumer ends without committing it.
@@ -30,8 +30,8 @@ where
     }
 }
 
-/// Makes a listener of a closure that can fail. After an error the consumer ends and leaves its group: the record is not done, so it is not
-/// committed, and goes to the next member. The error is logged; a closure that wants it elsewhere has to put it there.
+/// Wraps a closure that can fail as a listener. After an error the consumer ends and leaves its group: the record is not committed, and
+/// goes to the next member. The error is only logged, not returned to the program.
 pub fn fallible<F, R, E>(handle: F) -> impl Listener
 where
     F: FnMut(Delivery) -> R + Send + 'static,
@@ -97,8 +97,8 @@ impl Listening {
 
     /// Waits for an error, of the kind that [`Consumer::poll`] returns.
     ///
-    /// After an error that [`goes_on`](ConsumeError::goes_on) the listener does too: one partition cannot be read now, the others are,
-    /// and this one as soon as it can. Call it again then. After any other error the listener has ended, and has left its group.
+    /// After an error that [`goes_on`](ConsumeError::goes_on) the listener keeps running: it reads the other partitions, and the failed one
+    /// as soon as it can. Call this again for the next error. After any other error the listener has ended, and has left its group.
     /// [`Closed`](ConsumeError::Closed) is also the error after the listener failed or panicked; its record is not committed.
     pub async fn failed(&mut self) -> ConsumeError {
         tokio::select! {
@@ -136,7 +136,7 @@ impl Drop for Listening {
 }
 
 impl Consumer {
-    /// Pushes records to `listener` from now on. After polls it goes on behind the records that they returned, which count as done.
+    /// Pushes records to `listener` from now on. Records that earlier polls returned count as done, and the listener starts after them.
     pub fn listen(self, credit: Credit, listener: impl Listener) -> Listening {
         let shared = self.shared.clone();
         shared.begin_listening(credit);
@@ -171,7 +171,7 @@ impl Consumer {
                     continue;
                 }
                 Err(error) => {
-                    // Its partitions go to others at once, behind the records that were handled. The result is the error that ended it.
+                    // Leaving hands the partitions to others at once, after the handled records. The first error is the one to report.
                     let _ = self.end(Upto::Done).await;
                     return Err(error);
                 }

@@ -6,14 +6,14 @@
 //!             └── what left is done and committed, then not in `owned` any more ◀──┘
 //! ```
 //! **Invariants**
-//! - a partition is reported as owned until all records given of it are done, and committed where commits are automatic;
-//! - after a session without an answer of the coordinator no records are given: others may have the partitions. They are kept, and when
-//!   the coordinator still knows the member it goes on where it was: a coordinator that was away is no reason to give anything again;
-//! - no record of a partition is given before the coordinator knows where the group starts in it;
+//! - a partition is reported as owned until all its delivered records are processed, and committed where commits are automatic;
+//! - after a session without an answer of the coordinator no records are delivered: others may have the partitions. The cursors are kept,
+//!   so if the coordinator still knows the member it goes on where it was, and an outage of the coordinator causes no redelivery;
+//! - no record of a partition is delivered before the coordinator knows where the group starts in it;
 //! - one commit is under way at a time, in the order in which they were asked for, and each has a number: a late repeat moves no offset
 //!   back;
-//! - a program that asks for nothing although there are records for it is no member for longer than `process_time_max`;
-//! - before partitions are given up, or the group is left, the coordinator knows up to where their records were given.
+//! - a program that does not poll although there are records for it loses its membership after `process_time_max`;
+//! - before partitions are given up, or the group is left, the coordinator knows up to where their records were delivered.
 
 use super::{
     Shared, Vital,
@@ -65,7 +65,7 @@ pub(super) struct Membership {
     start: Option<Position>,
     auto_commit: bool,
     process_time_max: Duration,
-    /// Id that is drawn here, so that a repeated join makes one member.
+    /// Member id, chosen at random by the client, so that a repeated join creates no second member.
     member: MemberId,
     state: Mutex<State>,
     /// Number of commits so far; locked while one is under way, so that others wait for their turn.
@@ -74,7 +74,7 @@ pub(super) struct Membership {
     away: AtomicBool,
     /// Wakes the member's task when a revoked partition can be released.
     pub(super) wake: Notify,
-    /// Wakes the member's task when positions may have been found.
+    /// Wakes the member's task when start offsets may be ready to be sent to the coordinator.
     pub(super) starts: Notify,
 }
 
@@ -100,7 +100,7 @@ impl Silence {
 
     /// Checks for activity of the program; returns how long there has been none.
     fn lasts(&mut self, shared: &Shared) -> Duration {
-        // A program that never began to ask holds its partitions in vain too.
+        // A program that has never polled also counts as hanging if it holds partitions.
         let awaited = match shared.mode() {
             Some(_) => lock(&shared.cursors).is_awaited(),
             None => !lock(&shared.cursors).partitions().is_empty(),
@@ -109,7 +109,7 @@ impl Silence {
         if words != self.words || !awaited {
             *self = Self { words, since: clock::now() };
         } else {
-            // A program that waits for records which may not be given now does not hang: woken, it asks again.
+            // A program that is waiting in a poll while records are withheld does not hang: waking it makes it show activity.
             shared.waker.wake();
         }
         self.since.elapsed()
@@ -227,10 +227,10 @@ impl Membership {
 
     /// Commits if commits are automatic, and leaves the group.
     async fn part(self: &Arc<Self>, shared: &Arc<Shared>, upto: Upto) -> Result<(), ConsumeError> {
-        // Without a commit of its own it still waits for its turn: commits that the program asked for go first.
+        // Without automatic commits an empty one is queued, so that commits that the program asked for finish before leaving.
         let committed = self.commit(shared, upto, if self.auto_commit { None } else { Some(&[]) }).await;
         if lock(&shared.cursors).is_untold(|_| true) {
-            // Without this report the next owner could not say which records come again.
+            // Without this report the next owner could not mark records as redelivered.
             self.report(shared).await?;
         }
         self.leave(shared).await?;
@@ -242,7 +242,7 @@ impl Membership {
         let mut wait = None;
         let mut silence = Silence::begin(shared);
         loop {
-            // The program gets no less time than a whole process that disappears.
+            // A hanging program gets at least a session, as long as a process that has died.
             if silence.lasts(shared) >= self.process_time_max.max(lock(&self.state).session) {
                 self.stay_away(shared, silence.words).await;
                 silence = Silence::begin(shared);
@@ -256,7 +256,7 @@ impl Membership {
                     self.assigned(shared, &answer);
                     continue;
                 }
-                // A partition may leave now.
+                // The heartbeat was cut short: a revoked partition may be ready for release.
                 Ok(None) => continue,
                 Err(RequestError::Refused { refused })
                     if matches!(refused.code, Code::UnknownMember | Code::UnknownGroup) =>
@@ -276,7 +276,7 @@ impl Membership {
                 }
                 Err(error) => {
                     tracing::debug!(group = %self.group, %error, "heartbeat failed");
-                    // The next coordinator must hear of the member at once: a parked heartbeat shows nothing before its answer.
+                    // The next heartbeat is not parked: only an answer confirms the session, which may be about to end.
                     wait = Some(Duration::ZERO);
                     // Another client has this member's id: no retry helps while that one lives.
                     if error.code() == Some(Code::Denied) {
@@ -323,7 +323,7 @@ impl Membership {
                 if lock(&shared.cursors).starts().is_empty() {
                     break;
                 }
-                // The rest belongs to another member, of which the next heartbeat tells, or the coordinator cannot answer yet.
+                // The remaining partitions belong to another member (the next heartbeat will say so), or the coordinator cannot answer yet.
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             }
@@ -404,7 +404,7 @@ impl Membership {
         shared.hand_back();
         shared.work.notify_one();
         self.starts.notify_one();
-        // A poll that waits has done with all it was given before.
+        // A waiting poll is woken, so that it marks earlier records as processed and revoked partitions can be released.
         shared.waker.wake();
     }
 
@@ -438,8 +438,8 @@ impl Membership {
         shared.hand_back();
     }
 
-    /// Commits positions that are not committed yet, as they stand at the call; `among` limits it to some partitions, which are sorted. Its
-    /// turn comes after all commits that were asked for before, whenever the future runs.
+    /// Commits the positions as they stand at the call; `among`, which is sorted, limits the commit to some partitions. Commits are sent in
+    /// the order of the calls, whenever their futures are polled.
     pub(super) fn commit(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
@@ -449,8 +449,8 @@ impl Membership {
         let mut turn = Box::pin(self.commits.clone().lock_owned());
         let cursors = lock(&shared.cursors);
         let mut offsets = cursors.uncommitted(upto);
-        // The turn is taken under the same lock, or a later commit could get an earlier turn. Unconstrained, as a task that has used up its
-        // budget would not be let into the queue.
+        // The place in the commit queue is taken under the cursors' lock, or a later commit could get ahead. Unconstrained, as a task that
+        // has used up its tokio budget would not be let into the queue.
         let now = tokio::task::unconstrained(&mut turn).now_or_never();
         drop(cursors);
         let partition = |o: &CommitOffset| TopicPartition { topic: o.topic, partition: o.partition };

@@ -1,9 +1,8 @@
 //! Consumers: with assigned partitions or as a member of a group, read by [`Consumer::poll`], as a [`Stream`], or pushed to a listener.
 //!
-//! `cursors` has the rules, `fetcher` gets records for them, and `member` talks to the group's coordinator. Records that a program was
-//! given
-//! count as done when it asks for more (or commits, or its listener returns): only then they are committed, and only then a partition that
-//! the group takes back is let go.
+//! `cursors` has the rules, `fetcher` gets records for them, and `member` talks to the group's coordinator. Delivered records count as done
+//! when the program asks for more (or commits, or its listener returns): only then are they committed, and only then is a revoked partition
+//! released.
 
 mod builder;
 pub(super) mod coordinator;
@@ -81,7 +80,7 @@ struct Shared {
     /// Delivery mode (polling or push), absent before the first poll. A listener takes over from polls. Changes are made while `cursors` is
     /// locked.
     mode: Mutex<Option<Mode>>,
-    /// Leader that last refused a partition, and the version of its cursor then, until the partition is served; for counters.
+    /// Leader that last refused each partition, with the cursor's version at that time; removed when it is served. Used only for `Stats`.
     refusers: Mutex<BTreeMap<TopicPartition, (Route, u64)>>,
     /// Wakes the fetcher.
     work: Notify,
@@ -137,7 +136,7 @@ impl Shared {
         }
     }
 
-    /// Begins to have records pushed within this credit. Records that polls fetched ahead have none, and are fetched again.
+    /// Switches to push delivery within this credit. Records that polls fetched ahead hold no credit, so they are fetched again.
     fn begin_listening(&self, credit: Credit) {
         let (records, bytes) = (Ledger::new(credit.records, 1), Ledger::new(credit.bytes, limits::BATCH_BYTES_MAX));
         *lock(&self.ledgers) = Some(Ledgers { records, bytes });
@@ -147,7 +146,7 @@ impl Shared {
             cursors.fetch_again();
         }
         drop(cursors);
-        // A program that begins to listen has done with all that polls returned.
+        // Records that earlier polls returned count as done when the program begins to listen.
         self.settle();
         self.work.notify_one();
     }
@@ -161,7 +160,7 @@ impl Shared {
         self.waker.wake();
     }
 
-    /// Notes that the program asks for something.
+    /// Notes activity of the program, which shows that it does not hang.
     fn heard(&self) {
         self.words.fetch_add(1, Relaxed);
     }
@@ -184,7 +183,7 @@ impl Shared {
         self.work.notify_one();
     }
 
-    /// Tells the member's task that positions were found: in a group they are fixed before any record is given.
+    /// Tells the member's task that offsets were resolved: in a group the coordinator must store them before any record is delivered.
     fn positions_known(&self) {
         if let Some(membership) = &self.membership {
             membership.starts.notify_one();
@@ -216,9 +215,9 @@ impl Drop for Vital {
 
 /// Consumer of records, made by [`Builder::assign`], [`Builder::follow`] or [`Builder::subscribe`].
 ///
-/// A member of a group that asks for nothing for [`process_time_max`](Builder::process_time_max), although there are records
-/// for it, counts as hanging: it leaves the group, and joins again when it asks. A member that is dropped leaves in the background;
-/// the records that it was given last, and had not asked beyond, are not committed and go to others.
+/// A group member that does not poll for [`process_time_max`](Builder::process_time_max), although there are records for it, counts as
+/// hanging: it leaves the group, and joins again at its next poll. A member that is dropped leaves in the background; the records of its
+/// last poll are not committed and go to other members.
 #[must_use = "dropped at once it consumes nothing"]
 pub struct Consumer {
     shared: Arc<Shared>,
@@ -240,8 +239,8 @@ impl Consumer {
     /// Waits for records, and returns up to `poll_records_max` of them as soon as there are any; none when `max_wait` is over. Records that
     /// earlier calls returned count as done. The future may be dropped while it waits: nothing is lost.
     ///
-    /// An error is about one partition, as a rule, and the next call goes on with the others; where
-    /// [`ConsumeError::goes_on`] it also goes on with that one, once it can. After [`ConsumeError::Closed`] nothing comes.
+    /// An error usually concerns one partition, and the next call goes on with the others; if [`ConsumeError::goes_on`] is true, that
+    /// partition resumes too, once it can. After [`ConsumeError::Closed`] no more records come.
     pub async fn poll(&mut self, max_wait: Duration) -> Result<Vec<Delivery>, ConsumeError> {
         self.shared.begin_polling();
         self.shared.settle();
@@ -285,7 +284,7 @@ impl Consumer {
             }
             (true, Some(error)) => Poll::Ready(Err(error)),
             (true, None) => {
-                // A program that waits has done with all that it was given.
+                // A program that waits for more has finished all records that were delivered before.
                 shared.settle();
                 Poll::Pending
             }
@@ -352,14 +351,14 @@ impl Consumer {
         Ok(())
     }
 
-    /// Commits all that was given so far, and waits until the group's coordinator has it.
+    /// Commits all records delivered so far, and waits until the group's coordinator has stored the offsets.
     ///
     /// Partitions that went to others meanwhile are left out: their records are given again there, which is a notice
     /// ([`Notice::Uncommitted`]) and no error.
     pub async fn commit(&self) -> Result<(), ConsumeError> {
         let membership = self.shared.membership.as_ref().ok_or(ConsumeError::NoGroup)?;
         self.shared.heard();
-        // Not settle(): a partition that leaves is let go only when its commit is through.
+        // Not `Shared::settle`, which wakes the member's task at once: a revoked partition is released only after this commit.
         let leaves = lock(&self.shared.cursors).settle();
         let committed = self.shared.commit_upto(Upto::Done).await;
         self.shared.hand_back();
@@ -369,8 +368,8 @@ impl Consumer {
         committed
     }
 
-    /// Commits all that was given so far in the background, and nothing that is given later; [`poll`](Self::poll) returns a failure as an
-    /// error. [`close`](Self::close) waits for the commit.
+    /// Commits all records delivered so far in the background, and none that are delivered later; [`poll`](Self::poll) returns a failure as
+    /// an error. [`close`](Self::close) waits for the commit.
     pub fn commit_async(&self) {
         self.shared.heard();
         let (shared, commit) = (self.shared.clone(), self.shared.commit_upto(Upto::Given));
@@ -381,8 +380,8 @@ impl Consumer {
         }));
     }
 
-    /// Closes the consumer: commits what was given if commits are automatic, and leaves the group, so that others get its partitions at
-    /// once. A future that is dropped goes on in the background.
+    /// Closes the consumer: commits the delivered records if commits are automatic, and leaves the group, so that others get its partitions
+    /// at once. If the future is dropped while it waits, closing goes on in the background.
     ///
     /// **All** records that were given are committed, also those that the program did not get to. A program that stops in the middle of a
     /// poll's records [`seek`](Self::seek)s back to the first that is not done, or drops the consumer instead.
@@ -405,9 +404,9 @@ impl Drop for Consumer {
     }
 }
 
-/// Stream of records, one by one. A record counts as done when the next one is asked for: adaptors that ask for more before they have
-/// handled what they have (`buffered`, `buffer_unordered`, `chunks`, `ready_chunks`) have records committed that are still in work. In a
-/// group use them with [`auto_commit(None)`](Builder::auto_commit) alone, and commit while nothing is in work.
+/// Stream of records, one by one. A record counts as done when the next one is asked for, so adaptors that read ahead (`buffered`,
+/// `buffer_unordered`, `chunks`, `ready_chunks`) cause records to be committed before they are processed. In a group use them only with
+/// [`auto_commit(None)`](Builder::auto_commit), and commit while no record is being processed.
 impl Stream for Consumer {
     type Item = Result<Delivery, ConsumeError>;
 

@@ -11,7 +11,7 @@ use std::{
     ops::Range,
 };
 
-/// Most notices that wait to be taken; beyond it the oldest are dropped. There is room for one of each partition of a topic.
+/// Most notices that wait to be taken; beyond it the oldest are dropped. Large enough for one notice per partition of a topic.
 const NOTICES_MAX: usize = 2_000;
 
 /// Event that a consumer's program may want to know, and that is no reason to stop.

@@ -14,7 +14,7 @@ use crate::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
-/// Silence of a node after which others are asked who leads: it may have died silently, and its connection needs longer to notice.
+/// Time without a frame after which metadata are refreshed: the node may have died silently, which its connection notices only later.
 const QUIET: Duration = Duration::from_secs(2);
 
 /// Message of a subscription's task to the fetcher.
@@ -49,7 +49,7 @@ pub(super) struct Subscription {
     pub(super) node: NodeId,
     /// Partitions of the subscription, with the version of each one's cursor.
     pub(super) partitions: BTreeMap<TopicPartition, u64>,
-    // The channel is unbounded, but grants are bounded by the credit, and the rest by the fetcher's plans.
+    // The channel is unbounded, but grants are bounded by the credit, and `Unsubscribe` messages by the number of partitions.
     commands: mpsc::UnboundedSender<Message>,
 }
 

@@ -30,8 +30,8 @@ const OFFLINE_PAUSE: Duration = Duration::from_secs(1);
 const TRIMMED_PAUSE: Duration = Duration::from_millis(250);
 
 impl ConsumeError {
-    /// Whether the error passes by itself: the consumer goes on with the partition as soon as it can be read again, and with all others
-    /// meanwhile. It is reported once.
+    /// Whether the error is temporary: the consumer resumes the partition as soon as it can be read again, and reads all others meanwhile.
+    /// Such an error is reported once.
     pub fn goes_on(&self) -> bool {
         matches!(self, Self::Refused { refused, .. } if matches!(refused.code, Code::Offline | Code::Internal))
     }
@@ -89,8 +89,8 @@ impl Shared {
             }
             Code::NotReady | Code::Overloaded | Code::NoQuorum | Code::TimedOut | Code::DiskFull => {
                 match said.end {
-                    // The offset may exist, and a new leader may come to know it; a consumer that only polled would ask for ever if it does
-                    // not.
+                    // The offset is above this leader's high watermark. A new leader may just not know it yet, but if it does not exist,
+                    // fetching alone would retry for ever: a look-up decides.
                     Some(end) if refused.code == Code::NotReady && end < want.offset => {
                         cursors.doubt(want, now + PAUSE);
                     }
@@ -110,13 +110,13 @@ impl Shared {
         }
     }
 
-    /// Whether the coordinator decides about topics: a member of a group consumes what it is assigned. The coordinator may know a topic
-    /// before this client does, and takes away one that was deleted.
+    /// Whether an unknown topic is left to the group's coordinator, as it is for every group member. The coordinator may know a topic
+    /// before this client does, and revokes the partitions of a deleted one.
     fn is_for_coordinator(&self) -> bool {
         self.membership.is_some()
     }
 
-    /// Handles a partition that no node serves, where waiting does not help.
+    /// Handles a partition that is offline or whose topic was deleted, according to the metadata.
     pub(super) fn unserved(&self, want: Want, refused: &Refused) {
         match refused.code {
             Code::UnknownTopic if self.is_for_coordinator() => {}

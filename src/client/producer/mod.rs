@@ -82,9 +82,9 @@ impl Builder {
         self
     }
 
-    /// Sets whether batches are numbered, so that none is in the log twice. Default: yes. Without, one batch per partition is under way at
-    /// a time, which keeps the order; and a batch that a leader may have appended as it lost its role is not sent again but fails with
-    /// [`ProduceError::OutcomeUnknown`].
+    /// Sets whether batches get sequence numbers, so that none is in the log twice. Default: yes. Without them, one batch per partition is
+    /// in flight at a time, which keeps the order; and a batch that a leader may have appended as it lost its role is not sent again but
+    /// fails with [`ProduceError::OutcomeUnknown`].
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.settings.idempotent = idempotent;
         self.settings.in_flight_max = if idempotent { IN_FLIGHT_MAX } else { 1 };
@@ -170,7 +170,7 @@ impl Producer {
         if bytes > buffer_bytes { Err(SendError::TooLarge { bytes, buffer_bytes }) } else { Ok(bytes) }
     }
 
-    /// Takes a record like [`send`](Self::send), for a topic that was looked up already: waits for room alone.
+    /// Takes a record like [`send`](Self::send), for a topic that was looked up already: waits only for room in the buffer.
     pub(crate) async fn send_to(&self, mut topic: Arc<Topic>, record: Record) -> Result<Receipt, SendError> {
         let (shared, bytes) = (&self.shared, self.room_for(&record)?);
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -201,7 +201,7 @@ impl Producer {
         Ok(receipt)
     }
 
-    /// Looks up a record's topic, again when it lacks the record's partition.
+    /// Looks up a record's topic, and refreshes the metadata if they lack the record's partition.
     pub(crate) async fn topic(&self, record: &Record) -> Result<Arc<Topic>, SendError> {
         let cluster = &self.shared.inner.cluster;
         if let Some(topic) = self.knows(record) {
@@ -219,8 +219,8 @@ impl Producer {
         (record.partition.unwrap_or(0) < known.partitions).then_some(known)
     }
 
-    /// Sends all records in the buffer without waiting for more, and waits until each is acknowledged or failed. The error covers records
-    /// that were open at the call, and earlier failures that no [`Receipt`] reported.
+    /// Sends all buffered records without lingering, and waits until each is acknowledged or has failed. The error covers records that were
+    /// unacknowledged at the call, and earlier failures that no [`Receipt`] reported.
     pub async fn flush(&self) -> Result<(), FlushError> {
         let lots: Vec<_> = lock(&self.shared.lots).values().cloned().collect();
         let mut open = VecDeque::new();
@@ -231,8 +231,8 @@ impl Producer {
         self.shared.untold.all(open).await
     }
 
-    /// Finds the batch that has waited longest for its acknowledgement, if that is more than `after`, with its last failure. It is still
-    /// being sent: this explains to a program why nothing happens.
+    /// Describes the oldest batch that has waited for more than `after` beyond its linger time, as a `TimedOut` error with its last
+    /// failure. The batch has not failed and is still retried: this lets a program report why it makes no progress.
     pub fn stalled(&self, after: Duration) -> Option<ProduceError> {
         let (lots, now) = (lock(&self.shared.lots), clock::now());
         let waited = |error: &ProduceError| match error {
@@ -369,7 +369,7 @@ struct Idempotence {
 }
 
 impl Idempotence {
-    /// Returns the producer's id and epoch; new ones for a partition that has used up the epochs of the first.
+    /// Returns the producer's id and epoch; with `renewed`, requests a fresh id for a partition that has used up the first id's epochs.
     async fn identity(&self, inner: &Inner, renewed: bool) -> Result<ProducerIdentity, RequestError> {
         if renewed {
             return init(inner).await;

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 pub(super) enum Outcome {
     Acked(Produced),
     Failed(Arc<Failure>),
-    /// The batch was sent as two. The second one begins with the record at this index.
+    /// The batch was split in two: the index of the second part's first record, and the outcomes of both parts.
     Split(u32, [Told; 2]),
 }
 

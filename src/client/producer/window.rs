@@ -6,13 +6,13 @@
 //! ```
 //! **Invariants**
 //! - batches are sent in the order of their records, and numbered in that order when they are first sent;
-//! - after an answer that is no acknowledgement nothing is sent (a [`Hold`]) until all that is in flight is answered or given
-//!   up; then all that is not acknowledged is sent again, from the front;
-//! - a batch with an unknown outcome is only ever sent again under its own number. Before the numbers begin anew, such
+//! - after a refusal or a lost answer nothing is sent (a [`Hold`]) until every batch in flight is answered or given up; then all
+//!   unacknowledged batches are sent again, from the front;
+//! - a batch with an unknown outcome is only ever sent again under its own sequence number. Before the sequence restarts, such
 //!   batches fail ([`ProduceError::OutcomeUnknown`]), so nothing is in the log twice;
-//! - numbers begin anew under the next epoch of the same producer id, so the partition refuses a batch that was given up and arrives
-//!   behind a later one;
-//! - a batch of several records that is refused as too large is sent as two, under the numbers that it had;
+//! - the sequence restarts under the next epoch of the same producer id, so the partition refuses a batch that was given up and
+//!   arrives after a later one;
+//! - a batch of several records that is refused as too large is split in two, which keep its sequence numbers;
 //! - each record's outcome is given exactly once; a window that has ended takes no record.
 
 use super::receipt::{Outcome, Place, Receipt, Told, Untold};
@@ -30,7 +30,7 @@ use tokio::{
     time::Instant,
 };
 
-/// Times in a row that the first batch may be refused as out of order before its numbers are given up.
+/// Number of out-of-order refusals of the first batch in a row after which the sequence restarts under a new epoch.
 const MISORDERED_MAX: u32 = 4;
 
 /// Largest sequence number; Kafka's numbers wrap from here to 0.
@@ -169,7 +169,7 @@ impl Window {
         }
     }
 
-    /// Takes changed settings of the topic.
+    /// Applies the topic's current settings, if they changed.
     pub(super) fn follow(&mut self, topic: &Arc<Topic>) {
         if !Arc::ptr_eq(&self.topic, topic) {
             self.settings = within(&self.wanted, topic);
@@ -299,7 +299,7 @@ impl Window {
         }
     }
 
-    /// Takes the next batch to be sent, numbered, if one is due.
+    /// Returns the next batch to send if one is due, sealed with its sequence number and marked as in flight.
     pub(super) fn take(&mut self, now: Instant) -> Option<Shipment> {
         while self.due(now) == Due::Now && !self.needs_identity() {
             let at = self.entries.iter().position(|entry| !entry.in_flight)?;
@@ -342,7 +342,7 @@ impl Window {
         Ok(())
     }
 
-    /// Takes the answer to a batch. Answers to batches that were given up are ignored.
+    /// Applies the answer to a batch. Answers to batches that were given up are ignored.
     pub(super) fn answered(&mut self, id: u64, from: Route, answer: BatchOutcome) -> Option<Noted> {
         let at = self.entries.iter().position(|entry| entry.id == id && entry.in_flight)?;
         let first = at == 0;
@@ -394,7 +394,7 @@ impl Window {
                         entry.too_large = true;
                         self.hold(Hold::Split);
                     }
-                    // For a later batch the answer only means that earlier ones are not in the log yet; for the first it counts.
+                    // For a later batch this only means that earlier ones are not in the log yet; for the first, the producer is forgotten.
                     Code::UnknownProducer => self.hold(if first { Hold::Renew } else { Hold::Pause }),
                     _ => {
                         let maybe_appended = entry.unknown;
@@ -410,7 +410,7 @@ impl Window {
         }
     }
 
-    /// Notes that the outcome of a batch is unknown. Only a numbered one may be sent again; any other fails.
+    /// Notes that the outcome of a batch is unknown. An idempotent producer keeps it to be sent again; otherwise it fails.
     fn lose(&mut self, at: usize, why: String) {
         if self.settings.idempotent {
             let entry = &mut self.entries[at];
@@ -505,7 +505,7 @@ impl Window {
         let whole = std::mem::replace(&mut entry.outcome, outcome);
         let _ = whole.send(Outcome::Split(cut, [told, other_told]));
         self.entries.insert(at + 1, other);
-        // All ids are drawn anew, to be in a row: late answers to batches that were given up match none of them.
+        // All batches get new consecutive ids, so that late answers to batches that were given up match none of them.
         for entry in &mut self.entries {
             entry.id = self.next_id;
             self.next_id += 1;
@@ -539,7 +539,7 @@ impl Window {
         }
     }
 
-    /// Notes why a batch that could not even be sent waits.
+    /// Records why sending is not possible now, as the last failure of the oldest batch.
     pub(super) fn note(&mut self, why: &str) {
         if let Some(entry) = self.entries.front_mut() {
             why.clone_into(&mut entry.last);
@@ -609,7 +609,7 @@ impl Window {
         self.entries.iter().find(|entry| entry.in_flight).map(|entry| entry.sent_at)
     }
 
-    /// Time before which no record's time-out can end, not even that of one that is sent now.
+    /// Returns when to check for time-outs next: the oldest record's deadline, or in an empty window that of a record added now.
     pub(super) fn looks_at(&self, now: Instant) -> Instant {
         self.expires_at().unwrap_or(now + self.settings.delivery_timeout)
     }

@@ -36,7 +36,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Silence of a node after which the client asks others who leads.
+/// Time without an answer after which the client refreshes its metadata, in case the leader has changed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 /// Shortest and longest pause before a node is asked again.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -69,7 +69,7 @@ impl Lot {
     }
 }
 
-/// However the task ends, by a panic or with its runtime, the receipts get an error, and no record is taken any more.
+/// Fails all open receipts and closes the window, even when the task ends by a panic or with its runtime.
 impl Drop for Worker {
     fn drop(&mut self) {
         lock(&self.lot.window).end("the producer's task has ended");
@@ -125,7 +125,7 @@ impl Worker {
             tokio::select! {
                 biased;
                 () = self.ship(&mut changes) => self.wait(&mut changes).await,
-                // A connection attempt or look-up may take longer than the records have; it goes on for the next ones.
+                // A dial or look-up may outlast the records' time-outs: they expire meanwhile, and the attempt goes on for later ones.
                 () = lot.expire() => {}
                 () = inner.cluster.pool.closed() => {}
             }
@@ -163,7 +163,7 @@ impl Worker {
                     self.inner.cluster.ask();
                 }
                 Hold::Reconnect => self.inner.cluster.ask(),
-                // The refusal has already made the client ask for news, unless it named the leader.
+                // The refusal has already triggered a metadata refresh, unless it named the leader.
                 Hold::Split | Hold::Reroute | Hold::Renew => {}
             }
         }

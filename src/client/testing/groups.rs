@@ -26,7 +26,7 @@ pub(in crate::client) struct Group {
     pub(in crate::client) committed: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) delivered: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) start: Option<Position>,
-    /// The coordinator's own session, for members that name none.
+    /// Default session time-out of the coordinator, for members that set none.
     pub(in crate::client) session_ms: Option<u32>,
     /// Log of the group's events, for snapshots.
     pub(in crate::client) story: Vec<String>,

@@ -1,7 +1,6 @@
-//! A cluster in memory for the client's tests: it does what a broker is to do, and what a test scripts it to do wrong.
+//! In-memory cluster for the client's tests: it behaves like a broker, except for the faults that a test scripts.
 //!
-//! The cluster asserts that no client has more than five batches of a partition in flight, fetches from a former leader
-//! after its refusal, or gets deliveries beyond its credit.
+//! The cluster records the produce requests, fetches and credit that it gets, so that tests can assert on them.
 
 mod groups;
 mod line;
@@ -29,7 +28,7 @@ use std::{
 };
 use tokio::{sync::watch, time::Instant};
 
-/// The cluster. Clones share.
+/// Handle of the fake cluster; clones share its state.
 #[derive(Clone)]
 pub(super) struct World {
     pub(super) state: Arc<Mutex<State>>,
@@ -55,7 +54,7 @@ impl World {
         name
     }
 
-    /// Looks at or changes the state, and wakes what is parked.
+    /// Reads or changes the state, and wakes parked requests.
     pub(super) fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let out = change(&mut lock(&self.state));
         self.moved.send_modify(|n| *n += 1);

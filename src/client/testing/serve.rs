@@ -270,7 +270,7 @@ impl Drop for Subscribed {
     }
 }
 
-/// Delivers records within the credit, and notes the most that were ever outstanding.
+/// Serves a subscription: delivers records within its credit, and notes the largest unused record credit in `credit_out_max`.
 async fn push(world: World, node: NodeId, mut link: Link, subscribe: Subscribe) {
     world.with(|state| (state.subscriptions, state.subscribed) = (state.subscriptions + 1, state.subscribed + 1));
     let _subscribed = Subscribed(world.clone());

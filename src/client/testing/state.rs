@@ -29,7 +29,7 @@ pub(in crate::client) enum Fault {
     Delay(Duration),
     /// The batch is appended, and leadership moves to this node before the answer.
     AppendAndMove(u32),
-    /// The partition's leader moves to this node; this one refuses.
+    /// Leadership moves to the given node, and the former leader refuses the batch.
     Move(u32),
 }
 

@@ -31,7 +31,7 @@ async fn a_connection_that_is_made_while_the_client_is_closed_is_closed_too() {
     assert_eq!(cluster.connection(NodeId(2)).await.err(), Some(RequestError::Closed));
 }
 
-/// Its tasks end as those of a runtime that is dropped.
+/// Host whose tasks a test can abort, as dropping a runtime would.
 struct Frail {
     host: TestHost,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -57,7 +57,7 @@ async fn frail(world: &World) -> (Client, Arc<Frail>) {
     (builder.bootstrap("node-1").connect().await.unwrap(), host)
 }
 
-/// The runtime on which a client was made ends before the program does: each test of a program has its own, say.
+/// A client's runtime may end before the program does, for example when each of a program's tests has its own runtime.
 #[tokio::test(start_paused = true)]
 async fn whoever_waits_is_told_when_the_clients_tasks_are_gone() {
     let world = World::new(1);

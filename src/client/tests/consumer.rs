@@ -192,7 +192,7 @@ async fn a_position_above_the_end_is_handled_as_asked() {
     assert_eq!(take(&mut latest, 1).await[0].offset, 3);
 }
 
-/// A leader that is new does not know all that was shown before: to a reader at the end that is no reason to be sent away.
+/// A new leader may report a lower high watermark than the old one did: a consumer at the end must not get an out-of-range error.
 #[tokio::test(start_paused = true)]
 async fn a_position_that_a_new_leader_does_not_know_yet_stays() {
     let world = World::new(2);
@@ -334,7 +334,7 @@ async fn who_catches_up_with_a_small_buffer_reads_from_all_leaders() {
     assert!(given.iter().all(|n| *n >= 30), "{given:?}");
 }
 
-/// A partition that a node keeps refusing is requested beside the fetch in progress.
+/// A partition that a node keeps refusing is requested in a second fetch, without restarting the one in progress.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
     let world = World::new(1);
@@ -345,9 +345,9 @@ async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
     }
     world.with(|state| {
         let refusing = state.at(&topic, 1);
-        // It is asked for again each second.
+        // The offline partition is requested again each second.
         state.refusing.insert(refusing, Code::Offline);
-        // Four seconds for all of the other.
+        // At this bandwidth the other partition's records take four seconds.
         state.line = Some(3_000_000);
     });
     let client = world.client().await;
@@ -359,7 +359,7 @@ async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
 }
 
-/// A question for a position goes to the next leader as soon as there is one.
+/// An offset look-up goes to the new leader as soon as there is one.
 #[tokio::test(start_paused = true)]
 async fn a_position_is_not_waited_for_at_a_leader_that_is_replaced() {
     let world = World::new(2);
@@ -411,7 +411,7 @@ async fn a_wait_of_nothing_is_no_reason_to_ask_without_a_pause() {
     assert!(client.stats().fetch_requests <= 100, "{:?}", client.stats());
 }
 
-/// Damage that no other replica can mend: it is said once, by name, and the others go on, as it does when it is mended.
+/// An unreadable partition is reported once, by name. Other partitions go on meanwhile, and it resumes when it is repaired.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_cannot_be_read_is_no_silence() {
     let world = World::new(1);
@@ -419,7 +419,7 @@ async fn a_partition_that_cannot_be_read_is_no_silence() {
     let client = world.client().await;
     let mut consumer = reader(&client, &topic, 2, Position::Earliest).await;
     let damaged = world.with(|state| state.at(&topic, 1));
-    // A moment is nothing to speak of: the node mends it from its peers.
+    // A short failure is not reported: the node may repair the log from its peers.
     world.with(|state| state.refusing.insert(damaged, Code::Internal));
     assert_eq!(consumer.poll(Duration::from_secs(3)).await.unwrap(), []);
     world.with(|state| state.refusing.remove(&damaged));
@@ -436,7 +436,7 @@ async fn a_partition_that_cannot_be_read_is_no_silence() {
     assert_eq!(take(&mut consumer, 1).await[0].partition, 1);
 }
 
-/// A record arrives unchanged: null is not empty, and how a batch is compressed is the batch's matter.
+/// A record arrives unchanged: null stays distinct from empty, whatever the compression of its batch.
 #[tokio::test(start_paused = true)]
 async fn a_record_arrives_as_it_was_sent() {
     let world = World::new(1);
@@ -446,7 +446,7 @@ async fn a_record_arrives_as_it_was_sent() {
     let text = Bytes::from("x".repeat(5_000));
     let empty = Some(Bytes::new());
     let mut sent = Vec::new();
-    // The last one is too small to be worth a compression.
+    // The last round uses the topic's compression, with values too small to be compressed.
     for compression in [Some(Compression::Lz4), Some(Compression::Zstd), Some(Compression::None), None] {
         let builder = client.producer();
         let builder = if let Some(compression) = compression { builder.compression(compression) } else { builder };
@@ -509,7 +509,7 @@ async fn partitions_that_are_added_to_a_followed_topic_are_consumed_too() {
     assert_eq!(given.iter().map(|(partition, value)| format!("{partition}{value}")).collect::<Vec<_>>(), values);
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
     assert_eq!(consumer.assignment().len(), 5);
-    // News cost little while there are none.
+    // Watching for added partitions costs few metadata requests while nothing changes.
     let before = client.stats().metadata_answers;
     assert_eq!(consumer.poll(Duration::from_secs(60)).await.unwrap(), []);
     assert!(client.stats().metadata_answers - before < 200, "{:?}", client.stats());

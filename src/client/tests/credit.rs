@@ -12,7 +12,7 @@ use std::{
 
 type Seen = Arc<Mutex<Vec<u64>>>;
 
-/// A listener that takes so long for each record and notes its offset.
+/// Returns a listener that spends `takes` on each record and notes its offset.
 fn record(seen: &Seen, takes: Duration) -> impl FnMut(Delivery) -> BoxFuture<'static, ()> + Send + 'static {
     let seen = seen.clone();
     move |delivery| {
@@ -24,7 +24,7 @@ fn record(seen: &Seen, takes: Duration) -> impl FnMut(Delivery) -> BoxFuture<'st
     }
 }
 
-/// The first batch leaves less than the second one needs: when it is handled, the rest of the credit comes at once.
+/// The first batch leaves less credit than the second needs: once it is handled, its credit is granted again at once, however small.
 #[tokio::test(start_paused = true)]
 async fn a_large_batch_behind_a_small_one_comes_within_the_smallest_credit() {
     let world = World::new(1);
@@ -68,7 +68,7 @@ async fn a_listener_takes_over_from_polls_and_keeps_to_its_credit() {
     listening.stop().await.unwrap();
 }
 
-/// The records that a broken connection brought are still in hand: the next one gets what is left of the credit.
+/// Unhandled records from a broken connection still hold credit: the next connection gets only the remainder.
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_breaks_gives_no_credit_for_what_is_still_in_hand() {
     let world = World::new(1);

@@ -74,11 +74,11 @@ async fn a_producer_keeps_no_worker_for_topics_that_are_gone() {
         }
         seen.push(tasks());
         delete(&world, &topic);
-        // Ids are given by how many there are.
+        // The fake cluster derives topic ids from the number of topics: this extra topic keeps an id from being used again.
         world.topic(&format!("stays-{n}"), 1);
         tokio::time::sleep(LONG).await;
     }
-    // Once all pipelines of both connections are there.
+    // The number of tasks stops growing once all pipelines of both connections exist.
     assert!(seen[23] <= seen[17], "tasks after each topic: {seen:?}");
 }
 
@@ -95,7 +95,7 @@ async fn a_listener_is_told() {
     assert_eq!(failed, is_gone(&topic));
 }
 
-/// The coordinator says that the group's only member consumes these partitions.
+/// Assigns these partitions to the group's only member.
 fn assign(world: &World, partitions: &[(&TopicName, u32)]) {
     world.with(|state| {
         let all: Vec<_> =
@@ -123,7 +123,7 @@ async fn values(consumer: &mut Consumer, n: usize) -> Vec<String> {
     given
 }
 
-/// A member's assignment is the coordinator's matter: it is no error that a topic is gone, and the others go on.
+/// A deleted topic is no error for a group member, whose assignment is up to the coordinator; its other topics go on.
 #[tokio::test(start_paused = true)]
 async fn a_member_goes_on_with_its_other_topics_and_with_the_next_of_the_same_name() {
     let world = World::new(1);
@@ -138,7 +138,7 @@ async fn a_member_goes_on_with_its_other_topics_and_with_the_next_of_the_same_na
     assign(&world, &[(&topic, 1), (&kept, 0)]);
     assert_eq!(values(&mut consumer, 2).await, ["a", "b"]);
 
-    // The coordinator has not heard of it yet.
+    // The topic is deleted, but the coordinator still assigns it.
     delete(&world, &topic);
     let asked = || {
         let fetches = world.with(|state| state.fetches.clone());
@@ -150,7 +150,7 @@ async fn a_member_goes_on_with_its_other_topics_and_with_the_next_of_the_same_na
     world.with(|state| state.append(&kept, 0, &["c"]));
     assert_eq!(values(&mut consumer, 1).await, ["c"]);
 
-    // Another one of the same name.
+    // A new topic is created under the same name.
     world.with(|state| {
         let made = state.topics.remove(&next).unwrap();
         state.topics.insert(topic.clone(), made);

@@ -16,7 +16,7 @@ fn group() -> GroupName {
     "g".parse().unwrap()
 }
 
-/// `"member-1: 0 1, member-2: 2"`: members by their order of joining.
+/// Sets the group's assignment from a text like `"member-1: 0 1, member-2: 2"`; members are numbered in their order of joining.
 fn assign(world: &World, topic: &TopicName, text: &str) {
     world.with(|state| {
         let mut assignments = Assignments::new();
@@ -96,7 +96,7 @@ async fn a_partition_that_moves_is_done_and_committed_first_and_what_is_kept_goe
     assert_eq!(second.poll(Duration::from_secs(5)).await.unwrap(), []);
     assert!(partitions(&second).is_empty());
     assert_eq!(partitions(&first), [0]);
-    // It asks for more: only now it is done.
+    // The first member polls again: only now do its records count as done.
     assert_eq!(take(&mut first, 1).await, [(0, 2, false)]);
     assert_eq!(take(&mut second, 1).await, [(1, 2, false)]);
     let story = world.with(|state| state.groups[&group()].story.clone());
@@ -141,7 +141,7 @@ async fn a_new_owner_is_told_what_may_have_been_given_before() {
     let join = || client.consumer().start(Position::Earliest).auto_commit(None);
     let mut first = join().subscribe(group(), [topic.clone()]).await.unwrap();
     assign(&world, &topic, "member-1: 0");
-    // No heartbeat says how far it came.
+    // The member goes before any heartbeat reports how far records were delivered.
     take(&mut first, 3).await;
     let member = first.member().unwrap();
     drop(first);
@@ -203,7 +203,7 @@ async fn without_a_word_from_the_coordinator_nothing_is_given_after_a_session() 
     assign(&world, &topic, "member-1: 0 1");
     append(&world, &topic, 2, &["a"]);
     take(&mut consumer, 2).await;
-    // Done, and committed by the interval.
+    // This poll marks the records as done, and the automatic commit stores them.
     assert_eq!(consumer.poll(Duration::from_secs(2)).await.unwrap(), []);
     world.silence(1);
     assert_eq!(consumer.poll(Duration::from_secs(15)).await.unwrap(), []);
@@ -247,7 +247,7 @@ async fn a_coordinator_that_was_away_is_no_reason_to_give_anything_again() {
     assert_eq!(consumer.poll(Duration::from_secs(40)).await.unwrap(), []);
     append(&world, &topic, 2, &["d"]);
     assert_eq!(consumer.poll(Duration::from_secs(5)).await.unwrap(), [], "others may have it by now");
-    // Nobody had it: the coordinator still knows the member.
+    // No other member had the partitions meanwhile: the coordinator still knows this one.
     world.restore(1);
     assert_eq!(take(&mut consumer, 3).await, [(0, 2, false), (0, 3, false), (1, 3, false)]);
     let stats = client.stats();
@@ -265,7 +265,7 @@ async fn what_is_taken_away_while_the_coordinator_was_silent_comes_to_the_next_o
     assign(&world, &topic, "member-1: 0 1");
     take(&mut first, 3).await;
     let mut second = join().subscribe(group(), [topic.clone()]).await.unwrap();
-    // The coordinator dies; the one that comes after a session takes partition 1 away, of which it knows nothing but its owner.
+    // The coordinator dies. After a session its successor revokes partition 1, without knowing how far it was delivered.
     world.silence(1);
     assert_eq!(first.poll(Duration::from_secs(20)).await.unwrap(), []);
     assign(&world, &topic, "member-1: 0, member-2: 1");
@@ -287,7 +287,7 @@ async fn a_coordinator_that_moves_every_few_seconds_costs_no_record_twice_and_no
     let (mut given, mut sent) = (Vec::new(), 0);
     for round in 0..20u32 {
         let (old, new) = (round % 3 + 1, (round + 1) % 3 + 1);
-        // Every other coordinator dies without a word; it is back when the next one but one dies. Others lead its partitions.
+        // The coordinator and all leaders move. The old node falls silent or is cut, in turn, and is restored in the next round.
         world.with(|state| {
             (0..3).for_each(|p| state.lead(&topic, p, new));
             state.coordinator = crate::types::NodeId(new);
@@ -335,7 +335,7 @@ async fn nothing_is_given_before_the_coordinator_knows_where_the_group_starts() 
     world.with(|state| state.groups.get_mut(&group()).unwrap().starts_refused = false);
     assert_eq!(take(&mut first, 4).await, [(0, 1, false), (0, 2, false), (1, 1, false), (1, 2, false)]);
     assert_eq!((committed(&world, &topic, 0), committed(&world, &topic, 1)), (Some(1), Some(1)));
-    // It commits nothing and goes: who comes after it starts where it did, not at a later end.
+    // The member goes without a commit: its successor starts at the same offsets, not at the later end of the log.
     let member = first.member().unwrap();
     drop(first);
     world.with(|state| state.groups.get_mut(&group()).unwrap().expire(&member));
@@ -356,7 +356,7 @@ async fn a_seek_before_the_coordinator_knows_where_the_group_starts_holds() {
     assign(&world, &topic, "member-1: 0");
     assert_eq!(consumer.poll(SOON).await.unwrap(), []);
     consumer.seek(&topic, 0, Position::Offset(1)).unwrap();
-    // The coordinator took what the member said before, though its answer got lost.
+    // The coordinator stored the start offset that the member sent before the seek, but its answer got lost.
     world.with(|state| {
         let at = state.at(&topic, 0);
         let group = state.groups.get_mut(&group()).unwrap();
@@ -387,7 +387,7 @@ async fn what_leaves_goes_with_the_commit_of_it_and_not_with_a_later_heartbeat()
     assert_eq!(partitions(&second), [1]);
 }
 
-/// The ordinary loop: a commit in the background, and on to the next records. Those are not done.
+/// The ordinary loop commits in the background and polls again: the records of that next poll must not be in the commit.
 #[tokio::test(start_paused = true)]
 async fn a_commit_in_the_background_is_of_what_was_given_when_it_was_called() {
     let world = World::new(1);
@@ -417,7 +417,7 @@ fn members(world: &World) -> usize {
     world.with(|state| state.groups[&group()].members.len())
 }
 
-/// A program that hangs is no reason for its partitions to stand still. Should it go on, it is a member again.
+/// A hanging program loses its partitions to other members, and joins again when it polls.
 #[tokio::test(start_paused = true)]
 async fn who_asks_for_nothing_loses_its_partitions_to_others() {
     let world = World::new(1);
@@ -435,7 +435,7 @@ async fn who_asks_for_nothing_loses_its_partitions_to_others() {
     let mut other = join().subscribe(group(), [topic.clone()]).await.unwrap();
     assign(&world, &topic, "member-1: 0 1");
     assert_eq!(take(&mut other, 2).await, [(0, 0, true), (1, 0, true)]);
-    // It comes to itself, and hears what became of what it had in hand.
+    // The hanging program polls again, and gets notices of the records that it had not committed.
     assert_eq!(hangs.poll(SOON).await.unwrap(), []);
     let uncommitted = |partition| Notice::Uncommitted { topic: topic.clone(), partition, offsets: 0..1 };
     assert_eq!(hangs.notices(), [uncommitted(0), uncommitted(1)]);
@@ -601,10 +601,10 @@ async fn who_waits_while_the_coordinator_is_away_for_long_is_given_what_there_is
     take(&mut consumer, 2).await;
     assert_eq!(consumer.poll(Duration::from_secs(2)).await.unwrap(), []);
     world.silence(1);
-    // A task of its own: beside the poll it would have that one look.
+    // The events run in their own task: joined with the poll, their timers would wake it and hide a missing wake-up.
     drop(tokio::spawn(async move {
         tokio::time::sleep(Duration::from_secs(20)).await;
-        // More than is fetched ahead: then no answer comes that would do so.
+        // More than the prefetch buffer holds, so that no later fetch answer wakes the poll either.
         let large = "b".repeat(100 << 10);
         (0..3).for_each(|_| append(&world, &topic, 2, &[&large]));
         tokio::time::sleep(Duration::from_secs(300)).await;

@@ -107,7 +107,7 @@ async fn a_listener_leaves_a_node_that_says_nothing_any_more() {
     drop(listening);
 }
 
-/// Each of them has a link, of which a connection has few, and a share of the credit.
+/// Subscriptions are merged, since each takes one of a connection's few links and a share of the credit.
 #[tokio::test(start_paused = true)]
 async fn partitions_that_move_one_by_one_share_subscriptions() {
     let world = World::new(2);
@@ -131,7 +131,7 @@ async fn partitions_that_move_one_by_one_share_subscriptions() {
     listening.stop().await.unwrap();
 }
 
-/// A group whose listener has handled one of three records and has the second in hand, and is ended then by `end`.
+/// Ends a group's listener by `end` while it handles the second of three records; checks that it commits two records and leaves.
 async fn in_a_group(end: impl AsyncFnOnce(Listening)) {
     let world = World::new(1);
     let topic = world.topic("t", 1);

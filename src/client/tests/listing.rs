@@ -11,7 +11,7 @@ use crate::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Enough for five nodes to share.
+/// Number of coordinators: enough to spread over five nodes.
 const COORDINATORS: u64 = 16;
 
 #[test]
@@ -26,7 +26,7 @@ fn a_list_of_groups_says_which_nodes_gave_none() {
 
         let nodes: Vec<_> = cluster.nodes().collect();
         cluster.kill(nodes[0]);
-        // Its coordinators are elsewhere by then.
+        // By then the killed node's coordinators have leaders on other nodes.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let found = client.admin().groups().await.unwrap();
         assert_eq!(found.groups.len(), 1);
@@ -58,7 +58,7 @@ fn a_list_of_groups_says_which_coordinators_are_lost_while_their_nodes_list_othe
         cluster.kill(nodes[1]);
         tokio::time::sleep(Duration::from_secs(5)).await;
         let found = client.admin().groups().await.unwrap();
-        // A node that leads no coordinator with groups says so as an error: then coordinators of its own are lost that no other names.
+        // A live node may be in `missing` too: it answers with an error if it has lost coordinators and has no groups to list.
         assert!([nodes[0], nodes[1]].iter().all(|node| found.missing.contains_key(node)), "{:?}", found.missing);
         let is_lost = |name: &GroupName| {
             found.homes_missing.contains(&(1 + crate::consumer_group::machine::coordinator_of(name, COORDINATORS)))
@@ -74,7 +74,7 @@ fn who_changed_a_topic_sees_it_changed() {
     TestCluster::builder().seed(32).run(|cluster| async move {
         let orders: TopicName = "orders".parse().unwrap();
         cluster.client().await.admin().create_topic(NewTopic::new(orders.clone())).await.unwrap();
-        // It answers clients as before, and hears of no change.
+        // The isolated node still answers clients, but hears of no change.
         cluster.isolate(cluster.nodes().last().unwrap());
         tokio::time::sleep(Duration::from_secs(5)).await;
         let mut changed = 0;
@@ -102,7 +102,7 @@ fn partitions_that_another_client_added_are_listed() {
         let listed = async || client.admin().list_offsets(&orders, Position::Latest).await.unwrap();
         assert_eq!(listed().await.into_keys().collect::<Vec<_>>(), [0]);
         other.admin().alter_topic(&orders, Vec::new(), 3).await.unwrap();
-        // Every node has heard of it.
+        // By then every node knows the new partitions.
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(listed().await.into_keys().collect::<Vec<_>>(), [0, 1, 2]);
     });

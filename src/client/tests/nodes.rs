@@ -12,7 +12,7 @@ fn topic() -> TopicName {
 }
 
 async fn send(client: &Client, times: impl IntoIterator<Item = i64>) {
-    // All of one call are one batch.
+    // The linger time puts all records of one call into one batch.
     let producer = client.producer().linger(Duration::from_millis(50)).build();
     for time in times {
         drop(producer.send(Record::new(topic(), "x").timestamp(time)).await.unwrap());

@@ -79,7 +79,7 @@ async fn a_failure_that_no_receipt_told_is_told_by_the_next_flush() {
     tokio::time::sleep(SOON).await;
     drop(send().await.unwrap());
     tokio::time::sleep(SOON).await;
-    // This one is told.
+    // This failure is reported by its receipt, so the flush does not count it.
     send().await.unwrap().await.unwrap_err();
     let error = producer.flush().await.unwrap_err();
     assert_eq!(error.failures, 1, "{error}");
@@ -107,7 +107,7 @@ async fn a_flush_that_is_dropped_takes_no_failure_with_it() {
     producer.flush().await.unwrap();
 }
 
-/// Ten records that each fit, with headers as large as their values.
+/// Each record fits into a batch, but its header is far larger than its value.
 #[tokio::test(start_paused = true)]
 async fn headers_count_for_the_size_of_a_batch() {
     let (world, topic, client) = one_node(&[("max.batch.bytes", "1024")]).await;
@@ -152,7 +152,7 @@ async fn batches_that_have_become_too_large_are_sent_in_parts() {
         }
         let expected: Vec<_> = (0..2_000).map(value).collect();
         assert_eq!(world.with(|state| state.values(&topic, 0)), expected);
-        // From now on it is known.
+        // The producer now knows the new limit, so no further batch is refused.
         let refused = world.with(|state| state.too_large);
         assert!(refused > 0);
         for n in 0..100 {
@@ -227,7 +227,7 @@ async fn an_empty_key_is_a_key() {
         let acked = producer.send(Record::new(topic.clone(), "x").key("")).await.unwrap().await.unwrap();
         chosen.insert(acked.partition);
     }
-    // murmur2 of nothing is 275646681.
+    // The murmur2 hash of the empty key is 275646681.
     assert_eq!(chosen, [275_646_681 % 12].into());
 }
 

@@ -1,4 +1,4 @@
-//! Order, repeats, limits.
+//! Tests of a producer's ordering, retries and limits.
 
 use crate::{
     advice::Advice as _,
@@ -28,7 +28,7 @@ async fn send(producer: &Producer, topic: &TopicName, values: std::ops::Range<u3
     receipts
 }
 
-/// Three nodes, of which node 1 leads the topic's partition and has three records.
+/// Sets up three nodes and a topic whose only partition is led by node 1 and has three records.
 async fn begun() -> (World, TopicName, Client, Producer) {
     let world = World::new(3);
     let topic = world.topic("t", 1);
@@ -44,8 +44,8 @@ fn numbers(values: std::ops::Range<u32>) -> Vec<String> {
     values.map(|n| n.to_string()).collect()
 }
 
-/// 40 one-record batches through a script of faults: all acknowledged, in the log once and in order, and at the offsets that
-/// were said.
+/// Sends 40 one-record batches through a script of faults, and checks that all are acknowledged and in the log once, in order, at the
+/// acknowledged offsets.
 async fn survives(faults: &[Fault]) -> (World, Client) {
     let world = World::new(3);
     let topic = world.topic("t", 1);
@@ -87,7 +87,7 @@ async fn keys_choose_partitions_and_offsets_are_dense() {
     assert_eq!(client.stats().connections, 3, "one connection per node");
 }
 
-/// Time passes between two looks at a clock: a linger may be over at the second one.
+/// Time passes between two readings of the clock: a linger time may be over at the second.
 #[tokio::test(start_paused = true)]
 async fn a_linger_that_ends_between_two_looks_sends_the_batch() {
     let world = World::new(1);
@@ -180,10 +180,10 @@ async fn a_node_that_falls_silent_is_left_when_another_leads() {
     assert_eq!(world.with(|state| state.values(&topic, 0)), numbers(0..10));
 }
 
-/// The news of a leader, the dial and the batch are a few times the way between client and node; and a pause between two requests.
+/// Time allowed to follow a new leader: a few network delays for metadata, dial and batch, plus one pause between metadata requests.
 const NEWS: Duration = Duration::from_millis(12 + 20);
 
-/// However long an election takes, its outcome is known at once, and nobody asks again and again for that.
+/// However long an election takes, the client learns its outcome at once, without repeated metadata requests.
 #[tokio::test(start_paused = true)]
 async fn a_new_leader_is_known_as_soon_as_there_is_one() {
     for wait in (300..4_000).step_by(97).map(Duration::from_millis) {
@@ -193,7 +193,7 @@ async fn a_new_leader_is_known_as_soon_as_there_is_one() {
         let receipts = send(&producer, &topic, 3..10).await;
         let campaign = Duration::from_millis(60);
         tokio::time::sleep(wait - campaign).await;
-        // A later term without a leader is news, and helps nobody.
+        // A new epoch without a leader changes the metadata, but gives the client no route.
         world.with(|state| state.lead(&topic, 0, 1));
         tokio::time::sleep(campaign).await;
         world.with(|state| state.lead(&topic, 0, 3));
@@ -201,7 +201,7 @@ async fn a_new_leader_is_known_as_soon_as_there_is_one() {
         for receipt in receipts {
             receipt.await.unwrap();
         }
-        // A node that does not answer has 200 ms before the others are asked too: at first none is known to.
+        // Early on the client may ask the silent node first, and asks the others only 200 ms later.
         let hedged = if wait < Duration::from_millis(500) { Duration::from_millis(200) } else { Duration::ZERO };
         assert!(elected.elapsed() < NEWS + hedged, "after {wait:?}: {:?}", elected.elapsed());
         let after = client.stats();
@@ -233,7 +233,7 @@ async fn a_connection_on_which_no_question_is_answered_counts_as_broken() {
     let world = World::new(1);
     let client = world.client().await;
     assert_eq!(client.nodes().await.unwrap().len(), 1);
-    // Both are addresses to start from.
+    // Both bootstrap addresses are silenced.
     (1..=2).for_each(|node| world.silence(node));
     for _ in 0..2 {
         client.nodes().await.unwrap_err();
@@ -241,7 +241,7 @@ async fn a_connection_on_which_no_question_is_answered_counts_as_broken() {
     assert_eq!(client.stats().connections_lost, 1);
 }
 
-/// Nothing is in flight that could miss its answer.
+/// The leader is gone while no request is in flight, so only the slow dial can make the client look for another.
 #[tokio::test(start_paused = true)]
 async fn who_dials_a_node_that_is_gone_hears_who_leads_instead() {
     let (world, topic, _client, producer) = begun().await;
@@ -253,7 +253,7 @@ async fn who_dials_a_node_that_is_gone_hears_who_leads_instead() {
     for receipt in send(&producer, &topic, 3..10).await {
         receipt.await.unwrap();
     }
-    // Long before the dial is given up.
+    // The new leader is found long before the dial times out.
     assert!(begun.elapsed() < Duration::from_millis(500), "{:?}", begun.elapsed());
 }
 
@@ -343,7 +343,7 @@ async fn a_record_whose_time_is_up_says_what_happened() {
     assert_eq!(begun.elapsed().as_secs(), 3);
     let ProduceError::TimedOut { sends, maybe_appended, last, .. } = error else { panic!("{error}") };
     assert!(sends > 3 && maybe_appended && last.contains("NoQuorum"), "{sends} {last}");
-    // The pause before the next try ends with nothing to be sent: a worker that is busy with that keeps this clock from moving.
+    // The retry pause ends with nothing to send. A worker that spun on it would keep the paused clock from advancing.
     tokio::time::sleep(Duration::from_secs(60)).await;
     // Later records are numbered anew.
     world.with(|state| state.faults.clear());
@@ -485,7 +485,7 @@ async fn a_partition_that_was_added_can_be_named() {
     producer.send(named(3)).await.unwrap().await.unwrap();
 }
 
-/// Nothing asks for metadata while all goes well.
+/// While no request fails, only the periodic metadata refresh finds added partitions.
 #[tokio::test(start_paused = true)]
 async fn keys_spread_over_partitions_that_were_added_by_and_by() {
     let world = World::new(2);

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 const SOON: Duration = Duration::from_secs(1);
 
-/// Bytes a second, and the bytes of a large record.
+/// Bandwidth in bytes per second, and the size of a large record.
 const RATE: u32 = 1_000_000;
 const LARGE: usize = 250_000;
 
@@ -84,7 +84,7 @@ async fn a_node_that_knows_no_coordinator_does_not_answer_for_the_others() {
     }
 }
 
-/// The news that it leads may reach the client before they reach the leader.
+/// The client may learn of an election before the new leader does.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_does_not_know_its_role_yet_is_asked_again_soon() {
     for refusals in 1..4 {
@@ -140,7 +140,7 @@ async fn who_refuses_is_asked_again_before_the_silent_one_has_given_up() {
     }
 }
 
-/// A dial takes two or three round trips, news come every few milliseconds while many leaders move.
+/// A dial takes two or three round trips, and must survive metadata changes that come every few milliseconds while many leaders move.
 #[tokio::test(start_paused = true)]
 async fn news_of_others_do_not_end_a_dial() {
     let world = World::new(3);
@@ -148,7 +148,7 @@ async fn news_of_others_do_not_end_a_dial() {
     let client = world.client().await;
     world.with(|state| state.dial = Duration::from_millis(100));
     let producer = client.producer().build();
-    // Look-ups dial too, so they have to be over.
+    // Metadata look-ups dial too, so the test waits until they are over.
     producer.send(Record::new(topic.clone(), "first").partition(1)).await.unwrap().await.unwrap();
     tokio::time::sleep(3 * SOON).await;
     let other = TopicPartition { topic: client.topic(&topic).await.unwrap().id, partition: 0 };
@@ -187,7 +187,7 @@ async fn a_topic_that_is_made_while_another_gives_up_on_it_is_found() {
     second.await.unwrap().unwrap();
 }
 
-/// Hundreds of leaders move, and none of the news are of the partition that somebody waits for.
+/// Hundreds of leader changes in other partitions must not cause as many metadata requests while a producer waits for its own leader.
 #[tokio::test(start_paused = true)]
 async fn who_waits_for_a_leader_is_not_told_of_each_other_one() {
     let world = World::new(3);
@@ -245,7 +245,7 @@ async fn a_closed_client_says_so_whatever_failed_before() {
     let client = world.client().await;
     world.with(|state| state.down.insert(NodeId(1)));
     world.cut(1);
-    // So it is known that the connection is gone.
+    // This request makes the client notice that the connection is gone.
     let _ = client.nodes().await;
     let cluster = client.inner.cluster.clone();
     cluster.connection(NodeId(1)).await.err().unwrap();
@@ -263,7 +263,7 @@ async fn silent_nodes_are_waited_for_together() {
         world.silence(node);
     }
     let begun = Instant::now();
-    // The first one knows no such question.
+    // Node 1 answers, but the fake cluster does not support `ListGroups`, so the call fails.
     client.admin().groups().await.unwrap_err();
     assert!(begun.elapsed() < Duration::from_secs(11), "{:?}", begun.elapsed());
 }

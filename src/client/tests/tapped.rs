@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Notes what goes to the nodes, refuses fetches for those that are to shut down, and confirms new topics without making them. Clones share.
+/// Interceptor that logs requests, refuses fetches at closing nodes, and confirms new topics without making them. Clones share state.
 #[derive(Clone, Default)]
 struct Tap {
     sent: Arc<Mutex<Vec<(NodeId, Kind)>>>,
@@ -149,7 +149,7 @@ fn group() -> GroupName {
     "g".parse().unwrap()
 }
 
-/// The group's only member, with partition 0.
+/// Joins the group as its only member, and assigns partition 0 to it.
 async fn member(world: &World, client: &Client, topic: &TopicName) -> Consumer {
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group(), [topic.clone()]).await.unwrap();
@@ -198,7 +198,7 @@ async fn a_member_whose_coordinator_is_late_asks_others_before_it_gives_up() {
     while tap.count(Kind::Heartbeat) == heartbeats {
         assert_eq!(consumer.poll(Duration::from_millis(10)).await.unwrap(), []);
     }
-    // It has just been parked, for a fifth of a session. Another node is the coordinator from now on.
+    // A heartbeat has just been parked, for a fifth of a session. Another node is the coordinator from now on.
     world.silence(1);
     world.with(|state| state.coordinator = NodeId(2));
     assert_eq!(consumer.poll(Duration::from_millis(2_100)).await.unwrap(), []);
@@ -222,7 +222,7 @@ async fn a_topic_that_was_created_is_never_called_unknown_by_its_creation() {
     assert!(error.code().is_none() && error.to_string().contains("was created"), "{error}");
 }
 
-/// Its partitions move: nobody goes back there until it is known whereto.
+/// The partitions of a node that shuts down move: no more fetches go there while the new leaders are awaited.
 #[tokio::test(start_paused = true)]
 async fn a_consumer_leaves_a_node_that_shuts_down_at_once() {
     let world = World::new(2);

@@ -51,7 +51,7 @@ pub(super) struct Acquirer {
     watches: FuturesUnordered<BoxFuture<'static, Notified>>,
     watched: BTreeSet<NodeId>,
     pauses: BTreeMap<NodeId, Instant>,
-    /// Partition that is asked first, until it has filled the worker's credit once or has no more.
+    /// Partition that is asked first, until it has supplied a whole credit's worth of records or has no more.
     turn: Option<TopicPartition>,
     /// Number of records that may still be acquired from the partition in `turn`.
     turn_left: usize,
@@ -188,7 +188,7 @@ impl Acquirer {
 
     /// Acquires records from a node, and watches it if it has none.
     async fn take(&mut self, node: NodeId, room: Room) -> Result<(), WorkError> {
-        // In a task of its own: what was given must be heard of, also when nobody takes jobs any more.
+        // The request has its own task, so that its records are returned to the queue even if the acquirer stops waiting for them.
         let (given, hears) = tokio::sync::oneshot::channel();
         let (asked, sent) = (self.ask(node, room, Duration::ZERO), clock::now());
         let turn_left = std::mem::take(&mut self.turn_left);
@@ -255,7 +255,7 @@ impl Acquirer {
                         cluster.refused(partition, *route, refused);
                     }
                 }
-                // The node may not have heard of it yet, or this client not that it is gone.
+                // Either the node does not know the new queue yet, or this client does not know that it was removed.
                 Code::UnknownGroup => {
                     let known = cluster.known(&topic.name);
                     let has = |(name, _): &(String, String)| is_queue_of(name, &self.shared.group);
@@ -329,10 +329,10 @@ impl Acquirer {
     }
 }
 
-/// An answer whose records are no jobs yet. Dropped so, it returns them to their queue, unprocessed.
+/// Answer whose records have not become jobs yet. Dropping it in that state returns them to their queue, unprocessed.
 struct Unopened {
     frame: Frame,
-    /// The way back, until the records are taken.
+    /// Channel on which the records are returned; `None` once they become jobs.
     returns: Option<mpsc::UnboundedSender<Settling>>,
 }
 

@@ -10,7 +10,7 @@ pub(super) struct Room {
     pub(super) bytes: usize,
 }
 
-/// Credit of one worker. Only its acquirer takes from it, one request at a time: so what is free stays free until the answer is there.
+/// Credit of one worker. Only its acquirer takes from it, one request at a time, so free credit stays free until the answer arrives.
 pub(super) struct Credit {
     pub(super) limit: Room,
     used: watch::Sender<Room>,

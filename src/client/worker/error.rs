@@ -42,7 +42,7 @@ pub enum WorkError {
         /// The broker's refusal.
         refused: Refused,
     },
-    /// The lease was over: the record is given to another worker, or has left the queue in another way.
+    /// The lease had ended: the record goes to another worker, or has left the queue in another way.
     #[error("the lease of {topic}/{partition}:{offset} is over: the record goes to another worker")]
     Lost {
         /// The topic.

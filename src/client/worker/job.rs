@@ -16,8 +16,8 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// A record to be worked on. Its lease is renewed for as long as this lives. A dropped job goes back at once, and the attempt
-/// counts.
+/// A record to be worked on. Its lease is renewed for as long as the job exists. Dropping the job returns the record to its queue at once,
+/// and the attempt counts.
 #[must_use = "a job that is dropped goes to another worker"]
 pub struct Job {
     /// The record; `attempt` and `redelivered` say whether others had it before.
@@ -38,8 +38,8 @@ impl Job {
         self.hold.done().await
     }
 
-    /// Settles many jobs as done, together: all that a worker was given so far, or a [batch](Jobs::batch). Resolves when a majority knows
-    /// of all. The error is that of the first job that is not done; the others are done all the same.
+    /// Settles several jobs as done at once, for example a [batch](Jobs::batch). Resolves when a majority of replicas has all verdicts.
+    /// Returns the error of the first job that could not be settled; the others are settled all the same.
     pub async fn done_all(jobs: impl IntoIterator<Item = Self>) -> Result<(), WorkError> {
         let answers: Vec<_> = jobs.into_iter().map(|job| job.hold.say(Verdict::Accept)).collect();
         futures_util::future::join_all(answers).await.into_iter().collect()
@@ -91,7 +91,7 @@ impl Hold {
 
     /// Resolves when the lease is lost.
     pub(super) async fn lost(&mut self) {
-        // Its other end is dropped then.
+        // The sender is dropped when the lease is lost.
         if !self.lost.is_terminated() {
             let _ = (&mut self.lost).await;
         }
@@ -112,7 +112,7 @@ impl Hold {
         let Some(credit) = self.credit.take() else { return };
         let until = clock::now() + self.patience;
         let (partition, lease, verdict) = (self.partition, self.lease, verdict.brief());
-        // Without a settler the client is gone, and the broker knows.
+        // Sending fails only when the client's tasks are gone; the broker then ends the lease by itself.
         let _ = self.settles.send(Settling {
             partition,
             lease,
@@ -149,8 +149,8 @@ impl Jobs {
         futures_util::StreamExt::next(self).await
     }
 
-    /// Waits for a job as [`next`](Self::next) does, and returns it with those that are there beside it, `most` in all. The worker's
-    /// concurrency bounds a batch too; in a keyed queue it has one record of a key at most.
+    /// Waits for a job as [`next`](Self::next) does, and returns it with others that are ready, up to `most` in all. The worker's
+    /// concurrency bounds a batch too; in a keyed queue a batch has at most one record per key.
     pub async fn batch(&mut self, most: usize) -> Option<Result<Vec<Job>, WorkError>> {
         Some(self.next().await?.map(|first| {
             let mut jobs = vec![first];

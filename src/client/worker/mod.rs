@@ -6,10 +6,10 @@
 //!  Settler ◀─ what became of jobs, together for each leader; renews the leases of all others ◀─────────┘
 //! ```
 //! Invariants:
-//! - records that were given and are not settled, and those that are being asked for, are together never more than the
-//!   concurrency, and their bytes are at most one record above the limit;
-//! - a request that takes records is never given up: what nobody wants any more goes back;
-//! - a job says once what became of it, at the latest when it is dropped.
+//! - unsettled records and those being requested together never exceed the concurrency, and their bytes exceed the limit by at most
+//!   one record;
+//! - a request that acquires records is never cancelled: records that are no longer wanted are returned to the queue;
+//! - each job gives exactly one verdict, at the latest when it is dropped.
 
 mod acquirer;
 mod credit;
@@ -42,11 +42,11 @@ use tokio::{
 const LEASE_MS_DEFAULT: u64 = 30_000;
 /// Default limit on the bytes of records that a worker holds.
 const BYTES_DEFAULT: usize = 64 << 20;
-/// Silence of a node after which others are asked who leads.
+/// Time without an answer after which the worker refreshes its metadata, in case the leader has changed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 
-/// Settings of a worker; then [`run`](Self::run) or [`jobs`](Self::jobs). How often a record is tried, and how long a worker may have
-/// it, are settings of the queue.
+/// Settings of a worker, which [`run`](Self::run) or [`jobs`](Self::jobs) starts. The number of attempts and the length of a lease are
+/// settings of the queue.
 #[must_use = "settings do no work: call run or jobs"]
 pub struct Worker {
     inner: Arc<Inner>,
@@ -75,7 +75,7 @@ struct Shared {
     credit: Credit,
     /// Records held by jobs, each with the channel that tells its job of a lost lease.
     held: Mutex<BTreeMap<(TopicPartition, u64), Held>>,
-    /// How long the shortest lease lasts, milliseconds: each queue has its own.
+    /// Length of the shortest lease among the worker's queues, in milliseconds.
     lease_ms: watch::Sender<u64>,
     /// Signal that jobs have arrived whose leases may end before the next round of renewals.
     came_late: Notify,
@@ -113,11 +113,12 @@ impl Worker {
         self
     }
 
-    /// Hands each record to `handle`, in tasks of their own, until an error ends it. `Ok` = it is done; an error or a panic = it is given
-    /// again after the queue's pause, or is dead when it was tried often enough; [`Failure::dead`] = it is dead at once.
+    /// Hands each record to `handle`, in a task of its own, until an error ends the worker. `Ok` settles the record as done. After an error
+    /// or a panic it is redelivered after the queue's back-off, or dead-lettered when its attempts are used up; [`Failure::dead`]
+    /// dead-letters it at once.
     ///
-    /// Leases are renewed meanwhile. When one is lost all the same, as the cluster could not be reached for so long, the handler is dropped.
-    /// Dropping this future ends the worker; handlers that run go on to their end.
+    /// Leases are renewed meanwhile. If a lease is lost all the same, because the cluster was unreachable for too long, its handler's
+    /// future is dropped. Dropping this future ends the worker; running handlers go on to their end.
     pub async fn run<F, R>(self, handle: F) -> Result<(), WorkError>
     where
         F: Fn(Delivery) -> R + Send + Sync + 'static,
@@ -158,7 +159,7 @@ impl Worker {
         let (held, lease_ms) = (Mutex::default(), watch::Sender::new(LEASE_MS_DEFAULT));
         let shared =
             Arc::new(Shared { inner: inner.clone(), group, topics, credit, held, lease_ms, came_late: Notify::new() });
-        // Bounded by the credit.
+        // The channels are unbounded, but the credit bounds their contents.
         let (jobs, taken) = mpsc::unbounded_channel();
         let (settles, settling) = mpsc::unbounded_channel();
         let (ended, end) = watch::channel(());
@@ -172,7 +173,7 @@ impl Worker {
     }
 }
 
-/// The topics that have the queue: those that were named, or all.
+/// Looks up the named topics, which must all have a queue for the group; without names, all topics that have one.
 async fn find(inner: &Arc<Inner>, group: &GroupName, mut names: Vec<TopicName>) -> Result<Vec<Arc<Topic>>, WorkError> {
     let has = |settings: &[(String, String)]| settings.iter().any(|(name, _)| is_queue_of(name, group));
     if names.is_empty() {
@@ -183,7 +184,7 @@ async fn find(inner: &Arc<Inner>, group: &GroupName, mut names: Vec<TopicName>) 
     for name in names {
         let mut topic = inner.cluster.topic(&name).await?;
         if !has(&topic.settings) {
-            // It may be new.
+            // The queue may be newer than the cached metadata.
             inner.cluster.refresh().await?;
             topic = inner.cluster.topic(&name).await?;
         }
@@ -200,8 +201,8 @@ fn is_queue_of(setting: &str, group: &GroupName) -> bool {
 }
 
 impl Shared {
-    /// Waits for a node's answer, until other nodes lead all these partitions. Leader changes are watched for here: nothing else does so
-    /// while the worker's credit is taken.
+    /// Waits for a node's answer, and fails early once other nodes lead all these partitions. Refreshes metadata meanwhile, since nothing
+    /// else does while the worker's credit is used up.
     async fn while_leading<T>(
         &self,
         node: NodeId,

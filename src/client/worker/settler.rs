@@ -78,7 +78,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
         }
         again_at = again_at.filter(|at| *at > now);
         if again_at.is_none() && tell(&shared, &mut open, &mut busy, &flights) {
-            // A partition without a leader.
+            // Some verdicts are for a partition without a known leader.
             shared.inner.cluster.ask();
             again_at = Some(now + PAUSE);
         }
@@ -116,7 +116,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
                     open.entry(settling.partition).or_default().push(settling);
                 }
             }
-            // Then leases are renewed sooner.
+            // A shorter lease was seen: the time of the next renewal is computed again.
             _ = shorter.changed() => {}
             () = shared.came_late.notified() => retry_at = Some(clock::now()),
             () = tokio::time::sleep_until(wake_at) => {}

@@ -18,7 +18,7 @@ struct FixedCluster {
     leaders: Leaders,
     version: u64,
     topics: BTreeMap<TopicId, TopicFacts>,
-    /// How often it was asked for topics: once for each proposal.
+    /// The number of calls to `topics`: one for each proposal.
     asked: AtomicUsize,
 }
 
@@ -109,7 +109,7 @@ fn a_coordinator_is_told_of_a_cluster_without_topics_and_not_before_there_is_a_c
     assert_eq!((proposed(0), proposed(5)), (0, 5));
 }
 
-/// Its members find nothing yet, and want all that comes.
+/// The group's members joined before the topic existed, so they must get all of its records, even with start `latest`.
 #[test]
 fn a_group_that_was_there_before_the_first_topic_starts_at_its_beginning() {
     TestCluster::builder().nodes(1).seed(3).run(|cluster| async move {

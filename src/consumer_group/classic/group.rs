@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Protocols that a member may name. Clients name a few; members' lists are compared with each other.
+/// Limit on the protocols in a join. Real clients name a few; the limit bounds the cost of comparing members' lists.
 const PROTOCOLS_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub(super) struct Group {
     pending: BTreeMap<String, Instant>,
     instances: BTreeMap<String, String>,
     begun: Instant,
-    /// Whether no write of the members and their assignments to the log is outstanding.
+    /// Whether the log is up to date with the group's members and assignments, so that assignments may be sent.
     is_stored: bool,
 }
 
@@ -108,7 +108,7 @@ impl Group {
 
     pub(super) fn bytes(&self) -> usize {
         let ids = self.members.keys().chain(self.pending.keys()).map(String::len).sum::<usize>();
-        // A group without members is dropped, and must count as nothing by then.
+        // A group without members is dropped, so its size must be 0 by then.
         let kind = if self.members.is_empty() { 0 } else { self.kind.len() };
         ids + kind + self.members.values().map(Member::bytes).sum::<usize>()
     }
@@ -236,7 +236,7 @@ impl Group {
         match self.state {
             State::Stable if self.vote() == self.protocol => {
                 if was_leader && !may_skip {
-                    // It would share out what others have: it is told of another leader.
+                    // This client cannot skip assigning, and would reassign partitions that others hold: name its old id as leader.
                     before.clone_into(&mut self.leader);
                     self.tell(&id, now, false);
                     self.leader = id;
@@ -289,7 +289,7 @@ impl Group {
         };
         for member in self.members.values_mut() {
             if let Some(syncing) = member.syncing.take() {
-                // Its wait for the assignment was no silence.
+                // Time spent waiting for the assignment does not count against the session.
                 member.touch(now);
                 syncing.answer(Ok(Err(Wrong::Rebalancing)));
             }
@@ -313,7 +313,7 @@ impl Group {
         }
         if self.members.get(&self.leader).is_none_or(|leader| leader.joining.is_none()) {
             let Some(joined) = self.members.iter().find(|(_, member)| member.joining.is_some()) else {
-                // All of them have names that stay, and are away: they are waited for.
+                // Only static members are left, and none has rejoined: keep waiting for them.
                 let longest = self.members.values().map(|member| member.rebalance).max().unwrap_or_default();
                 self.state = State::Preparing { until: now + longest.max(GATHER), is_gathering: false };
                 return;
@@ -377,7 +377,7 @@ impl Group {
         if matches!(self.state, State::Completing { .. }) && self.leader == who.member {
             let mut assignments: BTreeMap<_, _> = assignments.into_iter().collect();
             for (id, member) in &mut self.members {
-                // A slice would keep the whole request.
+                // Copy the bytes: a slice would keep the whole request in memory.
                 member.assignment = Bytes::copy_from_slice(&assignments.remove(id).unwrap_or_default());
             }
             (self.state, self.is_stored) = (State::Stable, false);
@@ -495,7 +495,7 @@ impl Group {
     }
 
     pub(super) fn describe(&self) -> Description {
-        // Between two generations nothing holds.
+        // The protocol and the assignments are not valid during a rebalance.
         let is_stable = self.state == State::Stable;
         let member = |(id, member): (&String, &Member)| Described {
             id: id.clone(),

@@ -87,7 +87,7 @@ pub struct Join {
     pub kind: String,
     /// The supported assignment protocols in order of preference, each with the member's metadata.
     pub protocols: Vec<(String, Bytes)>,
-    /// Whether a new member must join again with the id it is given, so that only members that received one are waited for.
+    /// Whether a new member must repeat its join with the id it is given (KIP-394), so that a lost reply leaves no phantom member.
     pub is_asked_twice: bool,
     /// Whether the client can be told to skip the assignment because one exists.
     pub may_skip: bool,
@@ -199,8 +199,8 @@ pub struct Overview {
     pub members: usize,
 }
 
-/// Reads the topics with which a consumer's metadata begin in every version. Metadata of another shape are no error: only members
-/// need to understand them.
+/// Parses the subscribed topics, which begin a consumer's metadata in every version. Returns `None` for metadata of another shape,
+/// which is not an error: only the members need to understand it.
 pub fn subscribed(metadata: &[u8]) -> Option<Vec<&str>> {
     let (_version, rest) = metadata.split_first_chunk::<2>()?;
     let (count, mut rest) = rest.split_first_chunk::<4>()?;

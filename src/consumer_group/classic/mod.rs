@@ -7,13 +7,13 @@
 //!                      └──────────────────── join, leave, silence ───┴──────────────────────────────────────┘
 //! ```
 //! **Invariants**
-//! - Members get their assignments only after the log has the generation's roster, or no older one (`store`). A new leader continues from
-//!   the rosters. Offsets are in the log where native members have theirs.
+//! - Members get their assignments only after the log has the generation's roster or, if that cannot be stored, has no older roster
+//!   (`store`). A new leader continues from the rosters. Offsets are stored in the log like those of native members.
 //! - A generation has one protocol, which all of its members support, and one leader among them.
 //! - Every waiting request is answered: by the next state, or by the end of the term.
 //! - Bytes of all members together are bounded (`BYTES_MAX`).
 //!
-//! Time comes as an argument.
+//! This module reads no clock: callers pass the current time.
 
 mod group;
 mod messages;
@@ -32,7 +32,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Bytes that members of all groups of a coordinator may keep here: subscriptions and assignments.
+/// Limit on the bytes of subscriptions and assignments that a coordinator keeps for the members of all its classic groups.
 const BYTES_MAX: usize = 64 << 20;
 
 /// A coordinator's groups that have members of the classic protocol.
@@ -63,7 +63,7 @@ impl Classic {
         std::mem::take(&mut self.emptied)
     }
 
-    /// When [`tick`](Self::tick) or [`rosters_to_store`](Self::rosters_to_store) is due.
+    /// Returns the next time at which [`tick`](Self::tick) or [`rosters_to_store`](Self::rosters_to_store) must be called.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.due.first().map(|(at, _)| *at).into_iter().chain(self.store.paused_until).min()
     }
@@ -75,7 +75,7 @@ impl Classic {
         }
     }
 
-    /// Gives every member a full session from `now`, after a time in which none could be heard.
+    /// Restarts every member's session at `now`, after a period in which the leader could not receive heartbeats.
     pub(super) fn hear_all(&mut self, now: Instant) {
         let names: Vec<_> = self.groups.keys().cloned().collect();
         for name in &names {
@@ -117,7 +117,7 @@ impl Classic {
         self.with(&who.group, now, |group| group.heartbeat(who, now)).unwrap_or(Err(Wrong::UnknownMember))
     }
 
-    /// Takes members out, each by its id or its instance.
+    /// Removes members, each named by its member id or its instance id, and returns a result for each.
     pub(super) fn leave(
         &mut self,
         name: &GroupName,

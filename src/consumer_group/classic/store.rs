@@ -66,7 +66,7 @@ impl Classic {
             let fits =
                 |roster: &Roster| level >= limits::KAFKA_COMMANDS_SINCE && roster.bytes() <= room.min(ROSTER_BYTES_MAX);
             let roster = match self.groups.get(&name).map(Group::roster) {
-                // The end of its rebalance marks it as changed again.
+                // The group is rebalancing; it is marked as changed again when the rebalance ends.
                 Some(None) => continue,
                 roster => roster.flatten().filter(fits),
             };
@@ -80,7 +80,7 @@ impl Classic {
         commands
     }
 
-    /// Takes the outcome of a proposal; one that failed comes with the time to try again.
+    /// Records that a group's roster proposal is decided. After a failure, `again` is the time until which proposing is paused.
     pub(in crate::consumer_group) fn roster_decided(&mut self, name: GroupName, again: Option<Instant>) {
         self.store.proposed.remove(&name);
         self.store.changed.insert(name);

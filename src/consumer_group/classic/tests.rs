@@ -1,4 +1,4 @@
-//! Members by the protocol's rules, without a clock.
+//! Tests of the classic group protocol, with time advanced by the test.
 
 use super::{Classic, Join, Joined, Sync, Synced, Who, Wrong};
 use crate::{
@@ -32,7 +32,7 @@ fn who(member: &str, generation: i32) -> Who {
 
 impl World {
     fn new() -> Self {
-        // One clock for all of a test.
+        // The clock is read once; `pass` advances the time from there.
         Self { classic: Classic::default(), machine: CoordinatorMachine::default(), now: crate::clock::now() }
     }
 
@@ -61,7 +61,7 @@ impl World {
         self.classic.rosters_to_store(&self.machine, limits::FEATURE_LEVEL, self.now)
     }
 
-    /// Applies what the leader proposes.
+    /// Applies the roster commands that the leader proposes.
     fn store(&mut self) {
         for store in self.proposals() {
             self.classic.roster_decided(store.group.clone(), None);
@@ -105,7 +105,7 @@ impl World {
         self.now = end;
     }
 
-    /// Members a and b of generation 1, which have their assignments.
+    /// Returns a stable group in generation 1, whose members `a` and `b` have their assignments.
     fn pair() -> Self {
         let mut world = Self::new();
         let [a, b] = ["a", "b"].map(|member| world.join(member, |_| ()));
@@ -137,7 +137,7 @@ fn members_come_together_and_share_out() {
     assert_eq!(world.classic.commit(&who("b", 1), world.now), Ok(()));
     assert_eq!(world.classic.commit(&who("", -1), world.now), Err(Wrong::UnknownMember), "from outside, with members");
 
-    // A third one: the others hear of it, and commit what they have before they join again.
+    // A third member joins: the others learn of the rebalance, and may commit before they rejoin.
     let mut c = world.join("c", |_| ());
     assert!(waits(&mut c));
     assert_eq!(world.classic.heartbeat(&who("a", 1), world.now), Err(Wrong::Rebalancing));

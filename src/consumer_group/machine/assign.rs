@@ -1,19 +1,19 @@
 //! Partition assignment: a pure function of subscriptions, partitions and the previous assignment.
 //!
-//! 1. A partition stays where it was, if its member still wants the topic.
-//! 2. A free partition goes to the member with the fewest among those who want it.
-//! 3. While a member has at least two more than another who wants one of its partitions, one goes over, from the fullest
-//!    to the emptiest. Each such move makes the sum of squares smaller, so it ends.
+//! 1. A partition stays with its member, if that member still subscribes to the topic.
+//! 2. A free partition goes to the topic's subscriber that has the fewest partitions.
+//! 3. While a member has at least two partitions more than another subscriber of one of its topics, a partition moves, from the
+//!    fullest member to the emptiest. Each move lowers the sum of the squared loads, so this step terminates.
 //!
-//! Among members with equal wants this is balanced to within one, and moves no more than balance needs: a member gives
-//! only above its final share and takes only below it.
+//! Members with equal subscriptions end up within one partition of each other, with no more moves than balance needs: a member
+//! gives up partitions only while above its final share, and receives them only while below it.
 
 use crate::types::{MemberId, TopicId, TopicPartition};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Assignment = BTreeMap<TopicPartition, MemberId>;
 
-/// Shares the partitions of each topic (`partitions`: how many it has) out among the members that want it.
+/// Assigns each topic's partitions to its subscribers. `wants` holds the subscriptions, `partitions` each topic's partition count.
 pub fn assign(
     wants: &BTreeMap<MemberId, BTreeSet<TopicId>>,
     partitions: &BTreeMap<TopicId, u32>,

@@ -49,7 +49,7 @@ pub struct Join {
     /// The kind of group; used only if this join creates the group.
     #[serde(rename = "k", default)]
     pub kind: Kind,
-    /// Where a partition without a committed offset starts; `latest` when absent; read when the group is made.
+    /// The start position for partitions without a committed offset; `latest` if absent. Used only if this join creates the group.
     #[serde(rename = "s", default)]
     pub start: Option<Position>,
 }
@@ -65,7 +65,7 @@ pub struct Leave {
     pub member: MemberId,
 }
 
-/// A member was silent for longer than its session. Proposed by the coordinator's leader.
+/// Removes a member that was silent for longer than its session timeout. Proposed by the coordinator's leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expire {
     /// The consumer group.
@@ -74,7 +74,7 @@ pub struct Expire {
     /// The member's id.
     #[serde(rename = "m")]
     pub member: MemberId,
-    /// The session that ran out, as [`Effect::Watch`](super::Effect::Watch) named it: a member that joined since stays.
+    /// The id of the expired session, from [`Effect::Watch`](super::Effect::Watch). A member that has rejoined since is not removed.
     #[serde(rename = "i", default)]
     pub session: u64,
 }
@@ -125,7 +125,7 @@ pub struct Commit {
     /// The newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// The member's count of its commits, from 1: one that arrives behind a later one changes nothing. 0: not counted.
+    /// The commit's number in the member's own count, from 1. A commit that arrives after a later one is refused; 0 skips this check.
     #[serde(rename = "n", default)]
     pub n: u64,
     /// The offsets to commit.
@@ -206,13 +206,13 @@ pub struct TopicFacts {
 /// A change of the cluster's topics, relative to [`CoordinatorMachine::topics`](super::CoordinatorMachine::topics).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicsChanged {
-    /// Version of the metadata that this comes from; an older one than was applied before changes nothing.
+    /// The metadata version of the change. The command is ignored unless this is newer than the last version applied.
     #[serde(rename = "v", default)]
     pub version: u64,
     /// Topics that are new or have more partitions.
     #[serde(rename = "s", default)]
     pub set: Vec<(TopicId, TopicFacts)>,
-    /// Topics that are deleted: what groups know of them is forgotten.
+    /// Topics that were deleted; all groups forget their offsets in them.
     #[serde(rename = "g", default)]
     pub gone: Vec<TopicId>,
 }

@@ -1,4 +1,4 @@
-//! Join, leave, expire, and what members report: everything that changes who consumes what.
+//! Joins, leaves, expiries and members' reports: the commands that change a group's members and the owners of its partitions.
 
 use super::{
     CoordinatorMachine, Effect, Expire, Group, GroupSpec, Join, Kind, Leave, Member, Reconciled, Refusal, Reply,
@@ -33,7 +33,7 @@ impl CoordinatorMachine {
         if group.members.len() >= limits::MEMBERS_PER_GROUP_MAX as usize && !group.members.contains_key(&member) {
             return Err(Refusal::TooManyMembers { group: name });
         }
-        // A new generation for its own sake: the member's first heartbeat is answered even when it gets nothing.
+        // Always start a new generation, so that the member's first heartbeat is answered at once even if it gets no partition.
         group.generation.0 += 1;
         let changed = group.generation;
         // A member that rejoins keeps its commit count: commits from before may still be under way.
@@ -78,7 +78,7 @@ impl CoordinatorMachine {
         Ok(Reply::Reconciled { generation: group.generation })
     }
 
-    /// Whether a member's report would change anything: else it need not be proposed.
+    /// Whether a member's report would change the state; if not, it need not be proposed.
     pub fn would_change(&self, command: &Reconciled) -> bool {
         let group = self.groups.get(&command.group).filter(|group| group.members.contains_key(&command.member));
         group.is_some_and(|group| !group.progress(command).is_empty() || !group.given_up(command).is_empty())
@@ -178,7 +178,7 @@ impl Group {
             }
             owner.revoked = if keeps { None } else { Some(next) };
             told.insert(owner.member.clone());
-            // It gets back what it may have given up meanwhile: then it begins again at what is committed.
+            // The revocation is cancelled, but the owner may have dropped the partition already and restart at the committed offset.
             if let Some(cursor) = self.cursors.get_mut(partition).filter(|_| keeps) {
                 cursor.change_hands();
             }

@@ -1,4 +1,4 @@
-//! The rules of a coordinator of consumer groups, as a function of its log: members, who consumes which partition, offsets.
+//! The state machine of a consumer group coordinator, as a function of its log: members, partition ownership, offsets.
 //!
 //! ```text
 //!  target  (who is meant to)      p0 → b        p0 → b
@@ -6,13 +6,13 @@
 //!                                       └───────────── a left or expired ──────────────┘
 //! ```
 //! **Invariants**, for each group
-//! * A partition has at most one owner. It goes to another only after the old one said that it gave it up in a generation
-//!   in which it knew, left, or expired.
-//! * While somebody wants a topic, each of its partitions has exactly one target; loads of members with equal wants
+//! * A partition has at most one owner. It goes to another member only after the owner has left, expired, or reported that it gave the
+//!   partition up, in a generation no older than the revocation.
+//! * While a topic has subscribers, each of its partitions has exactly one target; loads of members with equal subscriptions
 //!   differ by at most one; a change moves no more partitions than balance needs.
-//! * A partition whose owner is its target is never revoked and granted again to the same member: what is kept never pauses.
-//! * Offsets change by the owner's commit in a generation from which on it owned the partition, by a reset of a group
-//!   without members, or by a start where there was none. Commits of a member count in the order in which it made them.
+//! * A partition whose owner is its target is never revoked and granted again: a rebalance does not pause partitions that stay.
+//! * Offsets change by the owner's commit in a generation no older than its grant, by a reset or outside commit while the group has no
+//!   members, or by a start where there was no offset. A member's commits count in the order in which it made them.
 //!
 //! Not here: timers and parked heartbeats (the group's actor), watermarks and lag (the partitions).
 
@@ -46,7 +46,7 @@ use bytes::Bytes;
 use highwater_raft::machine::{At, Command as Raw, Damaged, Machine};
 use std::collections::BTreeMap;
 
-/// The coordinator, 0 to `coordinators` − 1, of a group. Fixed for ever: a changed function would lose all offsets.
+/// Returns the index, 0 to `coordinators` − 1, of a group's coordinator. It must never change, or groups would lose their offsets.
 pub fn coordinator_of(group: &GroupName, coordinators: u64) -> u64 {
     u64::from(crc32c::crc32c(group.as_str().as_bytes())) % coordinators.max(1)
 }
@@ -62,7 +62,7 @@ pub struct CoordinatorMachine {
     next_group: u64,
     next_member: u64,
     next_session: u64,
-    /// A bound above the generations of all deleted groups, so that a recreated group accepts nothing meant for the old one.
+    /// The highest generation of any deleted group. New groups start there, so a recreated group accepts nothing meant for the old one.
     generation_floor: Generation,
     /// Total size of the client metadata stored with committed offsets; derived from `groups`.
     metadata_bytes: u64,
@@ -82,7 +82,7 @@ impl CoordinatorMachine {
         self.groups.get(name)
     }
 
-    /// Topics as this coordinator knows them: a leader proposes the differences to its metadata.
+    /// Returns the topics as this coordinator knows them. Its leader proposes any differences from the cluster's metadata.
     pub fn topics(&self) -> &BTreeMap<TopicId, TopicFacts> {
         &self.topics
     }
@@ -100,7 +100,7 @@ impl CoordinatorMachine {
     fn step(&mut self, at: At, raw: &Raw, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
         let command = Command::decode(raw).ok_or(Refusal::UnknownCommand { kind: raw.kind })?;
         let command = command.map_err(|why| Refusal::Malformed { kind: raw.kind, why })?;
-        // While it has members it is in use: their last word is enough.
+        // A group with members counts as in use, so members' commits need not record a time of use: their leave or expiry does.
         let used = match &command {
             Command::Join(Join { group, .. })
             | Command::Leave(Leave { group, .. })

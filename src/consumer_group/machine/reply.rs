@@ -46,7 +46,7 @@ pub enum Reply {
         /// The start offset of each partition.
         offsets: Vec<(TopicPartition, u64)>,
     },
-    /// Offsets were moved.
+    /// Offsets were reset or deleted.
     Reset,
     /// A roster was stored or removed.
     Stored,
@@ -78,7 +78,7 @@ pub enum Refusal {
         /// The member's id.
         member: MemberId,
     },
-    /// The partition belonged to the member in a later generation only.
+    /// The member named a generation from before it was granted the partition.
     #[error("generation {found} is older than {granted}, in which partition {partition} was assigned to the member")]
     StaleGeneration {
         /// The topic and partition.
@@ -88,7 +88,7 @@ pub enum Refusal {
         /// The generation that the member named.
         found: Generation,
     },
-    /// Another member consumes the partition, or nobody.
+    /// The member does not own the partition.
     #[error("partition {partition} is not assigned to the member")]
     NotOwner {
         /// The topic and partition.
@@ -96,7 +96,7 @@ pub enum Refusal {
         /// The partition's current owner.
         owner: Option<MemberId>,
     },
-    /// The member made a later commit, which is applied.
+    /// A later commit of the member was applied already.
     #[error("commit {n} of the member came behind its commit {last}")]
     OldCommit {
         /// The number of the refused commit.
@@ -204,7 +204,7 @@ impl Advice for Refusal {
 /// A side effect of an entry, carried out by the coordinator's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The assignment of these members differs from what they knew: answer their parked heartbeats.
+    /// The assignments of these members have changed: answer their parked heartbeats.
     Assigned {
         /// The consumer group.
         group: GroupName,
@@ -213,7 +213,7 @@ pub enum Effect {
         /// The affected members.
         members: Vec<MemberId>,
     },
-    /// A session begins (or goes on, at a new leader): propose [`Expire`](super::Expire) when the member is silent for so long.
+    /// A session begins, or continues at a new leader: propose [`Expire`](super::Expire) if the member is silent for `session_ms`.
     Watch {
         /// The consumer group.
         group: GroupName,

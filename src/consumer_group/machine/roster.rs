@@ -85,7 +85,7 @@ impl CoordinatorMachine {
     }
 
     pub(super) fn store_roster(&mut self, StoreRoster { group, roster }: StoreRoster) -> Result<Reply, Refusal> {
-        // The group outlives its members, as in Kafka. Half of the places are kept for groups that commit.
+        // Create the group so that it outlives its members, as in Kafka; but keep half of the group limit for groups that commit.
         if roster.is_some() && self.groups.len() < limits::GROUPS_PER_COORDINATOR_MAX as usize / 2 {
             self.make_group(&group, None)?;
         }

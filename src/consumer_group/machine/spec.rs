@@ -1,4 +1,4 @@
-//! How a group consumes: decided once, at its coordinator, when the group is made.
+//! A consumer group's specification: its kind and start position, fixed when the coordinator creates the group.
 
 use crate::types::Position;
 use serde::{Deserialize, Serialize};
@@ -10,18 +10,18 @@ pub enum Kind {
     #[default]
     #[serde(rename = "o")]
     Offset,
-    /// Leases on records: those are the queues of topics, which have no members here.
+    /// Leases on single records. Work queues consume this way; they belong to topics and have no members at a coordinator.
     #[serde(rename = "l")]
     Lease,
 }
 
-/// A group's record at its coordinator.
+/// A group's identity and settings at its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSpec {
     /// The group's identity within its coordinator: a group made again under the same name has another.
     #[serde(rename = "i", default)]
     pub id: u64,
-    /// Rises with each change of this record.
+    /// The version of this specification; always 1, as no command changes a specification.
     #[serde(rename = "e", default)]
     pub epoch: u64,
     /// The kind of cursor.
@@ -33,7 +33,7 @@ pub struct GroupSpec {
 }
 
 impl GroupSpec {
-    /// A group of offset cursors.
+    /// Creates the specification of a group that keeps an offset per partition.
     pub fn offsets(id: u64, start: Position) -> Self {
         Self { id, epoch: 1, kind: Kind::Offset, start }
     }

@@ -50,13 +50,13 @@ pub struct Committed {
 pub(super) struct Cursor {
     #[serde(rename = "c", default)]
     pub(super) committed: Option<Committed>,
-    /// The next offset that was given to no member, as far as members said.
+    /// The offset after the last record delivered to any member, as far as members have reported.
     #[serde(rename = "d", default)]
     pub(super) delivered: u64,
     /// The value of `delivered` when the current owner took over, while that is above the committed offset; else 0.
     #[serde(rename = "h", default)]
     pub(super) handed: u64,
-    /// How many owners were given records from `committed` to `handed` and went without committing them.
+    /// The number of owners that received the records from `committed` to `handed` and lost the partition without committing them.
     #[serde(rename = "x", default)]
     pub(super) attempts: u32,
     /// Whether an owner expired without reporting how far it got, which makes `handed` meaningless.
@@ -172,7 +172,7 @@ impl Group {
         }
     }
 
-    /// Whether a member that knows generation `known` has to be told its assignment. `None`: it is no member.
+    /// Whether a member's assignment has changed since generation `known`; `None` for a non-member.
     pub fn is_news(&self, member: &MemberId, known: Generation) -> Option<bool> {
         self.members.get(member).map(|m| m.changed > known)
     }

@@ -78,7 +78,7 @@ impl CoordinatorMachine {
 }
 
 impl Group {
-    /// Starts partitions added during the group's life at offset 0, whatever the group's start: their records are all newer.
+    /// Starts partitions added during the group's life at offset 0, whatever its start position: their records are newer than the group.
     fn start_added(&mut self, grown: &Grown, topics: &BTreeMap<TopicId, TopicFacts>) {
         let Some(facts) = topics.get(&grown.topic) else { return };
         let wanted = self.members.values().any(|member| member.topics.contains(&facts.name));

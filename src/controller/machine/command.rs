@@ -59,7 +59,7 @@ pub struct Bootstrap {
     /// The voters of the controller group.
     #[serde(rename = "s", default)]
     pub seeds: Vec<Seed>,
-    /// How many coordinators consumer groups have, at most [`COORDINATORS_MAX`](crate::limits::COORDINATORS_MAX).
+    /// The number of consumer group coordinators, at most [`COORDINATORS_MAX`](crate::limits::COORDINATORS_MAX).
     #[serde(rename = "h", default)]
     pub coordinators: u64,
 }
@@ -129,7 +129,7 @@ pub struct DeleteTopic {
     pub id: Option<TopicId>,
 }
 
-/// A node found a replica of its own damaged.
+/// A report from a node that one of its replicas is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaFaulty {
     /// The Raft group.
@@ -151,7 +151,7 @@ pub struct ReplicaCaughtUp {
     pub replica: ReplicaId,
 }
 
-/// A group's leader reports the voters that Raft has now (committed).
+/// A report from a group's leader of the voters that Raft has committed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Swapped {
     /// The Raft group.

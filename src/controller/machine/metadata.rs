@@ -162,8 +162,8 @@ impl Placement {
         here.clone().find(|r| r.state != ReplicaState::Dying).or_else(|| here.next())
     }
 
-    /// The voters that the group's leader is to set, given those that Raft has. A single change leads from any state to
-    /// the next: a dead voter keeps its seat until a successor is ready, so that a quorum never needs fewer replicas.
+    /// Returns the voters that the group's leader should set, given Raft's `actual` ones; one membership change always suffices. A lost
+    /// voter keeps its seat until a successor is ready, so that the quorum never shrinks.
     pub fn voters_wanted(&self, actual: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
         let in_state = |state| self.replicas.iter().filter(move |r| r.state == state).map(|r| r.id);
         let mut wanted: BTreeSet<_> = in_state(ReplicaState::Voter).chain(in_state(ReplicaState::Ready)).collect();

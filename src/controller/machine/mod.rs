@@ -2,14 +2,14 @@
 //!
 //! **Invariants**
 //! * An id is given out once: Raft groups from 1,024, replicas from 2^16, producers in blocks.
-//! * The replicas of a group live on different nodes, but for a dying one and its successor.
-//! * A replica whose data is gone is never asked to vote again: its successor has another id, learns, and is swapped in
-//!   by one membership change ([`Placement::voters_wanted`]).
-//! * A group that lost a majority is offline: nothing replaces what is left of it.
-//! * Equal versions are equal metadata.
+//! * The replicas of a group live on different nodes, except for a dying one and its successor.
+//! * A replica whose data is gone is never asked to vote again: its successor has another id, catches up as a learner, and is swapped in by
+//!   one membership change ([`Placement::voters_wanted`]).
+//! * A group that lost a majority is offline: none of its replicas is replaced.
+//! * Snapshots with equal versions hold equal metadata.
 //!
-//! Not here: who leads, who is alive (nodes see that themselves), how replicas come up (each node compares
-//! [`Metadata::hosted_by`] with what it hosts).
+//! Out of scope: leadership and liveness (nodes observe those themselves), and the start of replicas (each node compares
+//! [`Metadata::hosted_by`] with the replicas it hosts).
 
 mod checkpoint;
 mod command;

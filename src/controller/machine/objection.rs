@@ -55,7 +55,7 @@ impl ControllerMachine {
     }
 }
 
-/// The newest setting of a command that older releases do not know, with its feature level.
+/// Returns the command's newest setting that older releases do not know, with its feature level.
 fn needs(command: &Command) -> Option<(&'static str, u32)> {
     let names: Vec<&String> = match command {
         Command::CreateTopic(create) => create.settings.iter().map(|(name, _)| name).collect(),
@@ -110,7 +110,7 @@ mod tests {
         };
         let room = |node| (node == NodeId(2)).then_some(10);
         let machine = machine();
-        // Two coordinators of groups have a replica on each node.
+        // Each node already hosts two replicas, those of the two consumer group coordinators.
         assert_eq!(machine.objection(&create(8, 3), room, new), None);
         assert_eq!(machine.objection(&create(9, 3), room, new), Some(Refusal::NoMemory { node: NodeId(2), room: 10 }));
         assert_eq!(machine.objection(&create(9, 3), |_| None, new), None);
@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(machine.objection(&alter(None), |_| None, older), refused);
         assert_eq!(machine.objection(&create(&[("retention.ms", "5")]), |_| None, older), None);
         assert_eq!(machine.objection(&with, |_| None, new), None);
-        // As a leader of the first release proposes it: all refuse it.
+        // A leader of the first release proposes the command without raising the level: all replicas refuse it.
         assert!(matches!(machine.apply(at, &with, &mut Vec::new()), Reply::Refused(Refusal::BadSetting(_))));
         assert!(machine.metadata().topics.is_empty());
         machine.apply(at, &ControllerMachine::raise_for(&with).unwrap(), &mut Vec::new());

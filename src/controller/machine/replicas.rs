@@ -6,14 +6,14 @@
 //!  C voter ▶ C dying      up    ▶ C dying  (one change ▶ D voter
 //!            D learner  ───────▶  D ready    of voters)
 //! ```
-//! Each step is a fact that a node reports; a step that was reported before changes nothing. A successor lives on the
-//! node of the one it replaces and stands right behind it, so preferred leaders stay where they are.
+//! Each step is a fact that a node reports; a repeated report changes nothing. A successor lives on the same node as the replica it
+//! replaces and directly follows it in the placement, so preferred leaders do not move.
 //!
 //! If a majority is lost there is nothing to copy from: no successor starts, and the remaining data stays. The majority may turn
 //! out to be intact: if a swap was made but not yet reported, successors start with that report; if a node returns with its
 //! missing directory, its replica is restored. The controller group is exempt, since each command it commits proves a quorum.
 //!
-//! **Invariant:** no node gets back an id whose replica is lost, unless with the very directory that it is in.
+//! **Invariant:** a node gets a lost replica's id back only together with the data directory that holds that replica.
 
 use super::{
     ControllerMachine, Placement, Purpose, Refusal, Replica, ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Reply,
@@ -47,7 +47,7 @@ impl ControllerMachine {
         let Swapped { group, voters } = command;
         let placement = self.metadata.groups.get(group).ok_or(Refusal::UnknownGroup { group: *group })?;
         let is_in = |r: &Replica| r.state == ReplicaState::Ready && voters.contains(&r.id);
-        // A dying one is out only when Raft has voters without it; a report that names none of ours is none.
+        // A dying replica is removed only once Raft's voters exclude it. A report that names no replica of this placement is ignored.
         let named = placement.replicas.iter().any(|r| voters.contains(&r.id));
         let is_out = |r: &Replica| named && r.state == ReplicaState::Dying && !voters.contains(&r.id);
         if placement.replicas.iter().any(|r| is_in(r) || is_out(r)) {
@@ -80,7 +80,7 @@ impl ControllerMachine {
         let regains = |(id, group): (&GroupId, &Placement)| {
             let here = || group.replicas.iter().filter(|r| r.node == node);
             let replica = here().find(|r| r.left_in == Some(directory))?;
-            // Raft may have voters with a successor that was ready, and without this one.
+            // A successor that was ready may already have replaced this replica among Raft's voters.
             let votes = here().all(|r| r.id == replica.id || r.state == ReplicaState::Learner);
             (votes && group.is_offline() && *id != CONTROLLER).then_some((*id, replica.id))
         };

@@ -97,7 +97,7 @@ pub enum Refusal {
         /// The topic's id.
         id: TopicId,
     },
-    /// A creation came late: the topic was made by another request and deleted since.
+    /// The creation arrived late: another request created the topic, and it was deleted since.
     #[error("topic {name} was created and deleted while this request was on its way")]
     TopicDeleted {
         /// The topic's name.

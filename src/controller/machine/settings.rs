@@ -30,7 +30,7 @@ const KAFKA: &str = "kafka.NAME";
 const KAFKA_SETTINGS_MAX: usize = 32;
 /// Maximum bytes of the name and value of a `kafka.` setting.
 const KAFKA_SETTING_BYTES_MAX: usize = 256;
-/// The hold on records past their retention: `groups` keeps those that a queue has not settled, `none` keeps none.
+/// The setting that keeps records past their retention: `groups` keeps those that a queue has not settled, `none` keeps none.
 const RETENTION_HOLD: &str = "retention.hold";
 /// The partition size in bytes up to which queues hold records back, or `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
@@ -49,7 +49,7 @@ pub const NAMES: &[&str] = &[
 /// Settings that replicas of an older release refuse, with the [`limits::FEATURE_LEVEL`] that knows them.
 const LATER: &[(&str, u32)] =
     &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD, 2), (RETENTION_HOLD_BYTES, 2)];
-/// The queues of a topic: a setting for each group.
+/// The name pattern of queue settings, of which a topic has one per group.
 const QUEUE: &str = "queue.GROUP";
 
 const UNLIMITED: &str = "unlimited";
@@ -118,7 +118,7 @@ impl Settings {
         self.limit(RETENTION_BYTES, default)
     }
 
-    /// Whether records that a queue has not settled stay longer than others.
+    /// Whether records that a queue has not settled are kept past their retention.
     pub fn holds_for_queues(&self) -> bool {
         self.0.get(RETENTION_HOLD).is_none_or(|value| value != "none")
     }

@@ -65,7 +65,7 @@ impl ControllerMachine {
         if !self.metadata.topics.get(&command.name).is_some_and(meant) {
             return Err(Refusal::UnknownTopic { name: command.name.clone() });
         }
-        // Its schedule goes with it, or a new topic of this name would get those records.
+        // The topic's schedule is deleted with it, or a new topic of this name would receive the scheduled records.
         let is_schedule = |topic: &Topic| {
             let mut queues = topic.settings.queues().map(|(_, queue)| queue);
             queues.any(|queue| queue.mode == QueueMode::Schedule && queue.dead_letter.as_ref() == Some(&command.name))

@@ -51,13 +51,13 @@ pub(super) struct Reply {
 /// A request's answer, which is polled when it is the oldest of its connection. Nothing is sent for `None`.
 pub(super) type PendingReply = LocalBoxFuture<'static, Result<Option<Reply>, Ended>>;
 
-/// A request of Kafka's protocol. Those with a simple answer are [`Serve`].
+/// A request of Kafka's protocol. Requests that need only a plain response implement [`Serve`] instead.
 pub(super) trait Api: Sized {
     /// Starts the request. Work that must keep the order of requests is done before this returns.
     async fn begin(client: &Rc<Client>, call: Call) -> PendingReply;
 }
 
-/// A request that is answered by one message. It begins when all before it are answered.
+/// A request that is answered by one message. It is handled only after all earlier requests of its connection are answered.
 pub(super) trait Serve: RequestResponsePair + 'static {
     /// Whether the request may wait for other clients. If so it releases its byte permit, which they may need.
     const WAITS: bool = false;
@@ -69,7 +69,7 @@ impl<R: Serve> Api for R {
     async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let client = client.clone();
         async move {
-            // Not before its turn: decoded it takes more memory than its frame.
+            // Decoded only when its turn comes: the decoded request takes more memory than its frame.
             let request = call.decode::<R>()?;
             let Call { version, correlation, permit, frame, .. } = call;
             drop(frame);

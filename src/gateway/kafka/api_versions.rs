@@ -16,7 +16,7 @@ const NEWEST: i16 = 4;
 impl Api for ApiVersionsRequest {
     async fn begin(_: &Rc<Client>, call: Call) -> PendingReply {
         let (error, version) = match call.version {
-            // A client that asks in a newer version reads the oldest answer, and asks again.
+            // A request in a newer version gets an error in version 0, which every client can read; the client then retries.
             ..=NEWEST => match call.decode::<Self>() {
                 Ok(request) if call.version >= 3 && !is_sound(&request) => (ErrorCode::InvalidRequest, call.version),
                 Ok(_) => (ErrorCode::None, call.version),

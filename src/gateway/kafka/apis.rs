@@ -98,14 +98,14 @@ const SMALL_FRAME_BYTES_MAX: u32 = 64 << 10;
 fn is_answered(key: i16, version: i16) -> bool {
     SERVED.iter().chain(REFUSED).find(|served| served.key == key).is_some_and(|served| match key {
         PRODUCE => (PRODUCE_OLDEST..=served.newest).contains(&version),
-        // Of a newer version clients are told what there is.
+        // A version that is too new is answered too, with the list of supported versions.
         API_VERSIONS => version >= served.oldest,
         _ => (served.oldest..=served.newest).contains(&version),
     })
 }
 
-/// The longest frame of a request. It does not depend on earlier requests: a client that knows the versions from another connection
-/// may begin with any request, and would repeat a refused one for ever.
+/// Returns the size limit of a request's frame. It does not depend on earlier requests: a client that knows the versions from another
+/// connection may begin with any request, and would repeat a refused one for ever.
 pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
     match key {
         _ if !is_answered(key, version) => SMALL_FRAME_BYTES_MAX,

@@ -113,9 +113,9 @@ pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> Error
         Ok(Ok(_)) => ErrorCode::None,
         Ok(Err(wrong)) => ErrorCode::from(&wrong),
         Err(refused) => match ErrorCode::of(&refused, About::Group) {
-            // The group has native members: this client is none of them.
+            // The group has native members, so a Kafka client cannot be a member.
             ErrorCode::NonEmptyGroup => ErrorCode::UnknownMemberId,
-            // A coordinator that is cut off from its peers stays so: its members must look for the new one.
+            // A coordinator that is cut off from its peers may never become ready: its members must look for the new one.
             ErrorCode::CoordinatorLoadInProgress => ErrorCode::NotCoordinator,
             code => code,
         },

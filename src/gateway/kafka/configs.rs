@@ -1,4 +1,4 @@
-//! Settings of topics by the names that Kafka has for them.
+//! Kafka's topic settings, and their mapping to this broker's.
 
 use crate::broker::Broker;
 use std::collections::BTreeMap;
@@ -94,7 +94,7 @@ const MESSAGE_BYTES_OF_KAFKA: &str = "1048588";
 /// The only `Effect::Kept` setting that has an effect: Produce reads it.
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "kafka.message.timestamp.before.max.ms";
 
-/// Changes of a topic's settings by the broker's names; `None` goes back to the default.
+/// Changes of a topic's settings, keyed by this broker's setting names; `None` restores the default.
 pub(super) type Changes = BTreeMap<String, Option<String>>;
 
 /// Finds a setting by Kafka's name.
@@ -105,7 +105,7 @@ pub(super) fn named(name: &str) -> Result<&'static Setting, String> {
         .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
 }
 
-/// Checks a change of a setting by the broker's name, and explains a refusal by Kafka's.
+/// Validates a value for the setting that this broker calls `name`. The error message uses Kafka's name for the setting.
 pub(super) fn check(broker: &Broker, name: &str, value: Option<&str>) -> Result<(), String> {
     let theirs = SETTINGS.iter().find(|setting| matches!(setting.effect, Effect::Ours(ours) if ours == name));
     broker.check_setting(name, value).map_err(|said| said.replace(name, theirs.map_or(name, |setting| setting.name)))
@@ -153,7 +153,7 @@ impl Setting {
         Ok(())
     }
 
-    /// Finds the value that a topic has set, as Kafka writes it.
+    /// Returns this setting's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set it.
     pub(super) fn value_in<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
         let find = |name: &str| settings.iter().find(|(set, _)| set == name).map(|(_, value)| value.as_str());
         let ours = if let Effect::Ours(name) = self.effect { find(name) } else { None };

@@ -1,4 +1,4 @@
-//! A connection from its first frame to its end.
+//! Serving of one Kafka connection: reads its requests, and writes their answers in order.
 
 use super::{
     answer::{Ended, PendingReply, Reply},
@@ -28,7 +28,7 @@ const REQUESTS_MAX: usize = 128;
 const TAKES_NOTHING_MAX: Duration = Duration::from_secs(30);
 /// Time allowed for sending the remaining answers once no more requests come.
 const GOODBYE_WAIT: Duration = Duration::from_secs(2);
-/// Longest wait of a client for a node that has just started and does not know the cluster's topics yet.
+/// Longest time that a new connection waits for a node that has just started to learn the cluster's topics.
 const INFORMED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum buffers in one vectored write: Linux's `IOV_MAX`. A fetched batch takes two.
 const PIECES_MAX: usize = 1_024;
@@ -174,7 +174,7 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), mut pieces: VecDeque<Bytes>) -
             }
         }
     }
-    // With TLS the last bytes leave here.
+    // TLS buffers the last bytes until they are flushed.
     match timeout(TAKES_NOTHING_MAX, to.flush()).await {
         Ok(flushed) => flushed.map_err(|error| format!("the client went away: {error}").into()),
         Err(_) => Err("the client does not take its answers".into()),

@@ -21,7 +21,7 @@ use crate::{
 /// Maximum topics in one request, since the answer lists all settings of each.
 const TOPICS_MAX: usize = 2_000;
 
-/// Settings of a topic by the broker's names.
+/// Settings of a topic, under this broker's names for them rather than Kafka's.
 type Settings = Vec<(String, String)>;
 
 impl Serve for CreateTopicsRequest {

@@ -37,7 +37,7 @@ async fn delete(client: &Client, version: i16, name: Option<StrBytes>, id: Topic
     let id = found.as_ref().and_then(|name| client.broker.topic_named(name.as_str()));
     let (code, said) = match found.clone().zip(id) {
         None => (unknown, Some("there is no such topic".to_owned())),
-        // Only this one: a request that comes twice spares a topic that was made under the same name meanwhile.
+        // Delete by id, so that a repeated request spares a topic that was created under the same name meanwhile.
         Some((name, id)) => match client.ask(api::DeleteTopic { name, id: Some(id) }).await {
             Ok(_) => (ErrorCode::None, None),
             Err(refused) => (ErrorCode::of(&refused, About::Cluster), Some(refused.message)),

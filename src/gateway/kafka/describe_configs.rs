@@ -1,4 +1,4 @@
-//! DescribeConfigs: settings of topics by Kafka's names, and what tools look for in a broker.
+//! DescribeConfigs: topic settings under Kafka's names, and the broker settings that tools look for.
 
 use super::{
     answer::{Serve, distinct},
@@ -16,7 +16,7 @@ use super::{
 pub(super) const TOPIC: i8 = 2;
 pub(super) const BROKER: i8 = 4;
 
-/// Where a value comes from, as Kafka numbers it.
+/// Kafka's codes for the source of a setting's value.
 const OF_TOPIC: i8 = 1;
 const OF_NODE: i8 = 4;
 const DEFAULT: i8 = 5;
@@ -28,13 +28,13 @@ impl Serve for DescribeConfigsRequest {
             (one.resource_type, one.resource_name.clone(), one.configuration_keys.clone())
         }) {
             let DescribeConfigsResource { resource_type, resource_name, configuration_keys, .. } = resource;
-            // No names, like no list of them, stand for all.
+            // An empty list of keys, like an absent one, asks for all settings.
             let configuration_keys = configuration_keys.filter(|keys| !keys.is_empty());
             let is_wanted =
                 |name: &str| configuration_keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *name));
             let found = match resource_type {
                 TOPIC => of_topic(client, &resource_name, self.include_synonyms).await,
-                // No name asks for dynamic defaults of all brokers, of which there are none.
+                // An empty name asks for the dynamic defaults of all brokers, of which there are none.
                 BROKER if resource_name.is_empty() => Ok(Vec::new()),
                 BROKER if *resource_name == *client.broker.node().to_string() => Ok(of_broker(client)),
                 BROKER => Err((ErrorCode::InvalidRequest, "a broker tells its own settings alone: ask that one")),
@@ -65,7 +65,7 @@ impl Serve for DescribeConfigsRequest {
     }
 }
 
-/// Says what a setting does here, which is what Kafka's own manual cannot tell.
+/// Returns a setting's documentation: its effect on this broker, which Kafka's own manual cannot tell.
 fn documentation(name: &str) -> &'static str {
     match configs::named(name).map(|setting| setting.effect) {
         Ok(Effect::Only) => "Only the default is served.",
@@ -89,7 +89,7 @@ async fn of_topic(
     Ok(SETTINGS.iter().map(|setting| shown(client, &topic.settings, replicas, setting, with_synonyms)).collect())
 }
 
-/// Describes one setting of a topic that has set `settings`, and has so many `replicas` of each partition.
+/// Describes one setting of a topic, given the topic's own `settings` and its replication factor `replicas`.
 pub(super) fn shown(
     client: &Client,
     settings: &[(String, String)],

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::broker::classic::Member;
 
-/// The first version that tells a group that is not there from an empty one.
+/// The first version that reports an unknown group with an error code, rather than only by the state `Dead`.
 const TELLS_UNKNOWN: i16 = 6;
 
 impl Serve for DescribeGroupsRequest {

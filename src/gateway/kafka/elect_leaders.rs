@@ -1,4 +1,5 @@
-//! ElectLeaders. Raft elects, and nodes return leaderships to preferred replicas by themselves: the answer says where that is still due.
+//! ElectLeaders: starts no election, since Raft elects leaders and nodes move leadership back to preferred replicas by themselves. The
+//! answer reports the partitions for which that has not happened yet.
 
 use super::{
     answer::Serve,
@@ -13,7 +14,7 @@ use super::{
 use crate::api::PartitionMetadata;
 use std::collections::BTreeMap;
 
-/// Type of election that wants the first replica; the other one, unclean, wants any leader.
+/// Kafka's code for a preferred election, which wants the first replica as leader; the other type, unclean, accepts any leader.
 const PREFERRED: i8 = 0;
 
 impl Serve for ElectLeadersRequest {

@@ -5,7 +5,7 @@ use crate::{
     broker::classic::Wrong,
 };
 
-/// Codes that clients are told.
+/// The Kafka error codes that this gateway sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(i16)]
 pub(super) enum ErrorCode {
@@ -102,7 +102,7 @@ impl ErrorCode {
     pub(super) fn for_who(self, asked: Asked) -> Self {
         match (self, asked) {
             (Self::CoordinatorNotAvailable, Asked::OffsetFetch) => Self::CoordinatorLoadInProgress,
-            // With another one it looks for the coordinator of transactions, which is not there.
+            // On these two codes a producer would look for a transaction coordinator, and there is none.
             (Self::NotCoordinator | Self::CoordinatorNotAvailable, Asked::InitProducerId) => {
                 Self::CoordinatorLoadInProgress
             }
@@ -155,7 +155,7 @@ impl ErrorCode {
             Code::Overloaded | Code::NoQuorum => {
                 by(Self::NotEnoughReplicas, Self::CoordinatorNotAvailable, Self::RequestTimedOut)
             }
-            // It may be in the log: clients take this code so, and others not.
+            // The write may be in the log: `RequestTimedOut` is the code that producers read as an unknown outcome.
             Code::TimedOut | Code::OutcomeUnknown => {
                 by(Self::RequestTimedOut, Self::CoordinatorNotAvailable, Self::RequestTimedOut)
             }
@@ -165,7 +165,7 @@ impl ErrorCode {
             Code::GroupNotEmpty => Self::NonEmptyGroup,
             Code::Unsupported => Self::UnsupportedVersion,
             Code::BadSetting => by(Self::InvalidRequest, Self::GroupMaxSizeReached, Self::InvalidConfig),
-            // The metadata say that nobody leads: clients that look there wait.
+            // The client refreshes its metadata, finds no leader there, and waits.
             Code::Offline => Self::NotLeaderOrFollower,
             Code::DiskFull => Self::KafkaStorageError,
             Code::Internal => Self::UnknownServerError,

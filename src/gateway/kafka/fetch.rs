@@ -44,7 +44,7 @@ type Found = BTreeMap<TopicPartition, (api::FetchedPartition, Vec<Bytes>)>;
 
 async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRequest) -> Result<Option<Reply>, Ended> {
     if request.session_id != 0 && request.session_epoch > 0 {
-        // No session is ever opened: an incremental fetch makes its client begin anew with a full one.
+        // Kafka's fetch sessions are never opened: this error makes the client fall back from an incremental fetch to a full one.
         let pieces = encode::answer(correlation, version, 0, ErrorCode::FetchSessionIdNotFound, &mut [])?;
         return Ok(Some(Reply { pieces, _permit: None }));
     }
@@ -126,7 +126,7 @@ impl From<Refused> for Unread {
     }
 }
 
-/// Decides where to read, and notes the partition's watermarks in its part of the answer.
+/// Validates a partition of the request and returns its native fetch entry. Records the partition's watermarks in `part`.
 async fn want(
     client: &Client,
     version: i16,
@@ -154,7 +154,7 @@ async fn want(
             return Err(Unread::Nearer(node));
         }
     }
-    // A limit of 0 would mean none to the session.
+    // At least 1, because the session takes 0 for no limit.
     let bytes_max = u32::try_from(partition.partition_max_bytes).unwrap_or(0).max(1);
     Ok(api::FetchPartition { topic, partition: index, offset, bytes_max, from_follower })
 }
@@ -163,7 +163,7 @@ async fn want(
 async fn check_position(client: &Client, at: TopicPartition, (last_epoch, offset): (i32, u64)) -> Result<(), Unread> {
     let mut is_beyond = false;
     if offset > client.broker.led(at)?.high_watermark {
-        // A deposed leader may not know it yet: only a round of the quorum tells.
+        // This node may have been deposed without knowing it: confirm its leadership with a quorum first.
         let query = OffsetQuery { topic: at.topic, partition: at.partition, at: Position::Offset(offset) };
         let listed = client.broker.list_offsets(api::ListOffsets { partitions: vec![query] }).await;
         match listed.partitions.into_iter().find_map(|found| found.refused) {
@@ -181,7 +181,7 @@ async fn check_position(client: &Client, at: TopicPartition, (last_epoch, offset
     if is_beyond { Err(ErrorCode::OffsetOutOfRange.into()) } else { Ok(()) }
 }
 
-/// Compares the epoch that a client knows with the leader's; −1 is none.
+/// Checks the leader epoch that a client knows against the current one; a negative epoch skips the check.
 pub(super) fn check_epoch(known: i32, epoch: u64) -> Result<(), ErrorCode> {
     match known {
         ..0 => Ok(()),
@@ -218,7 +218,7 @@ async fn poll(client: &Client, fetch: api::Fetch) -> Result<(Found, Option<ByteP
 fn fill(client: &Client, version: i16, part: &mut Part, found: &mut Found) {
     let Some(wanted) = part.of.take() else { return };
     let at = TopicPartition { topic: wanted.topic, partition: wanted.partition };
-    // Taken, as a request may name a partition many times: its records are sent once.
+    // Removed from `found`, because a request may name a partition many times and its records are sent only once.
     if let Some((fetched, records)) = found.remove(&at) {
         (part.high_watermark, part.log_start) = (offset_of(fetched.high_watermark), offset_of(fetched.log_start));
         part.records = records;
@@ -234,7 +234,7 @@ fn fill(client: &Client, version: i16, part: &mut Part, found: &mut Found) {
         }
     }
     if wanted.from_follower && part.error == ErrorCode::None && offset_of(wanted.offset) > part.high_watermark {
-        // Only the leader can tell a follower that lags from an offset that is out of range.
+        // Send the client to the leader: a follower cannot tell whether it lags or the offset is out of range.
         part.error = ErrorCode::NotLeaderOrFollower;
     }
     if part.error == ErrorCode::UnknownTopicOrPartition && version >= BY_ID && client.broker.name_of(at.topic).is_none()

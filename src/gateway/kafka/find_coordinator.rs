@@ -50,7 +50,7 @@ impl Serve for FindCoordinatorRequest {
 async fn find(client: &Client, kind: i8, key: &str) -> Result<(i32, Endpoint), Refusal> {
     match kind {
         GROUP => {}
-        // Clients end with this code and the words; others they try again.
+        // Clients treat this code as fatal and show the message; they would retry on others.
         TRANSACTION => {
             let said = "transactions are not served: leave out transactional.id";
             return Err(Refusal(ErrorCode::TransactionalIdAuthorizationFailed, said.into()));

@@ -18,10 +18,10 @@ use tokio::{
 
 /// Size of a request's first fields: API key, version and correlation id.
 const HEAD_BYTES: usize = 8;
-/// Bytes that are read at a time: memory grows with what came.
+/// Largest step by which a frame's buffer grows, so that memory follows the bytes received.
 const STEP_BYTES: usize = 256 << 10;
-/// Bytes taken from a pool at a time, enough for nearly any frame. A connection that holds a part while waiting for the rest
-/// blocks others that do the same.
+/// Bytes reserved from a pool at a time, enough for nearly any frame in one step: connections that each hold a part of what they need would
+/// block one another.
 const ROOM_BYTES: usize = limits::BATCH_BYTES_MAX as usize + (64 << 10);
 /// Bytes of a frame that must arrive before more pool memory is reserved, so that a length prefix alone holds almost none.
 const FIRST_BYTES: usize = 4 << 10;
@@ -84,7 +84,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Ok(Call { key, version, correlation, frame: bytes.freeze(), permit })
     }
 
-    /// Reads up to `end`.
+    /// Reads from the socket until `bytes` is `end` bytes long.
     async fn fill(&mut self, bytes: &mut BytesMut, end: usize) -> Result<(), Ended> {
         bytes.reserve(end - bytes.len());
         while bytes.len() < end {
@@ -110,7 +110,7 @@ async fn room(pool: &BytePool, bytes: usize, held: u64) -> Result<BytePermit, En
         loop {
             match pool.take(bytes as u64) {
                 Ok(permit) => return permit,
-                // Waiting in the pool's line ignores shares, so only a connection's oldest request may.
+                // The pool's wait queue ignores shares, so only a connection's oldest request may join it.
                 Err(_) if pool.taken() <= held => return pool.wait(bytes as u64).await,
                 Err(_) => tokio::time::sleep(SHARE_AGAIN).await,
             }

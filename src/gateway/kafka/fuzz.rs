@@ -45,8 +45,8 @@ pub(crate) fn frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Byt
     frame.freeze()
 }
 
-/// Takes a frame without its length. Promises: a request that decodes encodes to one that decodes to the same; the gateway's decoder
-/// of Produce agrees with the codec's; native clients can read every batch that Produce takes.
+/// Fuzzes one frame, given without its length prefix. Asserts that a decoded request survives encoding and decoding unchanged, that the
+/// gateway's Produce decoder agrees with the codec's, and that native clients can read every batch that Produce accepts.
 pub(crate) fn request(data: &[u8]) {
     let [_, key, _, version, ..] = *data else { return };
     let (key, version, bytes) = (i16::from(key), i16::from(version), Bytes::copy_from_slice(data));

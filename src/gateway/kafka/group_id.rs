@@ -1,4 +1,4 @@
-//! Group ids of Kafka, which may be any text, as names of groups here, which have only letters, digits, `.`, `_` and `-`.
+//! Mapping of Kafka's group ids, which may be any text, to native group names, which have only letters, digits, `.`, `_` and `-`.
 //!
 //! An id that is a valid name is that name. Any other is escaped: `billing:eu` is `kafka--billing_3aeu` for native clients.
 
@@ -6,7 +6,7 @@ use crate::types::{GroupName, NameError};
 
 const PREFIX: &str = "kafka--";
 
-/// Finds the name for an id. Fails for an id that is empty or too long.
+/// Converts a Kafka group id to a native group name. Fails for an id that is empty or too long.
 pub(super) fn parse(id: &str) -> Result<GroupName, NameError> {
     let escaped = |byte: u8| match byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
         true => char::from(byte).to_string(),

@@ -56,10 +56,10 @@ impl Serve for JoinGroupRequest {
             client: client.broker.caller().client.clone(),
             host: format!("/{}", client.broker.caller().address.rsplit_once(':').map_or("", |(host, _)| host)),
             session,
-            // The oldest clients have one time for both.
+            // Version 0 has no rebalance timeout: the session timeout serves as both.
             rebalance: if self.rebalance_timeout_ms < 0 { session } else { ms(self.rebalance_timeout_ms) },
             kind: self.protocol_type.to_string(),
-            // Copied, as it stays for as long as the member: a slice would keep the whole request.
+            // Copied, because the metadata lives as long as the member, and a slice would keep the whole request in memory.
             protocols: self
                 .protocols
                 .iter()

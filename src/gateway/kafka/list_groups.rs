@@ -17,7 +17,7 @@ const CLASSIC: &str = "classic";
 
 impl Serve for ListGroupsRequest {
     async fn serve(self, client: &Client, version: i16) -> ListGroupsResponse {
-        // The native request waits for coordinators that elect, and says whether groups are missing for lack of one.
+        // The native request waits for coordinator elections, and reports coordinators that still have no leader.
         if !matches!(client.ask(ListGroups {}).await, Ok(Message::GroupList(list)) if list.missing.is_empty()) {
             return message!(ListGroupsResponse { error_code: ErrorCode::CoordinatorLoadInProgress.into() });
         }

@@ -30,8 +30,8 @@ const EARLIEST_LOCAL: i64 = -4;
 /// Queries for offsets that are in tiered storage or waiting for upload.
 const ELSEWHERE: std::ops::RangeInclusive<i64> = -6..=-5;
 
-/// Offset, its record's timestamp, and the leader's epoch. Only the end of the log has an epoch: clients commit it with the offset, and
-/// librdkafka then commits no position of an older one.
+/// Result of a look-up: offset, its record's timestamp, and leader epoch. Only the end of the log is given an epoch: clients commit the
+/// epoch with the offset, and librdkafka then commits no position that has an older epoch.
 struct Found(i64, i64, i32);
 
 /// Result for a timestamp that is later than every record.

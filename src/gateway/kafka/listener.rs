@@ -1,5 +1,5 @@
-//! TCP listener for Kafka's protocol. A client that begins with TLS is answered with TLS, on the same port: the first byte of a frame is
-//! never that of a handshake.
+//! TCP listener for Kafka's protocol. Plaintext and TLS share a port, and are told apart by the client's first byte: no valid frame begins
+//! like a TLS handshake.
 
 use crate::{
     auth::{Admission, Caller, admission},
@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// The first byte of a TLS handshake. A frame that begins so would have 369 MB.
+/// The first byte of a TLS handshake. As the first byte of a frame it would announce a length of at least 369 MB.
 const HANDSHAKE: u8 = 22;
 /// Timeout for a client's first byte, and for its TLS handshake.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ impl Gateway {
     ) -> Result<SocketAddr, ListenError> {
         let needs_tls = admission(listener)? == Admission::Certificate;
         let answer = |mut tls: ServerConfig| {
-            // Its name is the native protocol's.
+            // The config's ALPN name is that of the native protocol, which Kafka's clients do not offer.
             tls.alpn_protocols.clear();
             Some(Arc::new(tls))
         };
@@ -92,7 +92,7 @@ impl Gateway {
             match self.0.clients.admit(Some(address.ip())) {
                 Ok(seat) => {
                     let (gateway, shared) = (self.clone(), shared.clone());
-                    // Moved there, so that its arbiter alone waits for it.
+                    // Detached from this runtime, so that only the connection's arbiter polls the socket.
                     let Ok(stream) = stream.into_std() else { continue };
                     self.start(move || gateway.greet_kafka(stream, address, seat, shared));
                 }
@@ -104,7 +104,7 @@ impl Gateway {
     async fn greet_kafka(self, stream: std::net::TcpStream, address: SocketAddr, seat: Seat, shared: Shared) {
         let address = address.to_string();
         let Ok(stream) = TcpStream::from_std(stream) else { return };
-        // Answers are whole: there is nothing to wait for.
+        // Answers are written whole, so Nagle's algorithm would only delay them.
         let _ = stream.set_nodelay(true);
         let mut first = [0];
         let Ok(Ok(1)) = timeout(HANDSHAKE_WAIT_MAX, stream.peek(&mut first)).await else { return };

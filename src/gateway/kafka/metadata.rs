@@ -21,14 +21,14 @@ use std::collections::BTreeMap;
 /// The first version that finds topics by their ids.
 const BY_ID: i16 = 12;
 
-/// Nodes as clients reach them.
+/// The endpoints at which Kafka's clients reach the live nodes.
 pub(super) type Nodes = BTreeMap<NodeId, Endpoint>;
 
 impl Serve for MetadataRequest {
     async fn serve(self, client: &Client, version: i16) -> MetadataResponse {
         let nodes = client.nodes();
         let mut topics = match self.topics {
-            // An empty list was the word for all.
+            // In version 0 an empty list asks for all topics.
             Some(asked) if version > 0 || !asked.is_empty() => {
                 let mut wanted = Vec::new();
                 for topic in asked {
@@ -120,7 +120,7 @@ fn why(refused: &Refused) -> ErrorCode {
 async fn create(client: &Client, name: TopicName) -> Result<(), Refused> {
     let create = api::CreateTopic { name, id: None, partitions: 0, replication_factor: 0, settings: Vec::new() };
     match client.ask(create).await {
-        // Somebody else asked for it too.
+        // `TopicExists` is no failure: another client has created the topic meanwhile.
         Err(refused) if refused.code != Code::TopicExists => Err(refused),
         _ => Ok(()),
     }
@@ -172,7 +172,7 @@ impl Replicas {
     }
 }
 
-/// The cluster's id as a text of the length that Kafka's have.
+/// Formats the cluster's id as a string of 22 characters, the length of Kafka's cluster ids.
 pub(super) fn cluster_id(client: &Client) -> StrBytes {
     format!("highwater-{:012x}", client.broker.cluster_id() & 0xffff_ffff_ffff).into()
 }

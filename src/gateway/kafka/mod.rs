@@ -1,4 +1,4 @@
-//! Kafka's protocol over TCP, for the clients that every language has.
+//! Gateway for Kafka's protocol over TCP, so that existing Kafka clients can be used.
 //!
 //! ```text
 //!  socket → frames → apis (key, versions) → one file per request → Broker, Session
@@ -6,11 +6,11 @@
 //! ```
 //! **Invariants**
 //! - A count or length that a client claims allocates nothing: memory grows with the bytes that came.
-//! - Bytes of a frame are taken from a pool before they are kept. While there is no room the connection is not read, as in Kafka, and
-//!   closed when there is none for long.
+//! - A frame's bytes are reserved in a pool before they are buffered. While the pool is full the connection is not read, as in Kafka;
+//!   if it stays full for long, the connection is closed.
 //! - Only [`apis::SERVED`] is advertised. [`apis::REFUSED`] gets an error code; any other request closes its connection, as in Kafka.
 //! - Records go into the log as they came, and out of it as slices. Only a batch's header may be rewritten.
-//! - Requests that change the cluster pass the same rights and leave the same line in the log as native ones ([`client::Client::ask`]).
+//! - Requests that change the cluster are authorised and logged like native ones ([`client::Client::ask`]).
 //!
 //! Not here: transactions, logins, share groups, quotas. `README.md` in this folder is the manual.
 

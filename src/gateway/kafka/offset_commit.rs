@@ -1,4 +1,4 @@
-//! OffsetCommit: into the same log as the commits of native members.
+//! OffsetCommit: commits a group's offsets, to the same log as the commits of native members.
 //!
 //! A negative offset means "none", and deletes the committed one. kafkajs commits it to start anew when its offset is out of range.
 

@@ -54,7 +54,7 @@ impl Serve for OffsetFetchRequest {
             let partitions = topic.partitions.into_iter().map(partition).collect();
             message!(OffsetFetchResponseTopic { name: topic.name, partitions })
         };
-        // The oldest version has no code for the whole.
+        // Version 1 has no top-level error code.
         let error_code = if version < 2 { 0 } else { answer.error_code };
         message!(OffsetFetchResponse { topics: answer.topics.into_iter().map(topic).collect(), error_code })
     }
@@ -97,7 +97,7 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
             // Some clients read only this code, and take −1 without it for "nothing committed".
             error_code: code.into(),
             committed_offset: found.map_or(-1, |one| offset_of(one.offset)),
-            // 0 is no epoch of a leader.
+            // Leader epochs begin at 1, so 0 means that none was committed.
             committed_leader_epoch: found
                 .and_then(|one| i32::try_from(one.leader_epoch).ok())
                 .filter(|it| *it > 0)

@@ -57,7 +57,7 @@ pub(super) async fn end_of_epoch(
     let marks = client.broker.led(at)?;
     let Ok(epoch) = u64::try_from(asked) else { return Ok(None) };
     if epoch > marks.epoch {
-        // A deposed leader may not have heard of it: only a round of the quorum tells.
+        // This node may have been deposed without hearing of the newer epoch: confirm its leadership with a quorum first.
         let query = OffsetQuery { topic: at.topic, partition: at.partition, at: Position::Latest };
         let listed = client.broker.list_offsets(ListOffsets { partitions: vec![query] }).await;
         return listed.partitions.into_iter().find_map(|found| found.refused).map_or(Ok(None), Err);

@@ -21,7 +21,7 @@ pub(super) const GROUP: i32 = READ | DELETE | DESCRIBE;
 pub(super) const CLUSTER: i32 =
     CREATE | ALTER | DESCRIBE | CLUSTER_ACTION | DESCRIBE_CONFIGS | ALTER_CONFIGS | IDEMPOTENT_WRITE;
 
-/// Picks the operations that a client may use; `i32::MIN` if it did not ask.
+/// Returns those of `operations` that the client may use; `i32::MIN` if the request did not ask for them.
 pub(super) fn allowed(client: &Client, operations: i32, is_asked: bool) -> i32 {
     match (is_asked, client.broker.caller().manages) {
         (false, _) => i32::MIN,

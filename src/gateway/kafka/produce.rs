@@ -45,7 +45,7 @@ struct Topic {
 }
 
 impl Api for ProduceRequest {
-    /// Batches are handed to their partitions before this returns, so that requests that come one behind the other keep their order.
+    /// Hands the batches to their partitions before returning, so that pipelined requests keep their order.
     async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let Call { version, correlation, frame, mut permit, .. } = call;
         let mut request = match decode::request(frame, version) {
@@ -72,7 +72,7 @@ impl Api for ProduceRequest {
             // Bytes of refused batches count until here: the topics' names keep the whole frame in memory.
             drop(permit);
             match acks {
-                // The end of the connection is all that such a client can be told.
+                // With acks=0 there is no response, so closing the connection is the only way to report an error.
                 0 if failed => Err(Ended("records of a producer that waits for no answer were refused".into())),
                 0 => Ok(None),
                 _ => reply::<Self>(correlation, version, &message!(ProduceResponse { responses })),
@@ -162,7 +162,7 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
         Err(wrong) => (wrong, None),
         Ok(Pending { partition, producer, log_append_time, produced }) => {
             let produced = produced.await;
-            // Clients compare it with what they sent last when the partition does not know them any more.
+            // A producer that the partition has forgotten compares the log start with the offset of its last batch.
             let log_start = client.broker.led(partition).ok().map(|marks| offset_of(marks.log_start));
             match produced {
                 Ok(produced) => {

@@ -168,7 +168,7 @@ mod tests {
         let snappy = snap::raw::Encoder::new().compress_vec(records).unwrap();
         let len = u32::try_from(snappy.len()).unwrap().to_be_bytes();
         let blocks = [&b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01"[..], &len, &snappy].concat();
-        // Of a window of 128 MB, as the highest levels ask for.
+        // Compressed with a window of 128 MB, as zstd's highest levels use.
         let zstd = {
             let mut compressor = zstd::bulk::Compressor::new(22).unwrap();
             compressor.window_log(27).unwrap();

@@ -1,4 +1,4 @@
-//! The codec: messages of Kafka's protocol as a library has them, with limits on what they decode to.
+//! Kafka's message types, re-exported from the codec library, with helpers that encode them and decode them within limits.
 
 pub(in crate::gateway) use kafka_wire::*;
 pub(in crate::gateway) use kafka_wire_core::{ApiVersion, DecodeError, DecodeLimits, Decoder, Encoder, StrBytes, Uuid};
@@ -30,7 +30,7 @@ pub(super) fn decoder(frame: Bytes) -> Result<Decoder, DecodeError> {
     Decoder::new(frame, limits)
 }
 
-/// Reads the header of a request, and what follows it.
+/// Decodes a request from its frame, skipping the header.
 pub(super) fn decode<R: KafkaRequest>(frame: Bytes, version: i16) -> Result<R, DecodeError> {
     let version = ApiVersion::new(version);
     let mut decoder = decoder(frame)?;

@@ -1,4 +1,4 @@
-//! A connection from its Hello to its end.
+//! Serving of one native connection: the `Hello` handshake, its links, and its shutdown.
 
 use super::{
     link::{Judged, read, write},
@@ -80,7 +80,7 @@ impl Gateway {
                 biased;
                 () = &mut closing => {
                     session.drain();
-                    // All answers have left when all requests are free again.
+                    // All answers have been sent once every request permit is free again.
                     let idle = requests.acquire_many(REQUESTS_PER_CONNECTION_MAX);
                     let _ = timeout(GOODBYE_WAIT, idle).await;
                     connection.close("this node is shutting down");
@@ -141,9 +141,9 @@ impl Gateway {
                 let why = LinkClosed(refused.message.clone());
                 self.0.clients.refused("hello", &caller.address, &why.0);
                 link.sender.send(vec![Frame::new(frame.correlation, refused)]).await?;
-                // Closing at once could overtake the words.
+                // Closing at once could discard the refusal before the client has read it.
                 let _ = timeout(GOODBYE_WAIT, link.receiver.receive()).await;
-                // Before the link is dropped, which would be all that the client sees.
+                // Close before the link is dropped, or the client would see only a closed link, without the reason.
                 connection.close(&why.0);
                 Err(why)
             }

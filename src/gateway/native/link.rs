@@ -210,7 +210,7 @@ pub(super) async fn write(
             }
         }
         let Outgoing { frames, permits, counted, pushed, .. } = outgoing;
-        // A client that gives up a request drops its link, and goes on with the others. The link cuts off one that reads nothing.
+        // Only this link ends: a client cancels a request by dropping its link. `send` itself disconnects a client that reads nothing.
         if sender.send(frames).await.is_err() {
             return;
         }

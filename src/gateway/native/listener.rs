@@ -103,7 +103,7 @@ impl Gateway {
             }
         };
         let gateway = self.clone();
-        // Accepted there, so that the connection's packets are made there.
+        // Accepted on the connection's arbiter, so that its packets are built on that thread too.
         self.start(move || gateway.greet(incoming, config, seat, manages));
     }
 

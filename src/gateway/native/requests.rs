@@ -15,12 +15,12 @@ use bytes::{Bytes, BytesMut};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::timeout};
 
-/// Longest wait for an answer about metadata, offsets or groups, beside what the request itself asks to park.
+/// Timeout for an answer about metadata, offsets, groups or leases. The wait that a heartbeat asks for is added to it.
 const CONTROL_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Longest time that a heartbeat may park.
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Requests of one link.
+/// Dispatcher of one link's requests.
 pub(super) struct Requests {
     pub(super) broker: Broker,
     pub(super) session: Session,
@@ -76,7 +76,7 @@ impl Requests {
                 })
             }
             Message::Subscribe(subscribe) => {
-                // It is not answered, so nothing else would bound how many of them wait.
+                // `Subscribe` has no answer, so the limit on unanswered requests would not bound how many of them queue up.
                 if std::mem::replace(&mut self.is_subscribed, true) {
                     self.to_close.close("this link has a subscription: end it first, or open another link");
                     return None;
@@ -120,7 +120,7 @@ impl Requests {
                     Message::Heartbeat(beat) => Duration::from_millis(beat.wait_ms.into()).min(HEARTBEAT_WAIT_MAX),
                     _ => Duration::ZERO,
                 };
-                // A long poll holds no permit that commits and joins need. Only one heartbeat per member is parked.
+                // A long poll releases its permit, since commits and joins need the control pool. Only one heartbeat per member is parked.
                 let waits = matches!(&request, Message::Metadata(wanted) if wanted.wait_ms > 0) || !parks.is_zero();
                 let asked = self.broker.clone().ask(request);
                 let (responses, head_bytes_max) = (self.responses.clone(), self.head_bytes_max);
@@ -183,7 +183,7 @@ fn list(message: Message, head_bytes_max: u32, responses: &BytePool) -> Result<R
     Ok(Reply { permit, ..Reply::new(message) })
 }
 
-/// The batches of a produce, each checked.
+/// Splits the body of a produce into batches, and validates each.
 fn batches(body: Bytes) -> Result<Vec<Batch>, Refused> {
     if body.is_empty() {
         return Err(Refused::new(Code::BadRequest, "a Produce carries at least one record batch"));

@@ -24,7 +24,7 @@ impl Dial {
         quic::connect(&self.endpoint, config, self.address, "localhost").await.map_err(|closed| closed.0)
     }
 
-    /// A client that was welcomed, or why not.
+    /// Connects and sends `Hello`; returns the client, or the reason why it was refused.
     async fn client(&self, roots: &tls::Roots, name: &str) -> Result<Client, String> {
         let connection = Arc::new(self.connect(roots, None).await?);
         let mut client = Client { link: connection.open().await.unwrap(), next: 0, connection };
@@ -179,7 +179,7 @@ async fn a_certificate_is_warned_of_before_it_ends_and_renewed_without_a_restart
             (ends - Env::real().now_ms() / 1_000).div_ceil(86_400)
         };
         assert_eq!((days_left(), world.gateway.warn_of_end()), (20, true));
-        // Another CA, so that the new certificate is known by who believes it.
+        // Issued by another CA, so that a client that trusts only this CA connects only once the new certificate is in use.
         let next = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
         let roots = next.roots().unwrap();
         assert!(dial.connect(&roots, None).await.is_err());

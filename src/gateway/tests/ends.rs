@@ -1,4 +1,4 @@
-//! Parts of a gateway that fail: the node or the connection ends, so that clients go elsewhere.
+//! Tests that the failure of a gateway's task ends the node or the connection, so that clients go elsewhere.
 
 use super::*;
 use crate::runtime::testing::{guarded, kill};

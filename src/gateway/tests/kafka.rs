@@ -1,4 +1,4 @@
-//! Kafka's protocol, byte by byte.
+//! Tests of the Kafka gateway with raw frames, and the test client that its submodules share.
 
 mod admin;
 mod bad_input;
@@ -57,7 +57,7 @@ impl Client {
         Self { stream, next: 0 }
     }
 
-    /// Sends a request with a header without tagged fields, or with an empty list of them.
+    /// Sends `body` as a request. A `flexible` header ends in an empty list of tagged fields.
     async fn send(&mut self, (key, version): (i16, i16), flexible: bool, body: &[u8]) {
         self.next += 1;
         let mut frame = BytesMut::new();
@@ -72,7 +72,7 @@ impl Client {
         let _ = self.stream.write_all(&frame).await;
     }
 
-    /// Sends a frame that has its header.
+    /// Sends a frame that already includes its request header, adding only the length prefix.
     async fn send_frame(&mut self, frame: &[u8]) {
         self.stream.write_i32(i32::try_from(frame.len()).unwrap()).await.unwrap();
         self.stream.write_all(frame).await.unwrap();
@@ -129,7 +129,7 @@ fn fetch(offset: i64, wait_ms: i32) -> Vec<u8> {
     fetch_from(&[offset], wait_ms)
 }
 
-/// It names partition 0 once for each offset.
+/// Encodes a Fetch of version 4 that names partition 0 once for each offset.
 fn fetch_from(offsets: &[i64], wait_ms: i32) -> Vec<u8> {
     let mut body = BytesMut::new();
     body.put_slice(b"\xff\xff\xff\xff");
@@ -151,7 +151,7 @@ async fn what_is_produced_is_fetched_and_answers_keep_the_order_of_requests() {
         let mut client = Client::new(&world);
         client.send((18, 0), false, b"").await;
         assert_eq!(client.receive().await.unwrap().1[..2], [0, 0]);
-        // Parked at the end; what comes behind it waits, as there is one connection for one thread of Kafka's.
+        // The fetch parks at the end of the log, and the answers to later requests of the connection wait behind it.
         client.send((1, 4), false, &fetch(0, 500)).await;
         client.send((0, 3), false, &produce(-1, &batch(3))).await;
         client.send((0, 3), false, &produce(0, &batch(2))).await;
@@ -163,7 +163,7 @@ async fn what_is_produced_is_fetched_and_answers_keep_the_order_of_requests() {
         );
         let answers = [client.receive().await.unwrap(), client.receive().await.unwrap()];
         assert_eq!(answers.each_ref().map(|(correlation, _)| *correlation), [3, 5], "who wants no answer gets none");
-        // Topic, partition, code, offset, no time of appending; then no throttle.
+        // The body has topic, partition, error code, base offset, log append time and throttle time.
         let offset = |body: &[u8]| i64::from_be_bytes(body[22..30].try_into().unwrap());
         assert_eq!(answers.each_ref().map(|(_, body)| offset(body)), [0, 5]);
         settle().await;
@@ -189,7 +189,7 @@ async fn a_newer_client_is_told_which_versions_there_are() {
     .await;
 }
 
-/// Counts of 2^31, and whatever else: an answer or an end, and nothing is kept.
+/// Huge counts and other garbage get an answer or a closed connection, and leak neither pool bytes nor connections.
 #[tokio::test(start_paused = true)]
 async fn no_bytes_do_more_than_end_their_connection() {
     local(async {
@@ -233,7 +233,7 @@ async fn who_says_nothing_is_let_go() {
     .await;
 }
 
-/// Clients that have asked another node for the versions begin with what they want.
+/// A client that has learnt the versions from another node skips ApiVersions, and may begin with any request.
 #[tokio::test(start_paused = true)]
 async fn the_first_request_may_be_a_large_one() {
     local(async {
@@ -292,7 +292,7 @@ async fn who_wants_records_while_nobody_leads_rests_between_two_requests() {
         let begun = Instant::now();
         client.send((1, 4), false, &fetch(0, 500)).await;
         let (_, fetched) = client.receive().await.unwrap();
-        // Behind throttle, topic and partition.
+        // The error code follows throttle time, topic and partition.
         assert_eq!((&fetched[24..26], begun.elapsed()), (&[0, 6][..], Duration::from_millis(100)));
     })
     .await;

@@ -61,12 +61,12 @@ impl Watch {
             return Some(Doubt::Unheard);
         }
         let apart = || others.ahead.iter().filter(|(_, ms)| is_far(*ms));
-        // This node and those that have its time are more than half of all that were heard.
+        // The clock is trusted only if this node and those that agree with it are more than half of all that were heard.
         let same = 1 + others.ahead.len() - apart().count();
         if let Some((node, ahead_ms)) = apart().next().filter(|_| 2 * same <= 1 + others.ahead.len()) {
             return Some(Doubt::Contradicted { node: *node, ahead_ms: *ahead_ms });
         }
-        // Others confirm the new time by the next look. Without any, somebody has to see it.
+        // After a jump, other nodes can confirm the new time at the next check. Without any, an operator gets time to notice.
         let (when, by_ms) = self.jumped?;
         let lasts = if others.ahead.is_empty() { limits::CLOCK_DOUBT_MS } else { 0 };
         let passed = u64::try_from((at - when).as_millis()).unwrap_or(u64::MAX);

@@ -10,12 +10,12 @@ use crate::{
 };
 use highwater_raft::{GroupId, machine::Machine as _};
 
-/// The only batch of a producer.
+/// Builds the first and only batch of an idempotent producer.
 fn only_batch(producer: u32) -> Batch {
     batch("one each").with_producer(Producer { id: ProducerId(i64::from(producer) + 1), epoch: 0, sequence: 0 })
 }
 
-/// Produces one record for each of so many producers; gives their offsets.
+/// Produces one record from each of `producers` producers, and returns their offsets.
 pub(super) async fn produce_as_many(handle: &Handle, producers: u32) -> Vec<u64> {
     let mut offsets = Vec::new();
     for chunk in (0..producers).collect::<Vec<_>>().chunks(500) {
@@ -54,8 +54,7 @@ async fn fail_a_million(handle: &Handle, queue: u64) {
     }
 }
 
-/// The batch of a producer once more, to a node's replica, which is made to lead. To whom the lead belongs gets it back soon, so
-/// more than one try may be needed.
+/// Makes node `n` the leader and sends it a producer's batch again. Retries, because the preferred leader soon takes the leadership back.
 async fn send_again(world: &World, partition: TopicPartition, n: usize, producer: u32) -> Produced {
     loop {
         let (leader, handle) = world.leader(partition).await;
@@ -74,7 +73,7 @@ async fn send_again(world: &World, partition: TopicPartition, n: usize, producer
     }
 }
 
-/// All batches of a replica from its log start to `end`, as they are served.
+/// Reads all batches of a replica from its log start to `end`.
 async fn whole_log(handle: &Handle, end: u64) -> Vec<Served> {
     let mut all = Vec::new();
     let mut next = handle.marks().log_start;
@@ -90,7 +89,7 @@ async fn whole_log(handle: &Handle, end: u64) -> Vec<Served> {
 async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_producers_and_unsettled_records() {
     local(async {
         let mut world = World::new(3, 31).await;
-        // The batches are as old as time: their age must not take them away.
+        // Retention by time is off: the batches have timestamps of 1970, and must stay.
         let topic = world.topic_with("alpha", 1, 3, &[("retention.ms", "-1"), ("queue.workers", "")]).await;
         let partition = TopicPartition { topic, partition: 0 };
         let mut expected = fill(&world, partition, 0, 3, 10).await;
@@ -107,8 +106,8 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
         let group: GroupId = world.node(leader).controller().metadata().group_of(partition).unwrap();
         let raft = |world: &World, n: usize| world.node(n).0.manager.all()[&group].raft.clone();
         let filled = raft(&world, there[0]).log().last().unwrap().index;
-        // Enough for files of the log to be retired into segments of a MiB: with the producers in the checkpoint between two
-        // of them the first ones can go.
+        // Enough data to move write-ahead log files into segments of 1 MiB. Once a checkpoint between two segments holds the producers, the
+        // earlier segments can be removed.
         expected.extend(fill(&world, partition, 3, 160, 64 << 10).await);
         let end = handle.marks().high_watermark;
         let trimmed = end - 20;
@@ -140,7 +139,7 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             }
         };
         within(60, caught_up).await;
-        // The same boundary at all three: files of the log retire as more comes.
+        // Produces more, which retires write-ahead log files, until all three replicas have purged up to the same index.
         within(120, async {
             loop {
                 let at: Vec<_> = (0..3).map(|n| raft(&world, n).log().purged().map(|purged| purged.index)).collect();
@@ -155,7 +154,7 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             }
         })
         .await;
-        // The same bytes, and they hold every producer.
+        // The checkpoints of all replicas are identical and hold every producer.
         let mut bases = Vec::new();
         for n in 0..3 {
             let base = raft(&world, n).log().base_checkpoint().await.unwrap().unwrap();

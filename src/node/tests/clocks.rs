@@ -43,13 +43,13 @@ async fn a_leader_whose_clock_is_wrong_removes_nothing_and_forgets_nobody() {
             produce_surely(&world, partition, &n.to_string()).await;
         }
         let (n, leader) = world.leader(partition).await;
-        // The records are of 1970, which does not matter: they have just come.
+        // The records have timestamps of 1970, but retention counts from their arrival.
         tokio::time::sleep(secs(3)).await;
         assert_eq!(leader.marks().log_start, 0);
         world.slots[n].env.jump_clock(30 * DAY);
         tokio::time::sleep(secs(5)).await;
         assert_eq!((leader.marks().log_start, leader.marks().role), (0, Role::Leader));
-        // Nor does it after a restart, when it has nothing to compare its clock with but the others.
+        // The leader removes nothing after a restart either, when it sees no jump and can only compare its clock with the others'.
         world.crash(n);
         world.start(n).await;
         world.slots[n].env.jump_clock(30 * DAY);
@@ -68,7 +68,7 @@ async fn a_leader_whose_clock_is_wrong_removes_nothing_and_forgets_nobody() {
         let (_, leader) = world.leader(partition).await;
         assert_eq!(leader.replica(), back.replica(), "the one with the wrong clock leads");
         assert_eq!(values(&read(&leader, 0).await).len(), 10);
-        // When all have that time, it is right.
+        // Once all nodes have that time, it is trusted.
         for slot in world.slots.iter().enumerate().filter(|(other, _)| *other != n).map(|(_, slot)| slot) {
             slot.env.jump_clock(30 * DAY);
         }

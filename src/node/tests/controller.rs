@@ -14,13 +14,13 @@ fn replica(world: &World, n: usize) -> Option<ReplicaId> {
     world.node(n).0.manager.all().get(&GROUP).map(|hosted| hosted.replica)
 }
 
-/// The first seed wrote the group's membership once, and must not try to do so with its successor.
+/// The first seed wrote the group's initial membership once, and must not write it again for the successor replica.
 #[tokio::test(start_paused = true)]
 async fn a_seed_whose_controller_replica_is_damaged_gets_another() {
     local(async {
         for n in [0, 1] {
             let mut world = World::new(3, 61).await;
-            // Coordinators have topics' names in their logs too; how long one keeps its records stands in this one alone.
+            // The retention value marks the place to damage: unlike the topic's name, it appears only in the controller's log.
             world.topic_with("alpha", 1, 3, &[("retention.ms", "123456789")]).await;
             seal().await;
             let before = replicas_of(&world, n)[&GROUP];
@@ -42,7 +42,8 @@ async fn a_seed_whose_controller_replica_is_damaged_gets_another() {
     .await;
 }
 
-/// A replica is removed and its successor made by two flushes. Empty it must not vote again.
+/// Removing a replica and creating its successor take two flushes. After a crash between them, the removed replica must not come back empty
+/// and vote again.
 #[tokio::test(start_paused = true)]
 async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_first_again() {
     local(async {
@@ -72,7 +73,7 @@ async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_firs
     .await;
 }
 
-/// The first founder of some groups has asked for votes and written nothing.
+/// The node is wiped when, as the first founder of some groups, it has asked for votes but written nothing.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_wiped_as_it_founds_leaves_no_group_without_a_leader() {
     for seed in 71..75 {
@@ -86,7 +87,7 @@ async fn a_node_that_is_wiped_as_it_founds_leaves_no_group_without_a_leader() {
     }
 }
 
-/// As when a disk was not mounted for one start.
+/// The seed starts once with an empty directory, as when its disk was not mounted, and then with its own again.
 #[tokio::test(start_paused = true)]
 async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
     local(async {
@@ -113,7 +114,8 @@ async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
     .await;
 }
 
-/// Two of three controller replicas are away: one is damaged, and its successor takes a leader that is not there.
+/// A failed partition replica is reopened while the controller group has no leader: one of its three replicas is down, and another is
+/// damaged and cannot be replaced without a leader.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
     local(async {
@@ -142,7 +144,7 @@ async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
     .await;
 }
 
-/// A client that hears nothing asks another node as well, so a creation may be done long after its answer.
+/// A client that gets no answer retries at another node, so its first request may be executed long after the retry was answered.
 #[tokio::test(start_paused = true)]
 async fn a_creation_that_comes_late_brings_back_no_deleted_topic() {
     local(async {

@@ -1,4 +1,4 @@
-//! Parts of a node that fail: it goes on without anybody's doing, or ends with the reason. Nobody waits for what is gone.
+//! Failures of a node's tasks: the node recovers by itself or stops with the reason, and no request waits for a task that is gone.
 
 use super::{
     metrics::{link, send},
@@ -9,7 +9,7 @@ use crate::{
     runtime::testing::{guarded, kill},
 };
 
-/// A new topic gets a leader, which takes a record and gives it back; groups and connections are served.
+/// Checks that the node works: a new topic gets a leader that stores and serves a record, and groups and connections are served.
 async fn works(world: &World, name: &str) {
     let partition = TopicPartition { topic: world.topic(name, 1, 1).await, partition: 0 };
     produce_surely(world, partition, "x").await;
@@ -52,7 +52,7 @@ async fn whatever_part_of_a_node_fails_it_goes_on_or_ends_with_the_reason() {
                 None => assert!(guarded()[part].0 > begun[part].0, "{part} began again"),
             }
             if part.contains("Session") || part.contains("LeaderActor<highwater::partition") || ended.is_some() {
-                // It is answered, or its connection ends.
+                // The parked fetch is answered, or its connection ends.
                 let _ = within(10, reader.link.receiver.receive()).await;
             }
             world.crash(0);

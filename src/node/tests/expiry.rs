@@ -1,4 +1,4 @@
-//! Among many producers those that were silent for a day are forgotten, by an entry, on all replicas.
+//! Producer expiry: a partition with many producers forgets those that were silent for a day, by a log entry, on all replicas.
 
 use super::*;
 use crate::{batch::Producer, limits, partition::machine::Refusal, types::ProducerId};
@@ -30,7 +30,7 @@ async fn who_was_silent_for_a_day_is_forgotten_everywhere_and_who_was_not_goes_o
         let (n, leader) = world.leader(partition).await;
         behind::produce_as_many(&leader, limits::PRODUCERS_KEPT + 1).await;
         let day = i64::try_from(limits::PRODUCER_EXPIRY_MS).unwrap();
-        // Half a day passes, the second producer speaks; then a bit more than half a day.
+        // Half a day passes, producer 2 sends a batch, then a little more than half a day passes.
         world.jump_clocks(day / 2);
         tokio::time::sleep(secs(3)).await;
         produce_numbered(&leader, 2, 1).await.unwrap();
@@ -54,7 +54,7 @@ async fn who_was_silent_for_a_day_is_forgotten_everywhere_and_who_was_not_goes_o
     .await;
 }
 
-/// A replica that applies an entry later, or again, has another clock time by then: the entry's time counts.
+/// An expiry uses the time in its entry, not the clock of a replica that applies the entry later or again.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_applies_an_expiry_again_half_a_day_later_comes_to_the_same() {
     local(async {

@@ -11,7 +11,7 @@ async fn ask(link: &mut Link, message: impl Into<Message>) -> Frame {
     within(10, link.receiver.receive()).await.unwrap()
 }
 
-/// Three batches of equal size in each of two partitions, one by one in the first, as one entry in the second.
+/// Checks the byte limits of fetches on two partitions with three equal batches each: separate entries in the first, one in the second.
 async fn how_much_is_fetched(tail_bytes: u64) {
     let world = World::with(1, 61, |config| config.log.tail_bytes = tail_bytes).await;
     let topic = world.topic("alpha", 2, 1).await;
@@ -34,10 +34,10 @@ async fn how_much_is_fetched(tail_bytes: u64) {
     let mut link = connection.open().await.unwrap();
     ask(&mut link, Hello { version_min: 1, version_max: 1, client: "test".into() }).await;
     let one = u32::try_from(batch("a").bytes().len()).unwrap();
-    // Batches that an answer holds, and those of one partition at most, by its limit and that of each partition.
+    // Columns: the fetch's byte limit, each partition's byte limit, the expected batches in total, and the most from one partition.
     for (bytes_max, of_each, expected, most) in [
         (0, 0, 6, 3),
-        // The first whole batch comes, whatever the limit, so that whoever asks for too little gets on.
+        // The first batch comes whole, whatever the limit, so that a client with too small a limit makes progress.
         (1, 0, 1, 1),
         (one, 0, 1, 1),
         (2 * one - 1, 0, 1, 1),
@@ -66,7 +66,7 @@ async fn how_much_is_fetched(tail_bytes: u64) {
         }
         assert!(body.is_empty());
         let what = format!("{counts:?}: {bytes_max} bytes, {of_each} of each; tails of {tail_bytes} bytes");
-        // Which of them come changes: partitions take turns in being first, and entries on disk are larger than what they hold.
+        // The split between partitions varies: they take turns in being first, and entries on disk are larger than their batches.
         assert_eq!(counts.iter().sum::<usize>(), expected, "{what}");
         assert!(counts.iter().all(|count| *count <= most), "{what}");
     }
@@ -90,7 +90,7 @@ async fn a_fetch_from_a_slow_disk_is_answered_with_what_was_read_in_time() {
         let at = |partition| TopicPartition { topic, partition };
         produce_surely(&world, at(0), "a").await;
         produce_surely(&world, at(1), "b").await;
-        // These take the place of the two in the log's cache.
+        // These records evict the first two from the log's cache.
         for _ in 0..12 {
             produce_surely(&world, at(2), &"x".repeat(500_000)).await;
         }

@@ -16,18 +16,18 @@ use std::{
 };
 
 thread_local! {
-    /// Ways into the nodes that live: a dialer must be `Send`, a node is not.
+    /// The live nodes by id, for dialers to connect to. Thread-local, because a dialer must be `Send`.
     static DOORS: RefCell<BTreeMap<u32, Node>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 type Dialled = (u32, Arc<wire::MemoryConnection>);
 
-/// Connections of one client.
+/// A client's dialer, which keeps its connections so that a test can cut them.
 #[derive(Clone, Default)]
 pub(super) struct Dialer(Arc<Mutex<Vec<Dialled>>>);
 
 impl Dialer {
-    /// The node is gone, and its connections with it.
+    /// Closes all connections to a node, as its death would.
     pub(super) fn cut(&self, node: u32) {
         self.0.lock().unwrap().retain(|(to, connection)| {
             if *to == node {
@@ -91,7 +91,7 @@ pub(super) fn alpha() -> TopicName {
     "alpha".parse().unwrap()
 }
 
-/// The place of the node that is the group's coordinator, as the others see it.
+/// Waits until the group's coordinator is known and alive, and returns its node's index in `world.slots`.
 async fn coordinator(world: &World) -> usize {
     let found = async {
         loop {
@@ -106,7 +106,7 @@ async fn coordinator(world: &World) -> usize {
     within(20, found).await
 }
 
-/// The coordinator's node dies, and is back a little later.
+/// Crashes the coordinator's node, and restarts it 1.5 s later.
 async fn kill_coordinator(world: &mut World, dialer: &Dialer) {
     let n = coordinator(world).await;
     let node = world.node(n).id().0;
@@ -189,7 +189,7 @@ async fn members_live_on_while_each_of_their_coordinators_is_killed() {
         let stats = client.stats();
         assert_eq!((stats.joins, stats.records_redelivered), (2, 0));
         let details = client.admin().describe_group(&readers()).await.unwrap();
-        // Two members left since: nothing else may have happened to anybody's assignment.
+        // Only the departure of the two members may have changed assignments since.
         assert!(details.generation.0 <= generation.0 + 4, "{} after {generation}", details.generation);
         for partition in details.partitions {
             let got = seen.iter().filter(|(p, _)| *p == partition.partition).count() as u64;
@@ -223,7 +223,7 @@ async fn where_a_group_starts_outlives_its_coordinator_and_its_first_member() {
         while first.assignment().len() < 4 || (0..4).any(|p| first.position(&alpha(), p).is_none()) {
             assert_eq!(first.poll(Duration::from_millis(100)).await.unwrap(), []);
         }
-        // It has a start, was given nothing, and goes without a word; so does its coordinator.
+        // The first member has its start offsets and no records. It vanishes without leaving the group, and its coordinator crashes.
         drop(first);
         kill_coordinator(&mut world, &dialer).await;
         send(12).await;
@@ -263,7 +263,7 @@ async fn records_say_which_attempt_they_are() {
                 send("new").await;
                 assert_eq!(next().await, [(1, 1, false)]);
             }
-            // It goes without a word, and commits nothing.
+            // The member is dropped without leaving the group or committing.
         }
     })
     .await;
@@ -447,7 +447,7 @@ async fn a_draining_coordinator_sends_its_members_away_at_once() {
 
 type Seen = Rc<RefCell<Vec<(u64, Instant)>>>;
 
-/// A listener that takes so long for each record.
+/// Starts a listener on all partitions that spends `takes` on each record.
 async fn listen(client: &Client, takes: Duration, seen: &Seen) -> client::consumer::Listening {
     thread_local! {
         static SEEN: RefCell<Vec<Seen>> = const { RefCell::new(Vec::new()) };
@@ -479,7 +479,7 @@ async fn a_slow_listener_holds_its_credit_and_slows_nobody() {
         let slow_one = listen(&client, Duration::from_millis(500), &slow).await;
         let fast_one = listen(&client, Duration::ZERO, &fast).await;
         let producer = client.producer().linger(Duration::from_millis(5)).build();
-        // Both have found the leaders of all partitions.
+        // Gives both listeners time to find the leaders of all partitions.
         tokio::time::sleep(secs(2)).await;
         let mut held = (0, 0);
         for n in 0..1_000u32 {
@@ -487,12 +487,12 @@ async fn a_slow_listener_holds_its_credit_and_slows_nobody() {
             if n % 50 == 49 {
                 receipt.await.unwrap();
                 tokio::time::sleep(Duration::from_millis(100)).await;
-                // A record acknowledged a tenth of a second ago is with the fast one, whatever the slow one does.
+                // A record acknowledged 100 ms ago has reached the fast listener, whatever the slow one does.
                 assert_eq!(fast.borrow().len(), n as usize + 1);
                 held = (held.0.max(slow_one.held()), held.1.max(fast_one.held()));
             }
         }
-        // The broker asserts by itself that it sends no more than it was granted.
+        // The broker itself asserts that it sends no more than the granted credit.
         assert_eq!(held.0, 40, "all of its credit, and no more");
         assert!(slow.borrow().len() < 20);
         fast_one.stop().await.unwrap();
@@ -568,7 +568,7 @@ async fn a_group_that_nobody_uses_is_forgotten_and_one_that_is_used_is_not() {
             commit(&world, group, 0).await;
         }
         let coordinator = coordinator(&world).await;
-        // A coordinator whose clock alone is a month ahead forgets nobody.
+        // A coordinator whose clock alone is a month ahead forgets no group.
         world.slots[coordinator].env.jump_clock(4 * WEEK_MS);
         tokio::time::sleep(secs(70)).await;
         assert_eq!(groups(&world).await, ["left", "readers", "used"]);
@@ -578,7 +578,7 @@ async fn a_group_that_nobody_uses_is_forgotten_and_one_that_is_used_is_not() {
         let mut last = api::HeartbeatAnswer::default();
         for half in 1..=2 {
             world.jump_clocks(WEEK_MS / 2 + 3_600_000);
-            // Leaders look every minute.
+            // Heartbeats for over a minute, the interval at which leaders check for idle groups.
             for _ in 0..35 {
                 last = beat(world.node(coordinator), &member, &last).await;
             }

@@ -1,4 +1,4 @@
-//! Where leaderships are: back in their places after a node's return, with others before a node ends.
+//! Leader placement: leaderships return to their preferred node after its restart, and move to other nodes before a shutdown.
 
 use super::*;
 use crate::api;
@@ -61,7 +61,7 @@ async fn a_group_whose_first_replica_never_came_is_founded_by_another() {
         let mut world = World::new(3, 31).await;
         tokio::time::sleep(secs(8)).await;
         world.crash(1);
-        // Nobody misses the node yet: some partitions are placed to be founded and led by it.
+        // The crash is not noticed yet, so some partitions get that node as their first founder and preferred leader.
         let topic = world.topic("alpha", PARTITIONS, 3).await;
         let placements = world.node(0).controller().metadata();
         let firsts = placements.groups.values().filter(|group| group.preferred() == Some(NodeId(2))).count();
@@ -78,7 +78,7 @@ async fn a_group_whose_first_replica_never_came_is_founded_by_another() {
     .await;
 }
 
-/// While it answers what is in flight the others see it alive.
+/// A draining node looks alive to the others while it answers requests in flight, but must get no leadership back.
 #[tokio::test(start_paused = true)]
 async fn leaderships_do_not_return_to_a_node_that_ends() {
     local(async {
@@ -99,7 +99,7 @@ async fn leaderships_do_not_return_to_a_node_that_ends() {
     .await;
 }
 
-/// Nothing of a deleted topic is unwell.
+/// After a topic is deleted, none of its replicas is reported as failed.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_failed_is_forgotten_with_its_topic() {
     local(async {
@@ -143,7 +143,7 @@ async fn a_leader_that_hears_no_majority_sends_its_readers_away() {
         let answer = within(2, reader.link.receiver.receive()).await.unwrap().message;
         let api::Message::Fetched(fetched) = answer else { panic!("{answer:?}") };
         assert_eq!(fetched.partitions[0].refused.as_ref().map(|refused| refused.code), Some(api::Code::NotReady));
-        // A client that asks it for the leader is not sent back to it.
+        // The isolated node's answers name no leader or coordinator, so clients are not sent back to it.
         super::metrics::send(&mut reader, api::Metadata::default(), None).await;
         let answer = within(2, reader.link.receiver.receive()).await.unwrap().message;
         let api::Message::MetadataAnswer(metadata) = answer else { panic!("{answer:?}") };
@@ -178,7 +178,7 @@ async fn a_leader_that_was_told_of_silence_hears_of_its_end_though_the_membershi
         let group = node.controller().metadata().group_of(partition).unwrap();
         crate::runtime::testing::kill("the care for membership");
         tokio::time::sleep(Duration::from_millis(10)).await;
-        // As it left them.
+        // Sets up the state that the killed task would have left: the leader was told that it hears no majority.
         let term = handle.marks().epoch;
         node.0.manager.all()[&group].replica_handle.deaf(term, true);
         node.controller().leaders().doubt(&[(group, term)].into());
@@ -194,7 +194,7 @@ async fn a_leader_that_was_told_of_silence_hears_of_its_end_though_the_membershi
     .await;
 }
 
-/// Also what the leader has taken and not proposed when its role goes.
+/// A shutdown answers every produce request, including those that the leader had accepted but not proposed when it stepped down.
 #[tokio::test(start_paused = true)]
 async fn an_orderly_stop_answers_everybody_who_writes() {
     local(async {
@@ -210,7 +210,7 @@ async fn an_orderly_stop_answers_everybody_who_writes() {
             writers.push(tokio::task::spawn_local(async move {
                 let produce = api::Produce { topic, partition: 0, ack: AckLevel::Quorum, timeout_ms: 0 };
                 let mut asked = 0;
-                // Whether answers come or not: there is something on its way at each moment.
+                // The writer does not wait for answers, so some request is in flight at every moment.
                 while !stop.get() {
                     tokio::time::sleep(Duration::from_micros(1_000 + 37 * n)).await;
                     super::metrics::send(&mut writer, produce.clone(), Some(batch("x").into_bytes())).await;
@@ -229,7 +229,7 @@ async fn an_orderly_stop_answers_everybody_who_writes() {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
         let stopping = async {
-            // They go on until another node leads.
+            // The writers continue until this node no longer leads.
             while node.partitions().find(partition).is_some_and(|handle| handle.marks().role == Role::Leader) {
                 tokio::time::sleep(Duration::from_micros(100)).await;
             }

@@ -1,4 +1,4 @@
-//! A little load moves every family that `/metrics` shows.
+//! Tests of `/metrics`: a little load changes every metric family.
 
 use super::*;
 use crate::{
@@ -33,7 +33,7 @@ async fn ask(asker: &mut Asker, message: impl Into<Message>, body: Option<Bytes>
     within(20, asker.link.receiver.receive()).await.unwrap().message
 }
 
-/// Families, and those of them with a sample above zero.
+/// Returns the names of all metric families on a page, and of those with a sample above zero.
 fn families(text: &str) -> (Vec<String>, Vec<String>) {
     let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let names: Vec<String> = names.map(str::to_owned).collect();
@@ -88,7 +88,7 @@ async fn every_family_moves_under_load() {
         let pages: Vec<_> = world.alive().map(|node| families(&node.metrics())).collect();
         let known: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.0.clone()).collect();
         let moved: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.1.clone()).collect();
-        // As long as all are well it stays at 0.
+        // This gauge stays at 0 while all replicas are healthy.
         let unwell = "highwater_replicas_unwell".to_owned();
         assert!(known.contains(&unwell), "{known:?}");
         let still: Vec<_> = known.difference(&moved).filter(|family| **family != unwell).collect();
@@ -103,7 +103,7 @@ async fn lag_is_of_all_partitions_and_of_records_that_are_still_there() {
     use super::groups::{Dialer, alpha, connect, open_doors, readers};
     local(async {
         let world = World::new(3, 32).await;
-        // One replica each: the group's coordinator has only one of the three partitions.
+        // With one replica per partition, the coordinator's node hosts only one of the three partitions.
         world.topic_with("alpha", 3, 1, &[("retention.ms", "40000")]).await;
         open_doors(&world);
         let client = connect(&Dialer::default(), 1).await;

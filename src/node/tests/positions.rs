@@ -1,4 +1,4 @@
-//! Offsets by what they mean: times, and where a group is set to.
+//! Offset look-up by position or timestamp, and resets of a consumer group's offsets.
 
 use super::{
     groups::{Dialer, alpha, connect, open_doors, readers},
@@ -6,7 +6,7 @@ use super::{
 };
 use crate::client::{AdminError, Client, Record};
 
-/// Records with these timestamps, together in one batch.
+/// Sends records with these timestamps in one batch.
 async fn send(client: &Client, timestamps: impl IntoIterator<Item = i64>) {
     let producer = client.producer().linger(Duration::from_millis(20)).build();
     let mut receipts = Vec::new();
@@ -42,7 +42,7 @@ async fn a_time_finds_no_deleted_record_of_a_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn a_time_is_the_first_record_of_it_or_later_in_memory_and_on_disk() {
-    // Before all, at and inside of each batch, between the two.
+    // Timestamps with their expected offsets: before all records, at and inside each batch, and between the two batches.
     const FOUND: [(i64, u64); 10] = [
         (0, 0),
         (1_000, 0),
@@ -77,7 +77,7 @@ async fn a_time_is_the_first_record_of_it_or_later_in_memory_and_on_disk() {
         assert_eq!(offset_at(&client, Position::Earliest).await, 0);
         assert_eq!(offset_at(&client, Position::Latest).await, 6);
 
-        // Older records behind them (1,000 each), until they lie in segments; and nothing in memory any more.
+        // Appends records with an older timestamp (1,000) until the batches lie in segments; the restart then empties the caches.
         for n in 0..64 {
             produce(&handle, AckLevel::Quorum, &format!("{n:08}").repeat(1_024)).await.unwrap();
         }

@@ -1,10 +1,10 @@
-//! Disks that lost something, and replicas that fail: said, not served, not voted with, repaired from peers.
+//! Damaged disks and failed replicas: damage is reported, never served or voted with, and repaired from peers.
 
 use super::*;
 use crate::controller::machine::{ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Swapped};
 use highwater_raft::{GroupId, ReplicaId, disk::Disk as _};
 
-/// A node comes back with an empty disk.
+/// Crashes a node and restarts it with an empty disk.
 pub(super) async fn wipe(world: &mut World, n: usize) {
     world.crash(n);
     let env = Env::simulated(world.seed + 77 + n as u64, EPOCH_MS, TaskSet::default());
@@ -12,7 +12,7 @@ pub(super) async fn wipe(world: &mut World, n: usize) {
     world.start(n).await;
 }
 
-/// All that was written is on disk, and something is behind it.
+/// Waits until all writes are on disk and followed by a later one, so that damage to them cannot pass for a torn write.
 pub(super) async fn seal() {
     tokio::time::sleep(secs(1)).await;
 }
@@ -24,7 +24,7 @@ pub(super) fn replicas_of(world: &World, n: usize) -> BTreeMap<GroupId, ReplicaI
     metadata.hosted_by(node.id()).map(|(group, _, replica)| (group, replica.id)).collect()
 }
 
-/// Waits until every group has nothing but sound voters, as each node sees it; gives how long that took.
+/// Waits until every node sees only healthy voters and observers in all groups, and returns how long that took.
 pub(super) async fn whole(world: &World) -> Duration {
     let begun = Instant::now();
     let is_sound = |node: &Node| {
@@ -42,7 +42,7 @@ pub(super) async fn whole(world: &World) -> Duration {
     begun.elapsed()
 }
 
-/// Waits until a replica is none any more, as the first node sees it.
+/// Waits until the first node's metadata no longer lists the replica.
 async fn replaced(world: &World, group: GroupId, replica: ReplicaId) {
     within(60, async {
         while world.node(0).controller().metadata().groups[&group].replica(replica).is_some() {
@@ -52,12 +52,12 @@ async fn replaced(world: &World, group: GroupId, replica: ReplicaId) {
     .await;
 }
 
-/// A node's replica has all of it, and serves it.
+/// Waits until a node's replica serves all `expected` records.
 async fn serves(world: &World, n: usize, partition: TopicPartition, expected: &[String]) {
     serves_from(world, n, partition, 0, expected).await;
 }
 
-/// The same when the log starts at `start`.
+/// Waits until a node's replica, whose log starts at `start`, serves the `expected` records from there on.
 async fn serves_from(world: &World, n: usize, partition: TopicPartition, start: usize, expected: &[String]) {
     within(60, async {
         loop {
@@ -90,7 +90,7 @@ async fn try_read(handle: &Handle, offset: u64) -> Option<Vec<String>> {
     }
 }
 
-/// Produces `count` records of some size.
+/// Produces `count` records, numbered from `from` and padded with `bytes` bytes, and returns their values.
 pub(super) async fn fill(
     world: &World,
     partition: TopicPartition,
@@ -145,7 +145,7 @@ async fn a_wiped_node_comes_back_under_new_replica_ids() {
         assert_eq!(before.keys().collect::<Vec<_>>(), after.keys().collect::<Vec<_>>());
         assert!(before.iter().all(|(group, replica)| after[group] != *replica), "ids are dead with their data");
         serves(&world, 2, partition, &expected).await;
-        // It counts: with one of the others gone the two go on.
+        // The new replica votes: with another node down, the remaining two still commit.
         world.crash(0);
         fill(&world, partition, 25, 5, 10).await;
     })
@@ -218,7 +218,7 @@ async fn a_log_without_its_newest_file_is_not_taken_for_a_shorter_one() {
         let before = replicas_of(&world, 1);
         world.crash(1);
         let slot = &mut world.slots[1];
-        // The next life's disk, to be able to remove something.
+        // Switches to the disk of the next boot, so that a file can be removed from it.
         slot.disk = slot.disk.restart_keeping_unsynced(Env::simulated(5, EPOCH_MS, TaskSet::default()));
         let mut wal: Vec<_> =
             slot.disk.files().into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".wal")).collect();
@@ -236,7 +236,7 @@ async fn a_log_without_its_newest_file_is_not_taken_for_a_shorter_one() {
     .await;
 }
 
-/// Enough for several segments and retired files of the log, on every node.
+/// Produces until every node has several segments and retired write-ahead log files, and returns the values.
 async fn segments(world: &World, partition: TopicPartition) -> Vec<String> {
     let expected = fill(world, partition, 0, 120, 64 << 10).await;
     within(60, async {
@@ -253,7 +253,7 @@ async fn segments(world: &World, partition: TopicPartition) -> Vec<String> {
     expected
 }
 
-/// A file of the partition's group at a node.
+/// Returns the path and length of the partition's first file on node `n` whose name ends with `end`.
 fn file_of(world: &World, n: usize, partition: TopicPartition, end: &str) -> (String, u64) {
     let of_group = format!("groups/{:016x}", group_of(world, partition).0);
     let files = world.slots[n].disk.files();
@@ -267,7 +267,7 @@ async fn a_damaged_segment_is_fetched_from_a_peer_and_costs_nobody_its_vote() {
         let expected = segments(&world, partition).await;
         let before = replicas_of(&world, 2);
         let (path, len) = file_of(&world, 2, partition, ".seg");
-        // A life that has nothing of it in memory.
+        // After the restart the node has none of the segment in memory.
         world.crash(2);
         world.slots[2].disk.flip_bit(&path, len / 2, 0);
         world.start(2).await;
@@ -315,7 +315,7 @@ async fn a_damaged_checkpoint_costs_its_replica() {
             let before = replicas_of(&world, 1);
             let (path, len) = file_of(&world, 1, partition, end);
             if end == ".base" {
-                // It is what the log starts with once the segments before it are gone.
+                // The base checkpoint is needed only once the segments before it are removed.
                 let handle = world.leader(partition).await.1;
                 handle.propose(crate::partition::machine::Trim { offset: TRIMMED as u64 }.command());
                 for n in 0..3 {
@@ -372,14 +372,14 @@ async fn damage_on_a_majority_is_offline_and_says_so() {
             let handle = node.partitions().find(partition);
             assert!(handle.is_none_or(|handle| handle.marks().role != Role::Leader), "node {n} leads it");
         }
-        // The others of the cluster go on.
+        // The rest of the cluster keeps working.
         let topic = world.topic("beta", 1, 3).await;
         fill(&world, TopicPartition { topic, partition: 0 }, 0, 3, 10).await;
     })
     .await;
 }
 
-/// As when a disk was not mounted: two nodes began with empty directories, and one has its own again.
+/// Two nodes start with empty directories, as when their disks were not mounted; then one of them gets its own back.
 #[tokio::test(start_paused = true)]
 async fn a_directory_that_is_back_ends_offline() {
     local(async {
@@ -420,7 +420,7 @@ async fn a_directory_that_is_back_ends_offline() {
     .await;
 }
 
-/// As when a swap is reported and undone by another leader: metadata and Raft name different voters.
+/// The metadata and Raft name different voters, as when a swap is reported and then undone by another leader.
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_raft_does_not_have_becomes_one() {
     local(async {
@@ -462,10 +462,10 @@ async fn a_panic_in_one_replica_fails_that_replica_alone() {
         handle.panic();
         others.extend(fill(&world, partition(1), 5, 5, 10).await);
         expected.extend(fill(&world, partition(0), 5, 5, 10).await);
-        // It is opened again, from its disk.
+        // The failed replica is reopened from its disk.
         serves(&world, leader, partition(0), &expected).await;
         assert!(world.node(leader).0.manager.failed().is_empty());
-        // Failing again at once it stays out, and says so.
+        // After a second failure in quick succession the replica stays closed, and all nodes hear of that.
         world.node(leader).partitions().find(partition(0)).unwrap().panic();
         expected.extend(fill(&world, partition(0), 10, 5, 10).await);
         within(30, async {
@@ -478,7 +478,7 @@ async fn a_panic_in_one_replica_fails_that_replica_alone() {
         })
         .await;
         for n in 0..3 {
-            // The one that failed is back after its pause.
+            // The failed replica is back after its pause.
             serves(&world, n, partition(0), &expected).await;
             serves(&world, n, partition(1), &others).await;
         }
@@ -500,7 +500,7 @@ async fn a_replica_that_fails_before_its_opening_has_ended_is_opened_again() {
         let replica = manager.all()[&group].replica;
         let fail = || manager.fail(crate::node::replicas::FailedReplica { group, replica, why: "a test".into() });
         fail().await;
-        // It is on its way back.
+        // The second failure is reported while the replica is being reopened.
         let purpose = crate::controller::machine::Purpose::Partition(partition);
         let (opened, ()) = tokio::join!(manager.replace(group, replica, purpose), fail());
         opened.unwrap();
@@ -525,7 +525,7 @@ async fn the_controllers_replica_comes_back_though_the_metadata_are_older_than_w
         let expected = fill(&world, partition(0), 0, 5, 10).await;
         world.crash(2);
         world.start(2).await;
-        // It fails before it has heard what was committed since its last checkpoint.
+        // The controller's replica fails before it has learnt what was committed since its last checkpoint.
         let open = async {
             loop {
                 let all = world.node(2).0.manager.all();
@@ -562,7 +562,7 @@ async fn replicas_whose_pauses_end_one_behind_the_other_come_back_all() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        // Of one cause, again and again: each is out for a little longer than the one before it.
+        // All replicas fail together, repeatedly; each one's pause ends slightly after that of the one before.
         for out in [0, 10, 20, 40] {
             within(10, all_are_back()).await;
             highwater_raft::clock::let_time_pass(Some((out, Duration::from_micros(600))));
@@ -579,7 +579,7 @@ async fn replicas_whose_pauses_end_one_behind_the_other_come_back_all() {
     .await;
 }
 
-/// Says yes to all that Raft tells it.
+/// A stub owner of a Raft group that acknowledges restores and ignores all other events.
 struct Squatter;
 
 impl highwater_raft::group::Owner for Squatter {
@@ -601,7 +601,7 @@ async fn a_replica_that_fails_while_it_is_opened_stays_out_for_a_while() {
         let manager = &node.0.manager;
         let replica = manager.all()[&group].replica;
         manager.close(group).await;
-        // It cannot be opened as long as somebody else has it open.
+        // The manager cannot open the replica while another owner has it open.
         let taken = node.0.host.open(group, replica, Arc::new(Squatter)).await.unwrap();
         manager.try_again();
         within(5, async {

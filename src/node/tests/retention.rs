@@ -5,7 +5,7 @@ use crate::{api, partition::FetchError};
 
 const BATCH: usize = 32 << 10;
 
-/// Small files, so that a little load makes many.
+/// Configures small files, so that a little load creates many.
 fn small(config: &mut Config) {
     config.log.wal_file_bytes = 256 << 10;
     config.log.segment_bytes = 128 << 10;
@@ -54,7 +54,7 @@ async fn bytes_above_the_limit_leave_every_disk() {
         for n in 0..64 {
             assert_eq!(produce_surely(&world, partition, &large(n)).await.base_offset, Some(n as u64));
         }
-        // At least the limit stays, at most one segment and what is not in segments yet beside it.
+        // At least the limit is retained, and at most one more segment plus the records that are not in segments yet.
         let small_enough = |world: &World| {
             let all = replicas(world, partition).into_iter();
             let all: Vec<_> = all.map(|(slot, handle)| (segments(slot, &handle), handle.marks().log_start)).collect();

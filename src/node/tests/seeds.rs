@@ -1,4 +1,4 @@
-//! How a cluster comes to be: by all of its seeds, with the same `[cluster]`.
+//! Cluster bootstrap: it needs all seeds, with the same `[cluster]` section.
 
 use super::*;
 use highwater_raft::BootId;
@@ -48,7 +48,7 @@ async fn seeds_that_disagree_about_the_cluster_say_so_and_end() {
     .await;
 }
 
-/// A leader's lease rests on how long the others wait.
+/// The `[raft]` section must match, because a leader's lease relies on the other nodes' election timeouts.
 #[tokio::test(start_paused = true)]
 async fn seeds_with_another_lease_say_so_and_end() {
     local(async {

@@ -24,7 +24,7 @@ async fn a_full_disk_refuses_produce_in_time_and_takes_it_again_with_room() {
         assert!(refused.refused().code.is_retriable() && matches!(refused.reaction(), Reaction::Retry { .. }));
         assert!(refused.advice().contains("free space"), "{}", refused.advice());
         assert_eq!(values(&read(&handle, 0).await), ["before"], "readers are served");
-        // Nothing is written meanwhile: the node finds out by itself.
+        // Nothing is written meanwhile: the node must notice the free space by itself.
         tokio::time::sleep(secs(30)).await;
         world.slots[0].disk.fill_up(false);
         tokio::time::sleep(secs(2)).await;
@@ -62,7 +62,7 @@ async fn a_disk_that_fails_on_the_way_out_is_told() {
             let topic = world.topic("alpha", 1, 1).await;
             let (_, handle) = world.leader(TopicPartition { topic, partition: 0 }).await;
             produce(&handle, AckLevel::Quorum, "before").await.unwrap();
-            // The next flush is the one that seals.
+            // The next flush is the one that seals the log at shutdown.
             world.slots[0].disk.fail_next_sync();
             let node = world.node(0);
             let ended = if drains { node.shutdown().await } else { node.stop().await };
@@ -120,7 +120,7 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_follows_once_it_moves_again()
         let epoch = old.marks().epoch;
         world.slots[stuck].disk.stall(secs(HANGS));
         let hung = tokio::time::Instant::now();
-        // Something to write, so that a flush is under way: the other two are a majority, so it is acknowledged all the same.
+        // This write starts a flush that hangs. The other two nodes are a majority, so it is acknowledged anyway.
         produce(&old, AckLevel::Quorum, "under way").await.unwrap();
         let next = async {
             loop {
@@ -142,7 +142,7 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_follows_once_it_moves_again()
             produce(&leader, AckLevel::Quorum, &format!("after {n}")).await.unwrap();
         }
         assert!(hung.elapsed() < secs(5), "the others are as fast as ever: {:?}", hung.elapsed());
-        // It comes to itself, hears of the next term, and has what it missed.
+        // When its disk recovers, the old leader learns of the new term and catches up.
         tokio::time::sleep_until(hung + secs(HANGS)).await;
         let caught_up = async {
             while old.marks().role == Role::Leader && old.marks().epoch == epoch || old.marks().high_watermark < 52 {
@@ -158,7 +158,7 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_follows_once_it_moves_again()
     .await;
 }
 
-/// Polls a future so many times, a virtual millisecond apart, then drops it.
+/// Polls a future up to `polls` times, a virtual millisecond apart, then drops it. Returns its output if it finished.
 async fn given_up<T>(polls: usize, future: impl Future<Output = T>) -> Option<T> {
     let mut future = std::pin::pin!(future);
     for _ in 0..polls {

@@ -42,10 +42,10 @@ impl Trim {
     }
 }
 
-/// Forgets producers that were silent for long.
+/// Expires idempotent producers that have been idle for too long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpireProducers {
-    /// Producers whose last append has a stamp below this are forgotten, milliseconds.
+    /// The cut-off time, in milliseconds since 1970: producers whose last append is older are forgotten.
     #[serde(rename = "b")]
     pub before_ms: u64,
 }
@@ -69,10 +69,10 @@ pub struct Attach {
     /// The ordering mode, which decides which records may be worked on at the same time.
     #[serde(rename = "m", default)]
     pub mode: QueueMode,
-    /// Attempts after which a record is dead.
+    /// The number of failed attempts after which a record is given up and dead-lettered.
     #[serde(rename = "a", default)]
     pub attempts_max: u32,
-    /// Pause after a first failure, milliseconds.
+    /// The redelivery delay after a record's first failure, in milliseconds.
     #[serde(rename = "b", default)]
     pub backoff_ms: u64,
     /// The time a worker may hold a record without renewing, in milliseconds.

@@ -6,7 +6,7 @@
 //!    └─────────── runs, for all but "not given" ─────────┘
 //! ```
 //! **Invariants**
-//! - Everything below `start` is settled, and what begins at `start` is not.
+//! - All records below `start` are settled, and the record at `start` is not.
 //! - Runs are ordered, disjoint, and merged wherever possible: equal states are equal bytes.
 //! - A record leaves a queue in exactly one of four ways, each counted: accepted, dead-lettered, expired, purged.
 //!
@@ -118,7 +118,7 @@ pub struct Counts {
     /// Records removed by an operator.
     #[serde(rename = "p", default)]
     pub purged: u64,
-    /// Records given up so far, which is also the next one's ordinal.
+    /// The number of records given up so far, which is also the ordinal of the next such record.
     #[serde(rename = "n", default)]
     pub dying: u64,
 }
@@ -135,7 +135,7 @@ pub struct Burial {
     /// The partition of the dead-letter topic.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// The ordinal, among all dead records, of the record with sequence 0.
+    /// The ordinal, among all dead records, of the record that the producer sends with sequence number 0.
     #[serde(rename = "n", default)]
     pub first: u64,
 }
@@ -230,12 +230,12 @@ impl Cursor {
         self.mode
     }
 
-    /// Attempts after which a record is dead.
+    /// Returns the number of failed attempts after which a record is given up and dead-lettered.
     pub fn attempts_max(&self) -> u32 {
         self.attempts_max
     }
 
-    /// Pause after a first failure, milliseconds.
+    /// Returns the redelivery delay after a record's first failure, in milliseconds.
     pub fn backoff_ms(&self) -> u64 {
         self.backoff_ms
     }
@@ -245,7 +245,7 @@ impl Cursor {
         self.lease_ms
     }
 
-    /// The first record that is not settled, or the next one to come.
+    /// Returns the offset of the first unsettled record; the partition's next offset if all are settled.
     pub fn start(&self) -> u64 {
         self.start
     }
@@ -265,12 +265,12 @@ impl Cursor {
         self.runs.len()
     }
 
-    /// Records below `next_offset` that are not settled.
+    /// Returns the number of unsettled records below `next_offset`.
     pub fn unsettled(&self, next_offset: u64) -> u64 {
         next_offset.saturating_sub(self.start).saturating_sub(self.settled)
     }
 
-    /// Records that were given up and are not in the dead-letter topic yet.
+    /// Returns the number of records that were given up and are not in the dead-letter topic yet.
     pub fn dying_len(&self) -> u64 {
         self.dying
     }
@@ -309,7 +309,7 @@ impl Cursor {
         (first < until).then_some((first, until))
     }
 
-    /// Runs with their states, in order: `first .. end`.
+    /// Iterates over all runs in offset order, as `(first, end, state)`.
     pub fn runs(&self) -> impl Iterator<Item = (u64, u64, &State)> {
         self.runs.iter()
     }
@@ -332,12 +332,12 @@ impl Cursor {
         self.runs.settled.heap_bytes() + 2 * self.runs.open.len() * size_of::<(u64, Run)>()
     }
 
-    /// Runs that are not settled, in order: `first .. end`.
+    /// Iterates over the unsettled runs in offset order, as `(first, end, state)`.
     pub fn open_runs(&self) -> impl Iterator<Item = (u64, u64, &State)> {
         self.runs.open.iter().map(|(first, run)| (*first, run.end, &run.state))
     }
 
-    /// The record that was given up first and is not in the dead-letter topic yet.
+    /// Returns the next record to dead-letter: the earliest given up of those that are not in the dead-letter topic yet.
     pub fn dying(&self) -> Option<Dying> {
         let (n, offset) = self.deaths.first_key_value()?;
         match &self.runs.open.get(offset)?.state {
@@ -357,7 +357,7 @@ impl Cursor {
             let failures = match &old {
                 None => Failures::default(),
                 Some(State::Waiting { failures, .. } | State::Leased { failures, .. }) => failures.clone(),
-                // Given up: from here on there is one way out.
+                // A record that was given up takes no step but dead-lettering or a purge.
                 Some(State::Dying { .. }) if matches!(step.change, Change::Buried) => {
                     counts.dead = counts.dead.saturating_add(records);
                     return Some(State::Settled);
@@ -394,7 +394,7 @@ impl Cursor {
                     Some(State::Waiting { failures, not_before_ms: *not_before_ms })
                 }
                 Change::Reject { reason } => die(counts, failures.and(reason, stamp_ms)),
-                // Nobody takes it from who has it.
+                // A leased record cannot go to another lease; only its own lease can be renewed.
                 Change::Lease { lease, .. }
                     if !matches!(&old, None | Some(State::Waiting { .. })) && !has(&old, *lease) =>
                 {

@@ -1,4 +1,4 @@
-//! Where each leader epoch began: answers "up to which offset was this epoch the newest?" (KIP-101, KIP-320).
+//! The leader epoch history: the first offset of each epoch, from which an epoch's end offset is looked up (KIP-101, KIP-320).
 
 /// The `(epoch, first offset)` of each epoch that wrote records, ascending in both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,14 +6,14 @@
 //!      └ epoch 3 ─┴──── epoch 4 ───────┘   (epoch, first offset): epochs that wrote
 //! ```
 //! **Invariants**
-//! * Offsets are dense: a batch takes `next_offset .. next_offset + records`; what is refused, a duplicate or not a
-//!   batch takes none.
+//! * Offsets are dense: a batch takes `next_offset .. next_offset + records`; refused batches, duplicates and other
+//!   commands take none.
 //! * `log_start ≤ next_offset`; neither ever goes back.
-//! * One batch of an idempotent producer is appended once, and in order (`producers`).
+//! * Each batch of an idempotent producer is appended once, and in order (`producers`).
 //! * The states of a work queue's records are decided here, in runs (`cursor`).
 //! * No clock: time is the entry's stamp, and never goes back.
 //!
-//! Not here: bytes of records (the log has them), who waits for what (`replica/`), retention's policy (a leader
+//! Not here: bytes of records (the log has them), waiting fetches (`partition/waiters.rs`), retention's policy (a leader
 //! proposes [`Trim`]), settings (the controller's snapshot).
 
 mod checkpoint;
@@ -66,7 +66,7 @@ pub struct Effect {
 pub struct PartitionMachine {
     log_start: u64,
     next_offset: u64,
-    /// The highest stamp seen, milliseconds.
+    /// The highest entry timestamp applied, in milliseconds since 1970.
     stamp_ms: u64,
     epochs: Epochs,
     producers: Producers,
@@ -121,17 +121,17 @@ impl PartitionMachine {
         self.producers.len()
     }
 
-    /// Each producer that is remembered, with the sequence of its last record and the stamp of its last append, milliseconds.
+    /// Returns the remembered producers, each with its last record's sequence and the time of its last append, in milliseconds.
     pub fn producers(&self) -> Vec<(Producer, u64)> {
         self.producers.list()
     }
 
-    /// Stamp of the last append of the producer that was silent for longest: when to propose [`ExpireProducers`].
+    /// Returns the time of the longest-idle producer's last append, from which a leader decides whether to propose [`ExpireProducers`].
     pub fn oldest_producer_stamp_ms(&self) -> Option<u64> {
         self.producers.oldest_stamp_ms()
     }
 
-    /// The highest stamp applied, milliseconds: a leader's next stamp is not below it.
+    /// Returns the highest entry timestamp applied, in milliseconds since 1970. A leader stamps no later entry with a lower one.
     pub fn stamp_ms(&self) -> u64 {
         self.stamp_ms
     }
@@ -190,7 +190,7 @@ impl PartitionMachine {
         let queues = self.queues.len();
         match self.queues.get_mut(&attach.queue) {
             Some(cursor) => cursor.set(attach),
-            // Those that are gone may leave a little later than others come.
+            // Twice the topic's limit: removed queues may be detached a little later than new ones are attached.
             None if queues >= 2 * limits::QUEUES_PER_TOPIC_MAX => return Err(Refusal::TooManyQueues { queues }),
             None => {
                 self.queues.insert(attach.queue, Cursor::new(attach, self.log_start, self.next_offset));
@@ -210,7 +210,7 @@ impl PartitionMachine {
         let (mut records, mut missed) = (0_u64, Vec::new());
         for step in steps {
             let became = cursor.step(step, next_offset, stamp_ms);
-            // A renewal within the same millisecond changes nothing, and still holds.
+            // Leases are never reported as missed: a renewal within the same millisecond changes nothing, yet has succeeded.
             if !matches!(step.change, Change::Lease { .. }) {
                 let firsts = [step.first].into_iter().chain(became.iter().map(|(_, end, _)| *end));
                 let ends = became.iter().map(|(first, ..)| *first).chain([step.end]);

@@ -7,11 +7,11 @@
 //! * the expected batch is appended; a remembered one gets its original offset; anything else is refused;
 //! * sequences wrap from `i32::MAX` to 0;
 //! * a higher epoch begins at 0 and fences the lower ones for good;
-//! * a producer that is not known begins at 0: a later sequence may be the retry of a batch that was forgotten. Only
-//!   [`resume`] takes any sequence from it.
+//! * an unknown producer must begin at 0: a later sequence may be the retry of a batch that was forgotten. Only
+//!   [`resume`] accepts any sequence from an unknown producer.
 //!
-//! **Invariant:** `recent` holds each producer exactly once, under the base offset of its last batch: offsets rise, so
-//! its order is that of the last appends, and stamps rise with it.
+//! **Invariant:** `recent` holds each producer exactly once, under the base offset of its last batch. Offsets rise, so
+//! `recent` is ordered by last append, and therefore by timestamp too.
 
 use super::reply::Refusal;
 use crate::{
@@ -63,7 +63,7 @@ impl ProducerState {
     }
 }
 
-/// The sequence that follows `records` records from `sequence` on.
+/// Returns `sequence + records`, wrapping from `i32::MAX` to 0.
 fn after(sequence: u32, records: u32) -> u32 {
     u32::try_from((u64::from(sequence) + u64::from(records)) % SEQUENCES).expect("below 2^31")
 }
@@ -138,7 +138,7 @@ impl Producers {
         if found == expected { Ok(Standing::Next) } else { Err(Refusal::OutOfOrder { producer: id, expected, found }) }
     }
 
-    /// Takes a batch that [`standing`](Self::standing) found to be the next. Forgets the least recent producer when
+    /// Records a batch that [`standing`](Self::standing) found to be the next. Forgets the least recent producer when
     /// there are too many.
     pub(super) fn note(&mut self, producer: Producer, records: u32, base_offset: u64, stamp_ms: u64) {
         let batch = Appended { sequence: producer.sequence, records, base_offset };
@@ -172,7 +172,7 @@ impl Producers {
         expired
     }
 
-    /// Stamp of the producer that would expire first.
+    /// Returns the time of the last append of the producer that would expire first.
     pub(super) fn oldest_stamp_ms(&self) -> Option<u64> {
         self.recent.first_key_value().map(|(_, id)| self.known[id].stamp_ms)
     }

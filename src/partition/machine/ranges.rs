@@ -1,5 +1,5 @@
-//! Set of offsets as ranges, at a few bytes for each range: a key that is blocked leaves a gap among the settled records for each
-//! record that waits behind it.
+//! A set of offsets, stored as ranges of a few bytes each. It holds a queue's settled records, and must be compact because every
+//! record that waits behind a blocked key leaves a gap among them.
 //!
 //! **Invariant:** ranges are not empty, and no two touch. Only the division into leaves depends on the order of insertions.
 
@@ -14,7 +14,7 @@ type Range = (u64, u64);
 /// A compact set of offsets, stored as disjoint ranges.
 #[derive(Clone, Default)]
 pub(super) struct Ranges {
-    /// Leaves by their first offset: distances from each bound to the next, as LEB128.
+    /// The leaves by their first offset. A leaf encodes the bounds of its ranges, each as the LEB128 distance from the previous bound.
     leaves: BTreeMap<u64, Box<[u8]>>,
     len: usize,
 }
@@ -35,9 +35,9 @@ impl Ranges {
         leaves.flat_map(|(first, leaf)| decode(*first, leaf)).find(|(_, end)| *end > offset)
     }
 
-    /// Adds offsets of which none is in the set.
+    /// Adds the range `first .. end`, which must not overlap the set.
     pub(super) fn insert(&mut self, first: u64, end: u64) {
-        // The leaf before it, and one that it touches with its end; before all leaves, the first one.
+        // Rebuild the leaf at or before `first` (or else the first leaf), together with a leaf that starts at `end`, if there is one.
         let before = self.leaf_of(first).or_else(|| self.leaves.keys().next().copied());
         let mut ranges = before.map(|leaf| self.take(leaf)).unwrap_or_default();
         ranges.extend(self.take(end));
@@ -60,7 +60,7 @@ impl Ranges {
         Some(*end)
     }
 
-    /// Bytes on the heap, with 64 for a leaf's place in a half-filled tree and its allocation.
+    /// Estimates the heap bytes, adding 64 per leaf for its allocation and its slot in a half-filled tree.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
         self.leaves.values().map(|leaf| leaf.len() + 64).sum()

@@ -7,7 +7,7 @@ use crate::{
 };
 use thiserror::Error;
 
-/// Outcome of a command. Replicas that do not lead use it too: to know which batches of an entry are served, and where.
+/// The outcome of a command. Followers use it too, to learn which batches of an entry are served and at which offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The batch is in the log, newly appended or as a duplicate of an earlier append.
@@ -26,7 +26,7 @@ pub enum Reply {
         /// The log start: the first offset that is retained.
         log_start: u64,
     },
-    /// Producers that were forgotten.
+    /// Idle producers were expired.
     Expired {
         /// The number of producers.
         producers: u32,
@@ -83,7 +83,7 @@ pub enum Refusal {
     NoOffsets {
         /// The next offset.
         next_offset: u64,
-        /// Records of the batch.
+        /// The number of records in the batch.
         records: u32,
     },
     /// The requested log start is beyond the end of the log.
@@ -94,13 +94,13 @@ pub enum Refusal {
         /// The next offset.
         next_offset: u64,
     },
-    /// A queue that the partition was not told of, or that is gone.
+    /// The queue is not attached to the partition yet, or was detached.
     #[error("the partition has no queue {queue} (any more)")]
     UnknownQueue {
         /// The queue's id.
         queue: u64,
     },
-    /// More queues than a partition keeps.
+    /// The partition has reached its limit of queues.
     #[error("the partition has {queues} queues already")]
     TooManyQueues {
         /// The current number of queues.

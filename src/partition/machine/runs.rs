@@ -4,7 +4,7 @@ use super::{State, ranges::Ranges};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap as _};
 use std::collections::BTreeMap;
 
-/// Neighbouring records of one state.
+/// A run: consecutive records in the same state, up to the offset `end`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Run {
     #[serde(rename = "e")]
@@ -15,7 +15,7 @@ pub(super) struct Run {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Runs {
-    /// Runs that are not settled, by their first offset; all runs of a checkpoint until its cursor is checked.
+    /// The unsettled runs, by their first offset. After decoding it holds the settled ones too, until `Cursor::checked` moves them out.
     pub(super) open: BTreeMap<u64, Run>,
     pub(super) settled: Ranges,
 }

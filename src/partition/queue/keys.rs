@@ -40,7 +40,7 @@ impl Keys {
             self.heads.insert(offset, key);
             return true;
         };
-        // Growth by an eighth: doubling alone would take up to 16 bytes for a record.
+        // Grow by an eighth: doubling would cost up to 16 bytes per parked record.
         if parked.len() == parked.capacity() {
             parked.reserve_exact(parked.len() / 8 + 2);
         }
@@ -49,7 +49,7 @@ impl Keys {
         false
     }
 
-    /// Notes that a worker has a parked record.
+    /// Records a stray: a parked record that is still leased to a worker.
     pub(super) fn add_stray(&mut self, key: u64, offset: u64) {
         self.strays.insert(offset, key);
         self.withheld.entry(key).or_default().strays += 1;
@@ -59,7 +59,7 @@ impl Keys {
         self.strays.contains_key(&offset)
     }
 
-    /// Forgets a stray, and returns the withheld head if it was the last one of its key.
+    /// Forgets a stray. If it was the last stray of its key, returns the key's withheld head.
     pub(super) fn end_stray(&mut self, offset: u64) -> Option<u64> {
         let key = self.strays.remove(&offset)?;
         let withheld = self.withheld.get_mut(&key)?;

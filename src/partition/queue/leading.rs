@@ -1,4 +1,4 @@
-//! The queues of a partition while its replica leads, for one term.
+//! The leader's side of a partition's work queues: it serves workers' requests and expires leases, for one term.
 
 use super::{
     Burying, Grant, Request, Slot, WatchRequest,
@@ -39,7 +39,7 @@ enum Then {
     Nothing,
     /// Ends the pause in deliveries during an expiry: a record delivered meanwhile would free its key while a worker still processes it.
     Resume(std::sync::Arc<()>),
-    /// The standing of each lease, and for each of [`Pending::offsets`] the index of its lease.
+    /// Answers a settle or renew request. Holds the result for each lease, and for each of [`Pending::offsets`] the index of its lease.
     Settled(Slot<Vec<Standing>>, Vec<Standing>, Vec<usize>),
     Given(Slot<Grant>, Grant),
     Entered(Slot<u64>),
@@ -78,7 +78,7 @@ impl Pending {
             Then::Nothing => {}
             Then::Resume(pause) => drop(pause),
             Then::Settled(slot, mut standing, lease_of) => {
-                // A purge or a trim ahead of the verdict in the log has taken the record.
+                // A lease is lost if its step missed a record: a purge or a trim earlier in the log has removed the record.
                 for (offset, lease) in offsets.iter().zip(lease_of) {
                     let range = unchanged.get(unchanged.partition_point(|(_, end)| end <= offset));
                     if range.is_some_and(|(first, _)| first <= offset) {
@@ -102,7 +102,7 @@ pub(in crate::partition) struct Queues {
     watches: BTreeMap<u64, Vec<WatchRequest>>,
     /// Workers' requests deferred because an entry about the same records is in flight.
     early: Vec<Request>,
-    /// The reason why each queue's dead records are not copied yet, with the report's number: the latest reported is retried last.
+    /// The last dead-lettering failure of each queue, as (report number, reason). The queue that failed last is retried last.
     stuck: BTreeMap<u64, (u64, String)>,
     stuck_said: u64,
     /// Metadata version of the newest attachment that was proposed.
@@ -110,8 +110,8 @@ pub(in crate::partition) struct Queues {
     time: Time,
 }
 
-/// A monotonic clock in milliseconds since 1970. The node's clock may be behind an earlier leader's, or be set back, which would
-/// delay redeliveries by as much.
+/// A monotonic clock in milliseconds since 1970. The node's wall clock may be behind an earlier leader's, or be set back; using it
+/// directly would delay redeliveries by the difference.
 struct Time {
     at: Instant,
     ms: u64,
@@ -196,7 +196,7 @@ impl Queues {
                 let asked = Asked { owner, records_max, lease: self.lease() };
                 match self.of(at, status, queue) {
                     Some((leases, cursor)) => {
-                        // Keys are learnt before records run out: retries of a failing key alone could fill every request.
+                        // Ask for more keys before the ready records run out: otherwise retries of failing keys could fill every request.
                         let (end, plenty) = (machine.next_offset(), records_max.saturating_add(1));
                         let keys_from = leases.wants_keys(cursor, end).filter(|_| !has_learnt);
                         if keys_from.is_some() && leases.count(cursor, end, at.now_ms, plenty) < plenty {
@@ -222,7 +222,7 @@ impl Queues {
                 let term = self.term;
                 let is_busy = |leases: &Leases| settled.iter().any(|(said, _)| leases.is_busy(said, owner));
                 if self.of(at, status, queue).is_some_and(|(leases, _)| is_busy(leases)) {
-                    // Said twice, or of a lease that just ends: what is answered is what the log says.
+                    // The verdict is a repeat, or its lease is just ending: defer it, so that the answer reflects the entry in flight.
                     return self.early.push(Request::Settle { queue, owner, settled, slot });
                 }
                 match self.of(at, status, queue) {
@@ -320,7 +320,7 @@ impl Queues {
         let at = self.moment(machine, env);
         self.known.retain(|queue, _| machine.queues().contains_key(queue));
         for Undone { queue, offsets, were_given } in undone {
-            // Also of a leader that hears no majority now: it may go on later, and nobody else sees to them.
+            // Roll back even while this leader hears no majority: it may serve again later, and nothing else frees these records.
             if let Some((leases, cursor)) = self.known.get_mut(&queue).zip(machine.queues().get(&queue)) {
                 match were_given {
                     true => leases.give_back(cursor, &offsets),
@@ -334,7 +334,7 @@ impl Queues {
         let mut next: Option<Instant> = None;
         let mut look_at = |instant: Option<Instant>| next = next.into_iter().chain(instant).min();
         if status.ready {
-            // Also those of which this leader has not heard yet: leases of an earlier one end here.
+            // Visit queues that no worker has asked this leader about, too: an earlier leader's leases must expire here.
             for queue in machine.queues().keys() {
                 let Some((leases, cursor)) = self.of(at, status, *queue) else { continue };
                 let offsets = leases.expired(at.now);
@@ -353,7 +353,7 @@ impl Queues {
                 let reserved = if count > 0 { leases.offer(cursor, at.now) } else { None };
                 (there, leases.next_ready_ms(at.now_ms), reserved)
             });
-            // The oldest first, and not all for one record: a thousand idle workers would ask for it.
+            // Notify the oldest watches first, one per available record: otherwise a thousand idle workers would ask for one record.
             let (mut waiting, mut notified) = (Vec::new(), 0);
             for watch in watches {
                 let is_notified = notified < there && reserved.is_none_or(|(owner, _)| owner == watch.owner);
@@ -382,7 +382,7 @@ fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, attached: &
     if version < machine.queues_version() {
         return;
     }
-    // An attachment in flight may undo settings that match now.
+    // An `Attach` of an older version that is still in flight may overwrite settings that match now, so propose them anyway.
     let is_changing = (machine.queues_version() + 1..version).contains(attached);
     for attach in queues {
         if is_changing || !machine.queues().get(&attach.queue).is_some_and(|cursor| cursor.is_as(attach)) {
@@ -390,7 +390,7 @@ fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, attached: &
             out.propose(Attach { version, ..*attach }.command(), actor::Slot::Own);
         }
     }
-    // A queue's id tells since which version there is one.
+    // A queue's id encodes the metadata version that added the queue.
     let was_known = |queue: u64| queue / (limits::QUEUES_PER_TOPIC_MAX as u64) <= version;
     for queue in machine.queues().keys().copied().filter(|queue| was_known(*queue)) {
         if !queues.iter().any(|attach| attach.queue == queue) {
@@ -461,13 +461,13 @@ fn settle(
                 Change::Release { not_before_ms, reason: reason.as_str().into() }
             }
         };
-        // Where no entry said that they were given, none says that they were not.
+        // Returning a record needs a step only if the log has its lease; the other returned records are `unknown`.
         let is_known = |offset: &u64| matches!(cursor.state(*offset), Some(State::Leased { .. }));
         let (mut offsets, unknown): (Vec<_>, Vec<_>) =
             offsets.into_iter().partition(|offset| verdict != Verdict::Return || is_known(offset));
         steps.extend(leases.steps(&offsets, change));
         if are_logged(cursor) || leases.has_changed_mode {
-            // Leases from mode `any` enter the log by a renewal, which may be in flight. The pair of steps ends them either way.
+            // A lease from mode `any` enters the log by a renewal, which may be in flight. `Lease` then `Return` ends it either way.
             steps.extend(leases.steps(&unknown, |_| Change::Lease { lease: said.lease, until_ms: 0 }));
             steps.extend(leases.steps(&unknown, change));
             offsets.extend(unknown);
@@ -480,7 +480,7 @@ fn settle(
     if steps.is_empty() {
         return slot.answer(Ok(standing));
     }
-    // Workers settle record by record; the log takes runs.
+    // Workers settle record by record; merge adjacent equal steps into runs for the log.
     steps.sort_by_key(|step| step.first);
     steps.dedup_by(|next, step| {
         let goes_on = step.end == next.first && step.change == next.change;

@@ -2,10 +2,10 @@
 //!
 //! **Invariants**
 //! - A record below `seen` that is neither settled nor given up is in exactly one place: with a worker (`leased`), waiting for its
-//!   time (`ready`), or behind another one of its key (`keys`).
+//!   delivery time (`ready`), or parked behind an earlier record of its key (`keys`).
 //! - A leased record is `busy` while an entry about it is in flight: nothing else is done to it until that is applied.
-//! - Of a key, and in modes `exclusive` and `failover` of the partition, one record at a time is in `ready` or `leased`: the first.
-//!   Leases from before a change of mode are the exception; nothing of their key is given until they have ended.
+//! - Only the first record of each key (in modes `exclusive` and `failover`: of the partition) is in `ready` or `leased`.
+//!   Leases from before a change of mode are the exception; no other record of their key is delivered until they have ended.
 //!
 //! State that outlives the term is in the machine's cursor, from which this table is rebuilt.
 
@@ -105,7 +105,7 @@ impl Leases {
                     leases.ready.extend((first..end).map(|offset| (*not_before_ms, offset)));
                 }
                 State::Leased { failures, lease, .. } => {
-                    // Anew: this node's wall clock may not be that of who gave it.
+                    // The lease restarts with its full length: this node's wall clock may differ from that of the leader that granted it.
                     let until = now + Duration::from_millis(cursor.lease_ms());
                     let attempt = failures.attempts.saturating_add(1);
                     let held =
@@ -144,19 +144,19 @@ impl Leases {
         self.keys.heap_bytes() + 2 * (self.ready.len() * size_of::<(u64, u64)>() + self.leased.len() * of_lease)
     }
 
-    /// Offers a record that is ready: returns the connection for which it is reserved, and until when.
+    /// Reserves a ready record for the active connection of mode `failover`. Returns the connection and the deadline, until that passes.
     pub(super) fn offer(&mut self, cursor: &Cursor, now: Instant) -> Option<(u64, Instant)> {
         let active = self.active.as_mut()?;
         let until = *active.until.get_or_insert(now + Duration::from_millis(cursor.lease_ms()));
         (now < until).then_some((active.owner, until))
     }
 
-    /// Notes that a connection works on a record.
+    /// Makes `owner` the active connection, which gets all records in mode `failover`.
     fn activate(&mut self, owner: u64) {
         self.active = (self.mode == QueueMode::Failover).then_some(Active { owner, until: None });
     }
 
-    /// Reserves no more records for a connection.
+    /// Ends a connection's role as the active connection of mode `failover`, if it has that role.
     pub(super) fn deactivate(&mut self, owner: u64) {
         self.active.take_if(|active| active.owner == owner);
     }
@@ -181,7 +181,7 @@ impl Leases {
         free
     }
 
-    /// In mode `exclusive`, makes the next record ready if none is leased or ready.
+    /// In modes `exclusive` and `failover`, makes the next record ready if none is leased or ready.
     fn look(&mut self, cursor: &Cursor, end: u64, now_ms: u64) {
         self.looked_ms = now_ms;
         if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
@@ -193,7 +193,7 @@ impl Leases {
         if !self.ready.is_empty() {
             return;
         }
-        // The first that is not given up.
+        // Find the first record that can still be delivered.
         self.seen = self.seen.max(cursor.start());
         while self.seen < end {
             let offset = self.seen;
@@ -212,7 +212,7 @@ impl Leases {
         }
         let found = cursor.fresh(self.seen, end);
         self.seen = self.seen.max(found.map_or(end, |(first, _)| first));
-        // Records between runs are given also at the limit: only they can join the runs.
+        // Gaps between runs are delivered even at the limit of runs: only settling those records lets the runs merge.
         found.filter(|(_, until)| *until < end || cursor.runs_len() < limits::QUEUE_RUNS_MAX)
     }
 
@@ -261,9 +261,9 @@ impl Leases {
         (wants && from < end && !cursor.is_full_at(from)).then_some(from)
     }
 
-    /// Takes the hashes of the keys of records from `first` on.
+    /// Puts the records from `first` on into their keys' order, given their key hashes. Records without a key are ready at once.
     pub(super) fn learn(&mut self, cursor: &Cursor, first: u64, keys: &[Option<u64>]) {
-        // The mode may have changed while they were read.
+        // The mode may have changed while the keys were read.
         if self.mode != QueueMode::Keyed {
             return;
         }
@@ -302,7 +302,7 @@ impl Leases {
             && let Some((at, offset)) = self.ready.first().copied().filter(|(at, _)| *at <= now_ms)
         {
             self.ready.remove(&(at, offset));
-            // It may have been settled, or released again, since.
+            // The record may have been settled, or released again, since it entered `ready`.
             let attempt = cursor.next_attempt(offset).filter(|(_, not_before_ms)| at == 0 || *not_before_ms <= at);
             if let Some((attempt, _)) = attempt
                 && !self.has(offset)
@@ -319,7 +319,7 @@ impl Leases {
             self.seen = until;
         }
         taken.sort_unstable();
-        // A record that a worker of an earlier term gave back may have been ready already, or not given yet.
+        // A record returned by a worker of an earlier term may be both in `ready` and among the undelivered records.
         taken.dedup_by_key(|(offset, _)| *offset);
         let until = now + Duration::from_millis(cursor.lease_ms());
         let busy = are_logged(cursor).then_some(Busy::Granting);
@@ -351,7 +351,7 @@ impl Leases {
             Some(held) if held.lease == said.lease => Standing::Done,
             Some(_) => Standing::Lost,
             None if cursor.state(offset) == Some(&State::Settled) => Standing::Before,
-            // Nobody else has it, and nothing has happened to it since: the work counts. Ordered modes go by the log alone.
+            // An earlier term's lease counts if the record is not leased and has not changed since. Ordered modes go by the log alone.
             None if said.lease >> 32 < term
                 && !are_logged(cursor)
                 && cursor.next_attempt(offset).is_some_and(|(attempt, _)| attempt == said.attempt) =>
@@ -385,14 +385,14 @@ impl Leases {
             (said.first..until).collect()
         };
         if offsets.is_empty() {
-            // The connection may have had them from an earlier leader, or its leases have ended.
+            // The connection holds none of these records here: an earlier leader may have leased them, or the leases have ended.
             return Err(if cursor.is_settled(said.first, said.end.min(end)) {
                 Standing::Before
             } else {
                 Standing::Lost
             });
         }
-        // A lease of an earlier leader tells this one who is active.
+        // Settling an earlier leader's lease shows which connection is the active one of mode `failover`.
         if self.leased.get(&offsets[0]).is_some_and(|held| held.owner != owner) {
             self.activate(owner);
         }
@@ -421,7 +421,7 @@ impl Leases {
         }
         for offset in said.first..said.end {
             match self.standing(cursor, offset, said, term) {
-                // In mode `any` a new leader learns from workers who has what; in the others it knows.
+                // In mode `any` a new leader learns of leases from their renewals; in the other modes it has them from the log.
                 Standing::Done if cursor.mode() == QueueMode::Any || self.leased.contains_key(&offset) => {}
                 Standing::Before => return Err(Standing::Before),
                 Standing::Done | Standing::Lost => return Err(Standing::Lost),
@@ -524,7 +524,7 @@ impl Leases {
                     // A renewal has this effect too, and may be applied while the lease's end is in flight.
                     if let Some(held) = self.leased.get_mut(&offset).filter(|held| held.busy == Some(Busy::Granting)) {
                         held.busy = None;
-                        // Its time may have run out on the way.
+                        // Restore the deadline: `expired` drops it if it passes while the grant is in flight.
                         self.deadlines.insert((held.until, offset));
                     }
                 }

@@ -37,7 +37,7 @@ pub(super) type Slot<T> = ReplySlot<Result<T, Unavailable>>;
 /// Messages about queues to the partition's actor.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// The queues that the topic has by the metadata of this version.
+    /// Announces the topic's queues as of metadata `version`, so that the leader attaches and detaches queues to match.
     Wanted {
         queues: Vec<Attach>,
         version: u64,
@@ -49,7 +49,7 @@ pub(super) enum Request {
         has_learnt: bool,
         slot: Slot<Grant>,
     },
-    /// Hashes of the keys of records from `first` on.
+    /// Supplies the key hashes of the records from `first` on.
     Learn {
         queue: u64,
         first: u64,
@@ -72,7 +72,7 @@ pub(super) enum Request {
         leases: Vec<Lease>,
         slot: Slot<Vec<Standing>>,
     },
-    /// A connection ended.
+    /// Reports that a worker's connection has closed.
     Forsake {
         owner: u64,
     },
@@ -161,7 +161,7 @@ impl Handle {
         self.ask(|slot| handle::Request::Queue(request(slot))).await
     }
 
-    /// Tells the leader which queues the topic has by the metadata of this version.
+    /// Tells the leader which queues the topic has as of metadata `version`.
     pub(crate) fn want_queues(&self, queues: impl Iterator<Item = QueueSpec>, version: u64) {
         let queues: Vec<_> = queues.map(|queue| Attach::from(&queue)).collect();
         if !queues.is_empty() || self.unsettled().is_some() {
@@ -210,12 +210,12 @@ impl Handle {
         self.answer_of(|slot| Request::Renew { queue, owner, leases, slot }).await
     }
 
-    /// Releases the records of a closed connection to other workers; at once in modes without an order.
+    /// Reports a closed connection. In mode `any` its records are released at once; in the ordered modes, when their leases expire.
     pub fn forsake(&self, owner: u64) {
         self.ask_queue(Request::Forsake { owner });
     }
 
-    /// The record that was given up first and is not in its dead-letter topic yet.
+    /// Returns the next record to copy to a dead-letter topic. Queues that were reported as stuck come last.
     pub(crate) async fn next_dying(&self) -> Result<Option<Burying>, Unavailable> {
         self.answer_of(Request::NextDying).await
     }

@@ -20,9 +20,9 @@ use std::{
 
 /// Maximum size of one read, in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// Bytes that are read for each record that is wanted; a read gives one batch at least.
+/// Bytes to read per wanted record; a read returns at least one batch.
 const RECORD_BYTES: usize = 1 << 10;
-/// Size up to which the table of an uncompressed batch takes less time than a change of threads is worth.
+/// Size up to which an uncompressed batch's table is built in place, because moving the work to another thread would cost more.
 const SMALL_BYTES: usize = 256 << 10;
 
 /// A node's cache of record tables, which exceeds [`limits::QUEUE_TABLES_BYTES_MAX`] by one table at most. Clones share.
@@ -41,7 +41,7 @@ struct Kept {
     bytes: usize,
 }
 
-/// Leased records, sorted by what becomes of them.
+/// Leased records, split into those to send to the worker, those that have expired, and those that did not fit.
 #[derive(Default)]
 pub(crate) struct Packed {
     /// Records that go to the worker.
@@ -51,12 +51,12 @@ pub(crate) struct Packed {
     /// The credit that the worker's records use: their bytes uncompressed or as sent, whichever is more.
     pub(crate) bytes: usize,
     pub(crate) expired: Vec<Lease>,
-    /// Records for which the credit had no room.
+    /// Records that did not fit into the worker's byte credit.
     pub(crate) surplus: Vec<Lease>,
 }
 
 impl Tables {
-    /// Returns the hashes of the keys of some records from an offset on.
+    /// Returns the key hashes of consecutive records from offset `from` on, as many as one bounded read yields.
     pub(crate) async fn keys(&self, handle: &Handle, from: u64, env: &Env) -> Result<Vec<Option<u64>>, Refused> {
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for served in read(handle, from, READ_BYTES).await? {
@@ -64,7 +64,7 @@ impl Tables {
             keys.extend((from.max(table.first)..table.end).map(|offset| table.row(offset).key));
             bytes += table.bytes;
             self.keep(handle.partition(), table);
-            // Compressed batches may be a thousand times what was read.
+            // Decompressed batches may be a thousand times larger than the bytes read.
             if bytes > limits::QUEUE_TABLES_BYTES_MAX / 8 {
                 break;
             }
@@ -72,7 +72,7 @@ impl Tables {
         Ok(keys)
     }
 
-    /// Reads leased records, ascending, until they take `bytes_max`; the first one comes whatever its size.
+    /// Reads leased records in offset order, up to `bytes_max` bytes; the first record is included whatever its size.
     pub(crate) async fn pack(
         &self,
         handle: &Handle,
@@ -120,7 +120,7 @@ impl Tables {
         if let Some(table) = self.find(partition, served.base_offset) {
             return table;
         }
-        // The turn goes with the work, which runs to its end also if this future is dropped.
+        // The lock guard moves into the job, which runs to its end even if this future is dropped.
         let (table, _turn) = env.compute(move || (Arc::new(Table::of(&served)), turn)).await;
         self.keep(partition, table.clone());
         table
@@ -167,7 +167,7 @@ pub(crate) fn time_in(header: &RecordHeader) -> Option<u64> {
     str::from_utf8(header.value.as_deref()?).ok()?.parse().ok()
 }
 
-/// Adds records to a list, as part of its last run where they continue it.
+/// Appends a lease to a list, merging it into the last one if it continues that range with the same attempt.
 fn append(leases: &mut Vec<Lease>, next: Lease) {
     match leases.last_mut() {
         Some(last) if (last.end, last.attempt) == (next.first, next.attempt) => last.end = next.end,
@@ -219,7 +219,7 @@ impl Table {
         let is_compressed = batch.header().compression() != Ok(Compression::None);
         for record in batch.records() {
             let Ok(record) = record else {
-                // The records before it would keep all that was decompressed.
+                // The records decoded so far would keep the whole decompressed buffer alive.
                 table.records.clear();
                 break;
             };
@@ -273,8 +273,8 @@ impl Table {
         left.front().is_none_or(|lease| lease.first >= self.end)
     }
 
-    /// Makes a batch of each run of records. `None` if the whole batch is smaller or cannot be split: the client then picks its leased
-    /// records out of the whole batch.
+    /// Builds a batch from each run of wanted records. `None` if all records are wanted, or if the batches cannot be built or would exceed
+    /// the batch size limit: the client then picks its leased records out of the whole batch.
     fn cut(&self, wanted: &[Lease]) -> Option<Vec<Bytes>> {
         if wanted.iter().map(|lease| lease.end - lease.first).sum::<u64>() == self.end - self.first {
             return None;

@@ -1,4 +1,4 @@
-//! Tests of leases, without a partition around them: any order of what workers, clocks and elections do.
+//! Tests of the lease table without a partition actor, under any order of workers' requests, timeouts and elections.
 
 mod modes;
 mod scale;
@@ -19,7 +19,7 @@ use tokio::time::{Duration, Instant};
 const QUEUE: u64 = 64;
 const LEASE: Duration = Duration::from_secs(10);
 
-/// A leader with its log, and what workers hold.
+/// A leader's machine and lease table, with the leases that its workers hold.
 struct World {
     mode: QueueMode,
     /// Mode whose rules the test checks.
@@ -30,7 +30,7 @@ struct World {
     given: u64,
     now: Instant,
     now_ms: u64,
-    /// Each record of its own.
+    /// The leases that workers hold, one per record.
     held: Vec<Lease>,
 }
 
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// Nobody has a record of its chain, and none before it in the chain is left.
+    /// Asserts that a record may be delivered: no record of its chain is leased, and all earlier ones are settled or given up.
     fn begins(&self, offset: u64) {
         assert!(!self.held.iter().any(|held| held.first == offset), "{offset} is given to two");
         let Some(chain) = self.chain(offset) else { return };
@@ -124,7 +124,7 @@ impl World {
         assert!(!(0..offset).any(|other| same(other) && is_left(other)), "{offset} is given before others of its key");
     }
 
-    /// A worker says what became of what it has had.
+    /// Settles the `nth` leased record with `change`, as its worker would.
     fn settle(&mut self, nth: usize, change: Change) {
         if self.held.is_empty() {
             return;
@@ -149,7 +149,7 @@ impl World {
         self.apply(&Steps { queue: QUEUE, steps }.command());
     }
 
-    /// Another replica leads: it knows the log alone.
+    /// Starts a new term, whose leader rebuilds the lease table from the replicated state alone.
     fn elect(&mut self) {
         self.term += 1;
         self.given = 0;
@@ -212,7 +212,7 @@ impl World {
         }
     }
 
-    /// Accepts all that is given, and checks that no record is forgotten.
+    /// Accepts every record that is delivered, and checks that none is left undelivered.
     fn drain(&mut self) {
         for _ in 0..2_000 {
             if self.take(3) == 0 && self.held.is_empty() {
@@ -227,7 +227,7 @@ impl World {
         assert_eq!(cursor.unsettled(self.machine.next_offset()), cursor.dying_len());
     }
 
-    /// Handles a worker's verdict on a leased record, as far as the leader's view goes.
+    /// Submits a worker's verdict to the lease table only, without applying an entry.
     fn says(&mut self, said: &Lease) -> Result<Vec<u64>, Standing> {
         let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
         self.leases.settle(cursor, said, (5, self.term, end), self.now)
@@ -298,7 +298,7 @@ fn a_new_leader_learns_from_workers_who_has_what() {
     assert_eq!(world.renew(&before[0]), Ok(()));
     let unborn = Lease { first: 4, end: 5, ..before[0] };
     assert_eq!(world.renew(&unborn), Err(Standing::Lost));
-    // Another one gives back what this leader has not given either.
+    // A second worker returns a record that the new leader has not delivered yet.
     let back = world.says(&before[1]).unwrap();
     world.leases.give_back(&world.machine.queues()[&QUEUE], &back);
     world.take(9);

@@ -1,4 +1,4 @@
-//! A produce at a leader that is not sure of its log, in a cluster in virtual time.
+//! Test of a produce at a leader that is not ready yet, in a simulated cluster.
 
 use crate::{
     client::{NewTopic, Record},
@@ -9,7 +9,7 @@ use crate::{
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Nothing is damaged, so a majority will answer some time: nobody is told before that the outcome is unknown.
+/// No replica is damaged, so a majority will answer eventually: the producer must not be told early that the outcome is unknown.
 #[test]
 fn a_produce_waits_for_a_leader_that_is_not_ready_while_its_partition_is_sound() {
     TestCluster::builder().seed(21).run(|cluster| async move {
@@ -27,7 +27,7 @@ fn a_produce_waits_for_a_leader_that_is_not_ready_while_its_partition_is_sound()
         tokio::time::sleep(Duration::from_millis(100)).await;
         let node = cluster.node(leader).unwrap();
         let handle = node.partitions().find(TopicPartition { topic, partition: 0 }).unwrap();
-        // As a leader is that has not applied an entry of its term yet.
+        // Puts the leader in the state of not having applied an entry of its term yet.
         handle.strand(true);
         let early = timeout(Duration::from_millis(2_500), receipt).await;
         assert!(early.is_err(), "{early:?}");

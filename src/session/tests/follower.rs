@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 const WAIT: Duration = Duration::from_secs(600);
 const BOUND: Duration = Duration::from_secs(30);
 
-/// It hears of a commit with the next append, or with a heartbeat: until then its own mark stands, and the fetch waits.
+/// A follower learns of a commit from the next append or heartbeat; until then its high watermark stays, and the fetch waits.
 #[test]
 fn a_fetch_that_waits_at_a_follower_fires_when_the_followers_own_mark_rises() {
     TestCluster::builder().seed(11).run(|cluster| async move {
@@ -60,7 +60,7 @@ fn a_fetch_that_waits_at_a_follower_fires_when_the_followers_own_mark_rises() {
         assert!(mark == 2 && full, "{mark}, {full}");
         drop(waiting);
 
-        // In one piece the news is there within the hold of a commit and a way between nodes.
+        // With the network healed, the follower learns of a commit within `commit_hold` plus one network hop.
         let mut waiting = Box::pin(fetch(2, WAIT));
         assert!(timeout(Duration::from_secs(5), &mut waiting).await.is_err(), "there is nothing for it");
         assert_eq!(send().await, Some(2));

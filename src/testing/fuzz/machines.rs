@@ -2,7 +2,7 @@
 //!
 //! Properties of `apply`: any bytes give a reply; two machines with the same log are equal, even if one was restored from its checkpoint on
 //! the way, and so are their replies, effects and effects on promotion; each machine's own invariants hold. Properties of a checkpoint: it
-//! round-trips, and a restored machine takes any command. The proposal sequence in front of it round-trips unchanged.
+//! round-trips, as does the proposal sequence that prefixes it, and a restored machine takes any command.
 
 use super::{Input, KIB, MIB, Target};
 use crate::{
@@ -61,7 +61,7 @@ pub(super) const TARGETS: &[Target] = &[
     },
 ];
 
-/// Maximum commands in one fuzz input: a log is long because it has many entries, not because one entry is long.
+/// Maximum commands in one fuzz input.
 const COMMANDS_MAX: usize = 20;
 
 trait Fuzzed: Machine<Reply: PartialEq + Debug, Effect: PartialEq + Debug> + Default + Clone + PartialEq + Debug {
@@ -247,7 +247,7 @@ impl Fuzzed for PartitionMachine {
     }
 }
 
-/// A batch without records: the machine does not look at them.
+/// Builds a batch header without records, which is all that the machine reads.
 fn header_only(producer: Option<(i64, i16, i32)>, records: i32) -> Bytes {
     let (producer_id, producer_epoch, base_sequence) = producer.unwrap_or((-1, -1, -1));
     let header = batch::Header {

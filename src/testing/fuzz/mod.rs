@@ -1,5 +1,5 @@
-//! Bodies of the fuzz targets above the log: frames, batches, config; machines are in `machines`, what nodes ask of each
-//! other in `services`. See [`highwater_raft::testing::fuzz`].
+//! Fuzz targets above the log: frames, batches and config. State machines are in `machines`, broker-to-broker requests in `services`. See
+//! [`highwater_raft::testing::fuzz`].
 
 mod machines;
 mod services;
@@ -24,7 +24,7 @@ const MIB: usize = 1 << 20;
 pub fn targets() -> Vec<Target> {
     let own = [
         Target { name: "wire_frame", run: wire_frame, seeds: wire_seeds, allocates_max: 256 * KIB },
-        // The records of a batch, in a buffer that doubles.
+        // The limit covers a batch's decompressed records, in a buffer that grows by doubling.
         Target { name: "record_batch", run: record_batch, seeds: batch_seeds, allocates_max: 80 * MIB },
         Target { name: "kafka_request", run: kafka::fuzz::request, seeds: kafka::fuzz::seeds, allocates_max: MIB },
         Target { name: "config", run: config, seeds: config_seeds, allocates_max: MIB },
@@ -55,7 +55,7 @@ pub fn wire_frame(data: &[u8]) {
             assert_eq!(again(&frame), frame);
         }
     }
-    // The lengths put right.
+    // The input is also decoded as a bare message, so that wrong lengths in a header do not keep the fuzzer out.
     let mut input = Input::new(data);
     let kind = Kind::ALL[input.below(Kind::ALL.len())];
     if let Ok(message) = Message::decode(kind, input.rest()) {
@@ -73,7 +73,7 @@ fn again(frame: &Frame) -> Frame {
 }
 
 fn wire_seeds() -> Vec<Vec<u8>> {
-    // Golden files are frames without a body.
+    // These seeds are bare messages: the index of the kind, then the encoded head.
     let golden = |message: Message| {
         let mut head = BytesMut::new();
         message.encode(&mut head);
@@ -95,7 +95,7 @@ pub fn record_batch(data: &[u8]) {
     let mut bytes = match input.u8() % 4 {
         0 => input.rest().to_vec(),
         1 => sealed(input.rest().to_vec()),
-        // A body behind a sound header: what compression hides.
+        // A valid header with a compression codec, followed by arbitrary bytes for the decompressor.
         choice => {
             let codec = [Compression::Lz4, Compression::Zstd][usize::from(choice) % 2];
             let (count, last) = (u32::from(input.u16()).max(1), input.u8());

@@ -44,7 +44,7 @@ pub(super) const TARGET: Target = Target {
     name: "peer_service",
     run: peer_service,
     seeds,
-    // A segment on a simulated disk, and its reader.
+    // The limit covers a segment on a simulated disk, and its reader.
     allocates_max: 2 * MIB,
 };
 
@@ -157,7 +157,7 @@ fn led(data: &[u8]) {
 }
 
 /// Fuzzes the controller leader's answer. Checks that the caller gets a valid one and treats anything else as no answer, and that producer
-/// ids are within the block, unique and positive.
+/// ids are consecutive within the block and not negative.
 fn executed(data: &[u8]) {
     const DEADLINE: Duration = Duration::from_millis(40);
     let controller = controller(Bytes::copy_from_slice(data));
@@ -172,7 +172,7 @@ fn executed(data: &[u8]) {
     assert_eq!(answer, expected);
     let taken: Vec<_> = (0..3).filter_map(|_| run(controller.take_producer(DEADLINE)).ok()).collect();
     let Ok(Answer::ProducerBlock { first, count }) = answer else { return assert_eq!(taken, []) };
-    // A block that is used up is given again here: then its ids come again.
+    // The mock peer gives the same block again once it is used up, so its ids repeat.
     for (n, id) in (0..).zip(taken) {
         assert!(
             id.0 >= 0 && id.0 - first.0 == n % i64::try_from(count).unwrap_or(i64::MAX),
@@ -274,7 +274,7 @@ fn seeds() -> Vec<Vec<u8>> {
     ];
     seeds.extend(answers.iter().map(|answer| of(&[3], answer)));
     seeds.extend(pages.iter().map(|page| of(&[5, 2], page)));
-    // A note that serves a batch, and one whose batch lies behind the entry's end.
+    // Two entries whose note describes a batch: within the payload, and reaching past its end.
     seeds.extend([0_u32, 9].map(|position| {
         let words = [position, 100, 0, 3, 0, 7].map(u32::to_be_bytes).concat();
         let entry = Entry { index: FIRST.0, term: 2, kind: 1, payload: Bytes::from(vec![0; 100]).into() };

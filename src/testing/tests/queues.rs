@@ -29,7 +29,7 @@ fn workers() -> GroupName {
     "workers".parse().unwrap()
 }
 
-/// A topic with a queue, and so many records in it.
+/// Creates a topic with a queue, produces `records` records to it, and returns the client.
 async fn begin(cluster: &TestCluster, partitions: u32, queue: &str, records: u32) -> Client {
     let client = cluster.client().await;
     let topic = NewTopic::new(jobs()).partitions(partitions).setting("queue.workers", queue);
@@ -141,7 +141,7 @@ fn every_record_is_done_though_some_fail_and_leaders_die() {
     });
 }
 
-/// Returns the record's values of these headers.
+/// Returns the values of the record's `dead-letter-` headers with these names.
 fn facts(record: &Delivery, names: &[&str]) -> Vec<String> {
     let fact = |name: &&str| {
         let header = record.headers.iter().find(|header| header.name == format!("dead-letter-{name}")).unwrap();
@@ -243,10 +243,10 @@ fn no_more_records_are_out_than_the_worker_may_have_and_what_is_dropped_comes_ag
     });
 }
 
-/// The workers' actions, in order: (key, number, begun or done).
+/// The workers' actions, in order: the key, the record's number, and `false` for the start of the work or `true` for its end.
 type Diary = Arc<Mutex<Vec<(u32, u32, bool)>>>;
 
-/// Works on all records of keys `n % 7`, some of which fail at first, while a leader dies. Gives what was done in which order.
+/// Processes all records (keyed by `n % 7`) while a leader dies, and returns the diary. Multiples of `failures` fail their first attempt.
 async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures: u32) -> Vec<(u32, u32, bool)> {
     let diary = Diary::default();
     let written = diary.clone();
@@ -288,7 +288,7 @@ async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures
     Arc::try_unwrap(diary).map_or_else(|diary| diary.lock().unwrap().clone(), |diary| diary.into_inner().unwrap())
 }
 
-/// Each record ends before the next one begins, and comes behind all before it.
+/// Asserts that records are processed one at a time and in order.
 fn assert_one_by_one(diary: &[(u32, u32, bool)]) {
     for pair in diary.windows(2) {
         let ((_, before, is_done), (_, n, ends)) = (pair[0], pair[1]);
@@ -357,7 +357,7 @@ fn a_worker_that_is_closed_at_any_moment_keeps_no_record() {
     });
 }
 
-/// Waits for so many records of a worker, and is done with each; gives their numbers in order.
+/// Takes and accepts `records` jobs with a new worker, and returns their numbers, sorted.
 async fn take(client: &Client, records: usize) -> Vec<u32> {
     let mut jobs = client.worker(workers()).concurrency(20).jobs().await.unwrap();
     let mut taken = Vec::new();
@@ -387,11 +387,11 @@ fn partitions_that_are_added_belong_to_the_queue_and_one_that_is_made_again_begi
         assert_eq!(take(&client, 10).await, (0..10).collect::<Vec<_>>());
         admin.alter_topic(&jobs(), Vec::new(), 4).await.unwrap();
         replace_leader(&cluster).await;
-        // A client that knows them all.
+        // A new client knows the added partitions.
         let client = cluster.client().await;
         produce(&client, 10..60).await;
         assert_eq!(take(&client, 50).await, (10..60).collect::<Vec<_>>());
-        // Other limits change nothing else.
+        // Changing the queue's limits keeps its progress.
         queue(Some("attempts=2 lease=5s")).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(unsettled().await, 0);

@@ -6,7 +6,7 @@ use crate::history::{Fact, History, What};
 const PRODUCER: u32 = 1;
 const READER: u32 = 11;
 
-/// Three nodes with a voter each of partition 0, a producer with 30 s of patience, and a reader.
+/// Builds the setup: three nodes, each with a voter of partition 0, a producer with a delivery timeout of 30 s, and a reader.
 fn world() -> Vec<(f64, u32, What)> {
     let mut events = vec![(0.0, 0, What::Groups { groups: vec![7] })];
     for node in 1..=3u32 {
@@ -42,7 +42,7 @@ fn poll(at: f64, value: u64) -> (f64, u32, What) {
     (at, READER, What::Poll { partition: 0, records: vec![(value, value)], assigned: true })
 }
 
-/// The anomalies of a world in which this happens, and which ends at `end`.
+/// Returns the kinds of anomalies in a history of the setup plus `events`, which ends at `end`.
 fn found(events: Vec<(f64, u32, What)>, end: f64) -> Vec<&'static str> {
     let mut all = [world(), events, vec![(end, 0, What::Fault { text: "the end".into() })]].concat();
     all.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -52,7 +52,7 @@ fn found(events: Vec<(f64, u32, What)>, end: f64) -> Vec<&'static str> {
     kinds_of(&history)
 }
 
-/// From then on the reader is quiet since there is nothing to judge.
+/// Builds the event that stops the reader, so that its waits are not checked from `at` on.
 fn rests(at: f64) -> (f64, u32, What) {
     (at, READER, What::Rests)
 }
@@ -121,9 +121,9 @@ fn what_is_acknowledged_reaches_who_can_read_it() {
     assert_eq!(found([one(), vec![poll(6.0, 2)]].concat(), 20.0), NONE, "nothing more is there");
     assert_eq!(found([one(), vec![rests(6.0)]].concat(), 20.0), NONE, "it reads no more");
     assert_eq!(found([one(), vec![(3.0, 0, reach(&[1], &[]))]].concat(), 20.0), NONE, "nobody leads");
-    // The leader may be the one that is away.
+    // The node that is down may be the leader.
     assert_eq!(found([one(), vec![(2.0, 0, reach(&[1, 2], &[]))]].concat(), 20.0), ["read late"]);
-    // A reader that comes later may begin behind it.
+    // A new reader may start past a record that is acknowledged soon after its seek.
     let late = |at, value| vec![(3.0, READER, What::Seek { partition: 0 }), send(at, value), ok(at, value)];
     assert_eq!(found([one(), late(7.0, 3)].concat(), 20.0), NONE);
     assert_eq!(found([one(), late(11.5, 3)].concat(), 20.0), ["read late"]);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A job that fails once and is done, one that is a dead letter; both of one key.
+/// Builds a clean history with two jobs of one key: the first fails once and is then done, the second becomes a dead letter.
 fn clean() -> Vec<What> {
     use What::*;
     let at = |offset| (0, offset);

@@ -5,12 +5,12 @@ use super::*;
 use crate::history::Event;
 use tokio::time::Instant;
 
-/// Steps of a history of size 1, partitions of its topic, and how many a member of its group holds.
+/// Number of steps in a history of size 1; the next two constants are its partitions, and the partitions per group member.
 const STEPS: u64 = 1_500;
 const PARTITIONS: u64 = 50;
 const HELD: u64 = 5;
 
-/// All is well in it. With the size grow the time, the partitions and the group that reads them, as they do in longer and larger runs.
+/// Builds a clean history. Its duration, partitions and consumer group grow with `size`, as they do in longer and larger runs.
 fn long(size: u64) -> History {
     let partitions = size * PARTITIONS;
     let mut history = History::default();
@@ -87,7 +87,7 @@ fn seen(n: u64, partition: u32, offset: u64) -> Vec<What> {
     [vec![applied(1), applied(2)], facts.map(|fact| saw(1, fact)).into(), topic].concat()
 }
 
-/// A member of as many as hold all partitions is told what it has, or all but one of it; now and then one goes and comes again.
+/// Builds the group events of step `n`: a member is assigned its partitions, or all but one; now and then it leaves, to rejoin later.
 fn group(n: u64, partitions: u64) -> Vec<What> {
     let (members, of) = (partitions / HELD, "g");
     let (turn, member) = (n / members, format!("m-{}", n % members));

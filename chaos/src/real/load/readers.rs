@@ -16,9 +16,9 @@ use tokio::time::Instant;
 const FOLLOWED: u32 = 0;
 /// How long a reader goes on before a new one takes its place.
 const LIFE: Duration = Duration::from_secs(20);
-/// Records that each new reader reads again.
+/// Number of records that each new reader reads again.
 const BACK: u64 = 10_000;
-/// How often marks and commits are asked for.
+/// Interval between queries of watermarks and committed offsets.
 const ASK: Duration = Duration::from_millis(500);
 
 impl Load {
@@ -43,7 +43,7 @@ impl Load {
         Ok(())
     }
 
-    /// Reads for a while; gives where the next reader begins.
+    /// Reads for a while; returns the start position for the next reader.
     async fn follow(&self, consumer: &mut Consumer, process: u32) -> Position {
         let until = Instant::now() + LIFE;
         while !self.caught_up.get() && Instant::now() < until {
@@ -70,7 +70,7 @@ impl Load {
         self.note(process, What::Poll { partition: FOLLOWED, records, assigned: true });
     }
 
-    /// Asks for the watermarks and for what the group has committed, again and again.
+    /// Queries the watermarks and the group's committed offsets repeatedly until the readers have caught up.
     pub(in crate::real) async fn watch(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
         let (admin, of) = (self.onlooker.admin(), self.group()?);
         while !self.caught_up.get() {

@@ -1,4 +1,4 @@
-//! At the end, healed and quiet: each replica is read by itself, as its node would serve it to a consumer nearby. All must hold the
+//! The final comparison of replicas, after healing: each is read separately, as a follower fetch would read it. All must hold the
 //! same bytes.
 //!
 //! Replicas that are known to be unsound, and those that are about to take their place, are not read.
@@ -19,7 +19,7 @@ use std::{
 };
 use tokio::time::{Instant, timeout};
 
-/// How long a partition's replicas may need to have everything.
+/// Time limit for a partition's replicas to catch up.
 const EQUAL_MAX: Duration = Duration::from_secs(120);
 /// How long one replica of a partition may take to be read.
 const READ_MAX: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ const READ_MAX: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
 
 impl Load {
-    /// Waits until every sound replica has everything below `ends`, and writes down what each serves.
+    /// Waits until every sound replica has all records below `ends`, and records a digest of each one's content.
     pub(super) async fn compare_replicas(&self, ends: &BTreeMap<u32, u64>) -> anyhow::Result<()> {
         for (partition, end) in ends {
             let deadline = Instant::now() + EQUAL_MAX;
@@ -65,7 +65,7 @@ impl Load {
         Ok(())
     }
 
-    /// The topic's id, and the nodes with a sound replica of the partition with their addresses.
+    /// Returns the topic's id, and the id and address of each node with a sound replica of the partition.
     async fn hosts(&self, partition: u32) -> anyhow::Result<(TopicId, Vec<(NodeId, String)>)> {
         let admin = self.onlooker.admin();
         let (topic, cluster) = (admin.describe_topic(&self.topic).await?, admin.cluster_status().await?);

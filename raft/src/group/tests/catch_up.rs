@@ -1,4 +1,4 @@
-//! Followers that are far behind: at a pace of their own, beside everything else.
+//! Tests of followers that are far behind: they catch up at a limited rate, without disturbing the group.
 
 use super::world::{World, sim};
 use crate::log;
@@ -21,7 +21,7 @@ fn who_is_far_behind_catches_up_over_the_bulk_connection_and_disturbs_nobody() {
         let leader = world.leader().await;
         let follower = world.living().map(|(id, _)| id).find(|id| *id != leader).unwrap();
         let sent = |world: &World| world.node(leader).host.as_ref().unwrap().caught_up_bytes();
-        // The first entry is older than this life.
+        // The first entry was written before the restart, so it is not in memory.
         world.pass(1_000).await;
         let first = sent(&world);
         world.propose(leader, 0..100);
@@ -47,7 +47,7 @@ fn who_is_far_behind_catches_up_over_the_bulk_connection_and_disturbs_nobody() {
         let (took, bytes) = (began.elapsed(), sent(&world) - before);
         // Entries still in memory (a thousand) do not count.
         assert!(bytes > (MISSED - 1_500) * 64, "{bytes} bytes over the bulk connection");
-        // The first requests, of up to a mebibyte, go at once; then the pace holds.
+        // The first requests, of up to a mebibyte, go at once; then the rate limit applies.
         assert!(took.as_secs() >= 2, "{took:?}");
         world.propose(leader, next..next + 100);
         world.all_applied(next + 100).await;
@@ -74,7 +74,7 @@ fn what_a_follower_has_not_applied_is_on_its_disk_and_not_in_its_memory() {
         still.owner.hold();
         let mut next = 100;
         while next < MISSED {
-            // In a few steps: only so many commits may wait for the machine, and then no appends are taken.
+            // Few, large batches: only so many commits may wait for the state machine before the follower stops taking appends.
             world.propose(leader, next..next + 500);
             next += 500;
             let began = Instant::now();
@@ -87,7 +87,7 @@ fn what_a_follower_has_not_applied_is_on_its_disk_and_not_in_its_memory() {
         let last = still.group().log().last().unwrap().index;
         assert!(last >= next && still.owner.count() == 100, "it takes all and applies nothing: {last} of {next}");
         let stats = still.directory.as_ref().unwrap().stats();
-        // Of entries that are not applied nothing but their places is kept beside the cache.
+        // Outside the cache, only the file positions of unapplied entries are kept in memory.
         let unapplied = (next - 100) * 64;
         eprintln!("{unapplied} bytes are not applied: {stats:?}");
         assert!(unapplied > 4 * CACHE as u64 && stats.cached_bytes <= CACHE, "{stats:?}");
@@ -111,7 +111,7 @@ fn a_leader_whose_machine_is_slow_while_a_follower_catches_up_goes_on() {
             cache_bytes: 16 << 10,
             ..log::Options::default()
         };
-        // One entry in each append, so many answers.
+        // One entry per append, to produce many answers.
         let mut world = World::start_tuned(65, 3, small, |options| options.append_bytes = 1).await;
         let leader = world.leader().await;
         let follower = world.living().map(|(id, _)| id).find(|id| *id != leader).unwrap();

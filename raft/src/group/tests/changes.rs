@@ -1,4 +1,4 @@
-//! Membership, transfer, checkpoints for those who are behind.
+//! Tests of membership changes, leadership transfers, and checkpoints for followers behind the log start.
 
 use super::world::{World, sim};
 use crate::{NodeId, ReplicaId};
@@ -96,16 +96,16 @@ fn a_follower_behind_the_start_installs_a_checkpoint() {
     });
 }
 
-/// Writes behind the first hundred until the leader has dropped what one that is away lacks; gives how much there is.
+/// Proposes commands from number 100 on until the leader has purged entries that the crashed follower lacks; returns the total count.
 async fn purge_past_a_follower(world: &World, leader: u32) -> u64 {
     for step in 1..20 {
         world.propose(leader, step * 100..(step + 1) * 100);
         world.all_applied((step + 1) * 100).await;
     }
-    // A segment can go once the log has written what replaces it.
+    // A segment can be dropped only once the log has written the checkpoint that replaces it.
     let mut count = 2_000;
     while world.node(leader).group().log().purged().is_none_or(|purged| purged.index < 1_000) {
-        // It waits for the next try towards the one that is away, up to 30 s.
+        // The purge waits for the next replication attempt to the crashed follower, up to 30 s.
         assert!(count < 60_000, "nothing is purged");
         world.propose(leader, count..count + 100);
         count += 100;
@@ -128,7 +128,7 @@ fn a_follower_behind_the_start_gets_its_checkpoint_as_soon_as_it_is_back() {
         let follower = if leader == 1 { 2 } else { 1 };
         world.crash(follower);
         let count = purge_past_a_follower(&world, leader).await;
-        // Entries were tried and are not to be had; the checkpoint was tried, and that waits for its next turn.
+        // By then the leader has found the entries purged, has tried the checkpoint, and waits to retry it.
         world.pass(40_000).await;
         world.restart(follower).await;
         let back = Instant::now();
@@ -138,7 +138,7 @@ fn a_follower_behind_the_start_gets_its_checkpoint_as_soon_as_it_is_back() {
     });
 }
 
-/// Four nodes, of which the last has a learner's replica that is to take the leader's place.
+/// Starts four nodes, the last with a learner. Returns the world, the leader, and a voter set with the learner in the leader's place.
 async fn with_a_learner(seed: u64) -> (World, u32, BTreeSet<ReplicaId>) {
     let world = World::start(seed, 4).await;
     let leader = world.leader().await;
@@ -155,7 +155,7 @@ fn a_leader_that_took_itself_out_is_followed_by_another_though_its_heir_is_dead(
         let (mut world, leader, voters) = with_a_learner(44).await;
         world.node(leader).group().set_voters(voters, true).await.unwrap();
         world.pass(20).await;
-        // It is to take over: the last of those who have all. Nobody suspects it when it is told.
+        // Node 4 is the successor: the last of the replicas that have all entries. It is not yet suspected when the leader hands over.
         world.crash(4);
         world.pass(2_000).await;
         let next = world.leader().await;
@@ -179,7 +179,7 @@ fn a_leader_that_was_taking_itself_out_stands_when_it_alone_can_be_elected() {
         let changing = tokio::task::spawn_local(async move { group.set_voters(voters, true).await });
         let me = world.node(leader).replica;
         role.wait_for(|role| !role.members.contains_key(&me)).await.unwrap();
-        // The last step of the change is in its own log only. Of the three voters before one is gone with it.
+        // The change's last entry is only in the leader's log. Another of the three former voters goes down with the leader.
         world.hub.isolate(NodeId(leader));
         world.crash(third);
         world.pass(50).await;
@@ -190,7 +190,7 @@ fn a_leader_that_was_taking_itself_out_stands_when_it_alone_can_be_elected() {
         world.hub.heal();
         world.restart(leader).await;
         world.leader().await;
-        // It ends the change, and hands over.
+        // The old leader, elected again, completes the change and hands over.
         world.pass(2_000).await;
         let next = world.leader().await;
         assert_ne!(next, leader);

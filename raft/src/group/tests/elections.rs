@@ -43,14 +43,14 @@ fn a_follower_that_was_cut_off_under_load_comes_back_without_raising_the_term() 
     });
 }
 
-/// The reason for its silence is gone: a quorum has just elected it.
+/// A leader without a quorum goes silent for a while; that must end as soon as a quorum elects it again.
 #[test]
 fn a_leader_that_gave_up_for_want_of_a_quorum_is_not_silent_in_a_later_term() {
     sim(57, async {
         let world = World::start(57, 3).await;
         let leader = world.leader().await;
         world.hub.isolate(NodeId(leader));
-        // A quorum that does not answer takes its time to be missed; a leader that is silent does not ask.
+        // A barrier normally waits for the quorum until its timeout; only a silent leader fails it at once.
         let mut next = 0;
         let silent = loop {
             world.propose(leader, next..next + 1);
@@ -69,7 +69,7 @@ fn a_leader_that_gave_up_for_want_of_a_quorum_is_not_silent_in_a_later_term() {
         while world.node(leader).owner.role().leader.is_none_or(|(_, node)| node != NodeId(other)) {
             world.pass(5).await;
         }
-        // A follower says who leads.
+        // As a follower it answers `NotLeader`, no longer `NoQuorum`.
         let said = world.node(leader).group().barrier().await;
         assert!(matches!(said, Err(BarrierError::NotLeader { .. })), "{said:?}");
         while world.leading() != [leader] {
@@ -135,14 +135,15 @@ fn when_a_node_dies_that_led_many_groups_few_need_a_second_election() {
     });
 }
 
-/// Of two that are left the first in order lacks an entry and cannot be elected; the other's own turn never comes.
+/// Of the two surviving voters, the first by rank lacks entries and cannot win, and the other's rank delay is an hour.
+/// Only openraft's own election timer, the back-stop, can then produce a leader.
 #[test]
 fn a_group_whose_turns_lead_nowhere_elects_by_the_back_stop() {
     sim(56, async {
         let small = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         let never = Duration::from_secs(3_600);
         let mut world = World::start_tuned(56, 3, small, |options| options.timing.rank_step = never).await;
-        // Ranks begin with the replica at the remainder of the group's number by that of the voters.
+        // Ranks start at the voter whose position is the group id modulo the number of voters.
         let first = u32::try_from(GROUP.0 % 3).unwrap() + 1;
         let leader = world.leader().await;
         let (behind, last) = match leader {

@@ -1,4 +1,4 @@
-//! Crashes, partitions, stalls.
+//! Tests of crashes, network partitions and stalls.
 
 use super::world::{GROUP, Outcome, TestOwner, World, sim};
 use crate::{
@@ -42,7 +42,7 @@ fn a_restart_of_all_loses_nothing_that_was_applied() {
             for _ in 0..3 {
                 let leader = world.leader().await;
                 world.propose(leader, count..count + 300);
-                // Some are applied, some are under way.
+                // Crash while some proposals are applied and others are in flight.
                 world.pass(u64::from(world.began.elapsed().subsec_millis()) % 7 + 2).await;
                 let applied = world.living().map(|(_, node)| node.owner.count()).max().unwrap();
                 assert!(applied >= count);
@@ -141,7 +141,7 @@ fn a_transfer_to_an_unreachable_target_recovers() {
     });
 }
 
-/// The target gets its missing entries from the leader that gave up, or nobody could be elected (seed 130351 of the simulation).
+/// The leader that gave up must still send the target its missing entries, or no replica could be elected.
 #[test]
 fn a_failed_transfer_to_the_only_one_that_is_left_recovers_though_it_lacks_entries() {
     sim(36, async {
@@ -160,7 +160,7 @@ fn a_failed_transfer_to_the_only_one_that_is_left_recovers_though_it_lacks_entri
         let to = world.node(target).replica;
         let result = world.node(leader).group().transfer(to).await;
         assert!(matches!(result, Err(TransferError::TimedOut { .. })), "{result:?}");
-        // The target is suspected by now, and what is sent to it waits long.
+        // The target is suspected by now, so replication to it is in a long back-off.
         world.pass(1_000).await;
         world.hub.heal();
         let healed = tokio::time::Instant::now();
@@ -209,7 +209,7 @@ fn who_missed_that_its_leader_has_left_hears_it_again() {
         for other in (1..=3).filter(|id| *id != leader) {
             world.hub.break_connection(NodeId(leader), NodeId(other), Lane::Control);
         }
-        // Its node lives on: nobody suspects it.
+        // Only the replica closes: its node stays alive and is not suspected.
         let group = world.nodes.get_mut(&leader).unwrap().group.take().unwrap();
         group.close().await;
         let next = world.leader().await;
@@ -249,7 +249,7 @@ fn a_replica_that_is_opened_again_acknowledges_nothing_that_is_not_on_its_disk()
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
-        // The leader can commit with one of its followers alone, whose disk stands still.
+        // The leader's only reachable follower has a stalled disk, so a commit depends on that disk.
         let others: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
         let (follower, absent) = (others[0], others[1]);
         world.hub.isolate(NodeId(absent));
@@ -283,7 +283,7 @@ fn a_group_that_is_removed_while_it_is_opened_is_gone() {
         let (opened, removed) = tokio::join!(host.open(group, ReplicaId(1), owner), host.remove(group));
         removed.unwrap();
         assert!(opened.is_ok() && host.group(group).is_none());
-        // Another one takes its place and leads.
+        // A new replica of the same group can be founded and becomes leader.
         let founders = BTreeMap::from([(ReplicaId(2), NodeId(1))]);
         assert!(host.found(group, ReplicaId(2), &founders).await.unwrap());
         let next = Arc::new(TestOwner::default());

@@ -1,4 +1,4 @@
-//! Whole groups over simulated disks and a simulated network, in virtual time on one thread.
+//! Tests of whole Raft groups over simulated disks and a simulated network, in virtual time on one thread.
 
 mod catch_up;
 mod changes;

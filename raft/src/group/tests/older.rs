@@ -1,4 +1,4 @@
-//! Tests of a disk that went back to an older copy: entries acknowledged with its vote are never dropped silently.
+//! Tests of a disk that was restored from an older copy: entries committed with its help are never dropped silently.
 
 use super::world::{GROUP, World, sim};
 
@@ -18,7 +18,7 @@ fn a_replica_that_is_told_to_forget_what_it_applied_stops_and_keeps_it() {
             world.pass(2_000).await;
             world.crash(1);
             world.crash(2);
-            // Node 2 has forgotten, node 3 never knew: they are a majority.
+            // Node 2 has lost entries 10..110 and node 3 never had them; together they are a majority.
             world.restart_from(2, &copy).await;
             world.restart(3).await;
             let leader = world.leader().await;

@@ -13,7 +13,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// Requests by sender, receiver and service. Clones share.
+/// Request counts by sender, receiver and service. Clones share the counts.
 #[derive(Clone, Default)]
 pub(super) struct Sent(Arc<Mutex<Counts>>);
 
@@ -27,7 +27,7 @@ pub(super) struct Count {
     pub(super) largest: usize,
     /// Stream numbers of the appends in the order of sending, without consecutive repeats.
     pub(super) streams: Vec<u64>,
-    /// How many were appends of a stream.
+    /// Number of messages that were appends of a stream, as opposed to heartbeats.
     pub(super) streamed: u64,
 }
 
@@ -36,7 +36,7 @@ impl Sent {
         self.0.lock().unwrap().get(&(NodeId(from), NodeId(to), service)).cloned().unwrap_or_default()
     }
 
-    /// Messages of a service, between all nodes.
+    /// Returns the number of a service's messages between all nodes.
     pub(super) fn messages(&self, service: u8) -> u64 {
         self.0.lock().unwrap().iter().filter(|((.., of), _)| *of == service).map(|(_, count)| count.messages).sum()
     }
@@ -67,7 +67,7 @@ impl Sent {
     }
 }
 
-/// A network that counts what goes into it.
+/// A network wrapper that counts the requests sent through it.
 pub(super) struct Counted {
     node: NodeId,
     inner: Arc<dyn Network>,

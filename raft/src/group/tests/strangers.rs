@@ -1,4 +1,4 @@
-//! Messages from and to replicas that are not what they say, or not there any more.
+//! Tests of messages with a forged sender, and of messages from or to unknown and removed replicas.
 
 use super::world::{GROUP, World, sim};
 use crate::{
@@ -17,7 +17,7 @@ const PRE_VOTE_REQUEST: u8 = 4;
 /// The first byte of an answer: the target replica is not hosted here.
 const UNKNOWN_REPLICA: u8 = 0;
 
-/// A message as `openraft/codec.rs` has it, up to the vote that it begins with.
+/// Encodes the start of a message in the format of `openraft/codec.rs`: the route and the sender's vote.
 fn message(kind: u8, group: GroupId, from: u64, to: u64, (term, committed): (u64, bool)) -> BytesMut {
     let mut out = BytesMut::new();
     out.put_u8(1);
@@ -31,7 +31,7 @@ fn message(kind: u8, group: GroupId, from: u64, to: u64, (term, committed): (u64
     out
 }
 
-/// The sender wants to be elected, and has all that there can be.
+/// Builds a vote request from a candidate whose log is ahead of every other.
 fn vote(group: GroupId, from: u64, to: u64, term: u64) -> (u8, Payload) {
     vote_of(VOTE_REQUEST, group, from, to, term)
 }
@@ -41,12 +41,12 @@ fn vote_of(kind: u8, group: GroupId, from: u64, to: u64, term: u64) -> (u8, Payl
     out.put_u8(1);
     out.put_u64_le(term);
     out.put_u64_le(1 << 40);
-    // Not even a lease stands in its way.
+    // The leadership transfer flag, which overrides leases.
     out.put_u8(1);
     (VOTE, out.freeze().into())
 }
 
-/// The sender leads, and this comes behind the entry before it.
+/// Builds a leader's append of one entry, which follows the entry `before` (term, index).
 fn append(group: GroupId, from: u64, to: u64, term: u64, before: (u64, u64)) -> (u8, Payload) {
     const COMMAND: u8 = 1;
     let mut out = message(HEARTBEAT, group, from, to, (term, true));
@@ -133,7 +133,7 @@ fn who_is_asked_whether_it_would_vote_says_so_and_keeps_its_term() {
         let before = roles();
         let request = vote_of(PRE_VOTE_REQUEST, GROUP, third.into(), other.into(), before[0].term + 1);
         let answer = ask(&world, third, other, request).await.unwrap().contiguous();
-        // The kind, the vote that it has, and whether it would give this one.
+        // The reply holds its kind (byte 0), the voter's current vote, and whether it would grant this one (byte 18).
         assert_eq!((answer[0], answer[18]), (6, 1), "{answer:?}");
         world.pass(2_000).await;
         assert_eq!(roles(), before);
@@ -167,7 +167,7 @@ fn who_is_behind_hears_a_leader_that_it_does_not_know() {
     });
 }
 
-/// It was replaced while it was away: nobody told it, and its log says that it votes.
+/// The replica was replaced while it was isolated, so its log still lists it as a voter.
 #[test]
 fn a_replaced_replica_that_comes_back_under_its_old_id_disturbs_nobody() {
     sim(53, async {
@@ -183,7 +183,7 @@ fn a_replaced_replica_that_comes_back_under_its_old_id_disturbs_nobody() {
         group.add_learner(ReplicaId(4), NodeId(4)).await.unwrap();
         let voters: BTreeSet<_> = (1..=4).filter(|id| *id != replaced).map(|id| ReplicaId(u64::from(id))).collect();
         group.set_voters(voters.clone(), true).await.unwrap();
-        // All leases of the group end: nothing but logs stands in the way of a vote.
+        // Let all leases expire, so that only the comparison of logs can prevent a vote.
         world.pass(20_000).await;
         let role = world.node(leader).owner.role();
         world.crash(replaced);

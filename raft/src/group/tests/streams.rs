@@ -1,4 +1,4 @@
-//! Appends to a follower: many under way, bounded, begun anew after an error.
+//! Tests of the append stream to a follower: pipelined, bounded, restarted after an error.
 
 use super::world::{World, sim};
 use crate::{
@@ -13,8 +13,8 @@ fn small() -> log::Options {
     log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() }
 }
 
-/// The longest time until one of 50 entries, proposed every other millisecond, was applied, and that of all of them; a
-/// message needs 20 ms.
+/// Proposes 50 entries, 2 ms apart, over a network with 20 ms of delay. Returns the longest time from a proposal to its apply, and the
+/// time for all of them.
 async fn spaced(window: usize) -> (Duration, Duration) {
     const ENTRIES: u64 = 50;
     let world = World::start_tuned(57, 3, small(), |options| options.append_window = window).await;
@@ -46,14 +46,14 @@ fn entries_do_not_wait_for_the_answers_to_those_before_them() {
     let (longest, all) = sim(57, spaced(64));
     let (alone, all_alone) = sim(57, spaced(1));
     eprintln!("64 in flight: {longest:?}, all after {all:?}; one: {alone:?}, all after {all_alone:?}");
-    // One round, and two flushes.
+    // One round trip and two flushes.
     assert!(longest < ROUND * 3 / 2, "{longest:?}");
     assert!(all < 4 * ROUND, "50 entries in {all:?}");
-    // As it is where each waits for the one before it.
+    // With a window of one, each append waits for the answer to the previous one.
     assert!(alone > ROUND * 3 / 2, "{alone:?}");
 }
 
-/// Measures the traffic to a follower that stands still while the other two commit 300 entries: messages, bytes, the largest.
+/// Measures the traffic to a paused follower while the other two commit 300 entries. Returns messages, bytes and the largest size.
 async fn unanswered(window: usize, bytes: usize) -> (u64, usize, usize) {
     let world = World::start_tuned(58, 3, small(), |options| {
         (options.append_window, options.append_window_bytes) = (window, bytes);
@@ -116,7 +116,7 @@ fn an_error_ends_a_stream_and_the_next_one_goes_on_from_what_arrived() {
     });
 }
 
-/// Other groups fill it, as a rule: here it is small.
+/// In production other groups fill the connection's send queue; here a small limit does.
 #[test]
 fn a_connection_without_room_is_waited_for_and_ends_no_stream() {
     sim(64, async {

@@ -71,7 +71,7 @@ impl SimNode {
 }
 
 impl World {
-    /// Nodes 1..=n, each with the replica of its own number; the first three of them founded the group.
+    /// Starts nodes 1..=n, each with the replica of its own number; the first three found the group.
     pub(super) async fn start(seed: u64, n: u32) -> World {
         let options = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         Self::start_with(seed, n, options).await
@@ -111,7 +111,7 @@ impl World {
         world
     }
 
-    /// An empty node with the given replica.
+    /// Starts a node with an empty disk and the given replica id.
     pub(super) async fn start_empty(&mut self, id: u32, replica: u64) {
         self.start_founding(id, replica, BTreeMap::new()).await;
     }
@@ -171,7 +171,7 @@ impl World {
         self.nodes.iter().filter(|(_, node)| node.group.is_some()).map(|(id, node)| (*id, node))
     }
 
-    /// Virtual time passes.
+    /// Sleeps for `ms` milliseconds of virtual time.
     pub(super) async fn pass(&self, ms: u64) {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
@@ -227,7 +227,7 @@ impl World {
         panic!("node {id} has not applied {count} within 5 s but {}", self.node(id).owner.count());
     }
 
-    /// All living replicas have the same history.
+    /// Asserts that all living replicas have applied the same commands and that none has failed.
     pub(super) fn check_equal(&self) {
         let digests: Vec<_> = self.living().map(|(id, node)| (id, node.owner.count(), node.owner.digest())).collect();
         assert!(digests.windows(2).all(|pair| pair[0].1 == pair[1].1 && pair[0].2 == pair[1].2), "{digests:?}");
@@ -236,7 +236,7 @@ impl World {
         }
     }
 
-    /// A crash: nothing that the node still wanted to do happens.
+    /// Crashes a node: cuts its network, stops its disk and drops its tasks.
     pub(super) fn crash(&mut self, id: u32) {
         self.hub.cut(NodeId(id));
         let node = self.nodes.get_mut(&id).unwrap();
@@ -247,7 +247,7 @@ impl World {
         node.directory = None;
     }
 
-    /// After a crash, with what the disk kept.
+    /// Restarts a crashed node with the synced contents of its disk.
     pub(super) async fn restart(&mut self, id: u32) {
         let tasks = TaskSet::default();
         let env = self.env(&tasks);
@@ -256,7 +256,7 @@ impl World {
         self.run(id, node.replica, (disk, tasks, env), BTreeMap::new()).await;
     }
 
-    /// After a crash, with an older copy of the disk in its place.
+    /// Restarts a crashed node from an older copy of its disk.
     pub(super) async fn restart_from(&mut self, id: u32, copy: &OldCopy) {
         let tasks = TaskSet::default();
         let env = self.env(&tasks);
@@ -282,7 +282,7 @@ pub(super) fn payload(number: u64) -> Payload {
     bytes.freeze().into()
 }
 
-/// A machine that counts and digests commands; events are taken at once, unless it holds still.
+/// A state machine that counts and digests commands. It handles events at once, except between `hold` and `release`.
 #[derive(Default)]
 pub(super) struct TestOwner(Mutex<State>, AtomicBool);
 
@@ -291,7 +291,7 @@ struct State {
     last: Option<u64>,
     count: u64,
     digest: u64,
-    /// Numbers of the commands applied in this life.
+    /// Numbers of the commands applied since the node last started.
     applied: Vec<u64>,
     outcomes: Vec<(u64, Outcome)>,
     role: Role,
@@ -352,7 +352,7 @@ impl TestOwner {
         held.into_iter().flatten().for_each(|event| self.event(event));
     }
 
-    /// The next entries make it panic.
+    /// Makes the state machine panic on the next committed entries.
     pub(super) fn break_down(&self) {
         self.1.store(true, Relaxed);
     }

@@ -247,9 +247,9 @@ fn read_segment(segment: &Segment, bytes: Vec<u8>) -> Vec<(Applied, u64)> {
     })
 }
 
-/// Fuzzes the replacement of the segment behind entry 4 and offset 40 by a peer's entries; the next segment
-/// begins behind the last of them. Checks that accepted entries are read back from the written segment, each
-/// where the one before it ended. Returns whether they were accepted.
+/// Fuzzes the replacement of the segment that starts at index 5 and offset 40 by a peer's entries; the next segment
+/// begins after the last of them. Checks that accepted entries are read back from the written segment, with
+/// contiguous indexes and offsets. Returns whether they were accepted.
 pub(crate) fn replacement(entries: &[Applied]) -> bool {
     let segment = Segment::behind(Some(LogId { term: 2, index: 4 }), 40);
     let Some(last) = entries.last().filter(|last| last.entry.index < INDEX_END) else { return false };

@@ -19,10 +19,10 @@ use bytes::Bytes;
 use std::{collections::BTreeMap, sync::Arc};
 
 const OTHER: GroupId = GroupId(1025);
-/// Largest number of damages to one disk: after hundreds nothing is left to recover, and a run takes a second.
+/// Maximum number of corruptions of one disk: after hundreds nothing would be left to recover, and a run would take a second.
 const DAMAGES_MAX: usize = 8;
 
-/// Fuzzes recovery. Checks that no entry is read that was never written (unless it was put under a right checksum),
+/// Fuzzes recovery. Checks that no entry is read that was never written (unless it was forged with a valid checksum),
 /// that a healthy group is healthy with the same content at the next start, and that a faulty one stays faulty.
 pub(crate) fn recovery(data: &[u8]) {
     let mut input = Input::new(data);

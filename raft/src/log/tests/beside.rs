@@ -1,4 +1,4 @@
-//! Reads that wait for a reader thread while their entries are moved or trimmed; and threads that end.
+//! Reads that wait for a reader thread while their entries are moved or trimmed; damaged segments; and panics of the log's threads.
 
 use super::{
     super::{io::waiter, reader::For, segment_writer::move_applied},
@@ -18,7 +18,7 @@ fn checkpoint(index: u64) -> Checkpoint {
     Checkpoint { last, offset: index + 1, membership: Bytes::new(), machine: Bytes::from(format!("at {index}")) }
 }
 
-/// Makes a group whose entries take an offset each. Those up to and with `upto` are in segments and not in memory.
+/// Makes a group of 40 entries with one record each. Entries below `upto` are in segments and evicted from memory.
 async fn moved(node: &Node, upto: u64) -> (Directory, Group) {
     let directory = node.open().await;
     let group = create(&directory, G).await;
@@ -53,7 +53,7 @@ async fn trim(group: &Group, offset: u64) {
     sealed().await;
 }
 
-/// Has `read` wait for a reader's thread while `work` is done.
+/// Starts `read` while all reader threads are blocked, runs `work`, then unblocks them and returns the result of `read`.
 async fn while_readers_are_busy<T: 'static>(
     group: &Group,
     read: impl Future<Output = T> + 'static,
@@ -121,7 +121,7 @@ async fn there_is_a_base_checkpoint_while_the_log_is_trimmed() {
     .await;
 }
 
-/// A sealed segment without any entry has nothing left that could tell by itself that it ends too early.
+/// A sealed segment that is cut to its header has no entry that could fail to verify; it must still be found damaged.
 #[tokio::test(start_paused = true)]
 async fn a_sealed_segment_without_entries_is_damaged() {
     let mut node = Node::new(24);
@@ -139,7 +139,7 @@ async fn a_sealed_segment_without_entries_is_damaged() {
     .await;
 }
 
-/// A segment is set aside before the WAL knows, durably, that it is not the open one any more.
+/// A segment is renamed as damaged before the WAL has durably recorded that it is sealed.
 #[tokio::test(start_paused = true)]
 async fn damage_found_before_the_seal_is_durable_costs_one_replica() {
     let mut node = Node::new(25);

@@ -1,4 +1,4 @@
-//! Numbers above the bounds of a log, behind right checksums: they are refused when they are read, so that adding
+//! Out-of-range numbers with valid checksums: they are refused when they are read, so that adding
 //! to them later cannot overflow.
 
 use super::super::{

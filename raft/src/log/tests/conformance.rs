@@ -104,7 +104,7 @@ async fn a_crash_takes_only_the_newest_of_what_was_not_acknowledged() {
     assert!(all.kept > 100 && all.lost > 1_000 && all.bytes > 100_000, "{all:?}");
 }
 
-/// Number of operations that were sent and not acknowledged and are there or lost, and bytes that losses of power took.
+/// Counts of unacknowledged operations that survived a crash or were lost, and of the bytes lost to power losses.
 #[derive(Debug, Default)]
 struct Losses {
     kept: usize,
@@ -115,13 +115,13 @@ struct Losses {
 /// Next index and vote of each group.
 type Found = [(u64, u64); 3];
 
-/// Appends and votes in three groups without waiting, and loses power or dies at a random moment, four times. All
-/// operations are sent in one order: the next life must find the result of the first so many of them, at least of
-/// those that were acknowledged. That holds over whole frames and both kinds of crash.
+/// Appends and votes in three groups without waiting, then loses power or kills the process at a random moment; four times. All
+/// operations are sent in one order: the next start must find the result of a prefix of them that includes every acknowledged
+/// one. That holds across frames and for both kinds of crash.
 async fn survives(seed: u64) -> Losses {
     const LIVES: u64 = 4;
     let (mut node, mut losses) = (Node::new(seed), Losses::default());
-    // State after each operation of the last life, beginning with what that life found; number of operations that were acknowledged.
+    // `made`: the state found at the last start, then the state after each operation. `acked`: the number of acknowledged operations.
     let (mut made, mut acked) = (vec![Found::default()], 0);
     for life in 0..=LIVES {
         let directory = node.open().await;

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Two groups with one entry each, in frames of their own, sealed or not. Gives the node after its process died.
+/// Writes one entry to each of two groups, in separate frames, optionally waits for the seal, and returns the node after a kill.
 async fn two_groups(seal: bool) -> Node {
     let mut node = Node::new(11);
     let directory = node.open().await;
@@ -179,7 +179,7 @@ async fn an_empty_newer_file_does_not_stand_for_a_missing_one() {
             let mut node = two_groups(true).await;
             let id = node.open().await.id();
             node.kill();
-            // As a crash while files are switched leaves it.
+            // Creates an empty newer WAL file, as a crash during a rotation leaves it.
             let newest = node.wal_files().pop().unwrap();
             let next = walfiles::sequence(newest.strip_prefix("wal/").unwrap()).unwrap() + 1;
             node.disk.open(&walfiles::path(next), true).await.unwrap();

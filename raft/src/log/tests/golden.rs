@@ -104,12 +104,12 @@ fn name(record: &Record) -> &'static str {
     }
 }
 
-/// `kind u8 │ body`: every kind, every field set, and a group in the table of which nothing is known but its replica.
+/// Pins `kind u8 │ body` for every kind of record, with every field set; the table also has a group with default state.
 #[test]
 fn records_are_what_they_were() {
     let mut held = BTreeSet::new();
     let mut hold = |kind: u8, name: &str, body: &[u8]| {
-        // Version of frames that brought the record.
+        // Frame version that introduced this kind of record.
         let since = if kind <= kind::TABLE { 1 } else { 2 };
         golden(&format!("record-{kind:02}-{name}-v{since}.hex"), &[&[kind], body].concat());
         held.insert(kind);
@@ -119,7 +119,7 @@ fn records_are_what_they_were() {
     for record in samples() {
         hold(record.kind(), name(&record), &record.encode());
     }
-    // Zeros of some length decode as a record of each kind that is read.
+    // Finds all kinds that the decoder knows: each of them accepts a run of zeros of some length.
     let read = |kind: u8| (0..=64).any(|len| Record::decode(kind, vec![0; len].into()).is_some());
     let read: BTreeSet<u8> = (0..=u8::MAX).filter(|kind| read(*kind)).chain([kind::APPEND, kind::CARRY]).collect();
     assert_eq!(read, held, "kinds that are read, and those that have a file");

@@ -1,4 +1,4 @@
-//! Failures that pass by themselves, and damage to one replica, neither end a directory nor hold it up.
+//! Transient failures, and damage to one replica, neither stop a data directory nor stall it.
 
 use super::{
     super::{reader::For, segment_writer},
@@ -43,7 +43,7 @@ async fn a_log_waits_for_file_descriptors() {
     .await;
 }
 
-/// Some of these flushes begin a new file: that takes a rename, a note and several syncs.
+/// Some of these flushes begin a new WAL file, which takes a rename, a write of `wal/newest` and several syncs.
 #[tokio::test(start_paused = true)]
 async fn whatever_a_flush_hangs_in_it_has_an_age() {
     local(async {
@@ -86,7 +86,7 @@ async fn an_owner_that_gives_no_checkpoint_holds_up_one_file_not_all() {
     .await;
 }
 
-/// With one node, or without a quorum, nobody takes the place of a damaged replica.
+/// With one node, or without a quorum, a damaged replica is never replaced.
 #[tokio::test(start_paused = true)]
 async fn files_go_on_being_recycled_beside_a_damaged_replica_that_stays() {
     local(async {

@@ -40,7 +40,7 @@ pub(super) fn entry(index: u64, term: u64, len: usize) -> Entry {
     Entry { index, term, kind: u8::try_from(index % 3).unwrap(), payload: Bytes::from(payload).into() }
 }
 
-/// A node's disk over several lives.
+/// A simulated node whose disk persists across restarts.
 pub(super) struct Node {
     pub(super) disk: Arc<SimDisk>,
     pub(super) tasks: TaskSet,
@@ -63,12 +63,12 @@ impl Node {
         Directory::open(self.disk.clone(), options, self.env.clone()).await.expect("opens")
     }
 
-    /// Power is lost, and comes back.
+    /// Restarts after a power loss: unsynced writes may be lost.
     pub(super) fn power_loss(&mut self) {
         self.next_life(|disk, env| disk.restart_losing_unsynced(env));
     }
 
-    /// The process dies; the system lives on.
+    /// Restarts after the process was killed: all writes survive, synced or not.
     pub(super) fn kill(&mut self) {
         self.next_life(|disk, env| disk.restart_keeping_unsynced(env));
     }

@@ -25,7 +25,7 @@ enum Op {
     Install {
         ahead: u8,
     },
-    /// Installs a checkpoint of an entry that is not applied yet; the entries behind it continue it, or do not (`follows`).
+    /// Installs a checkpoint at an entry that is not applied yet. With `follows` its term matches the log's, so later entries stay.
     Overtake {
         by: u8,
         follows: bool,
@@ -464,7 +464,7 @@ fn a_damaged_segment_is_set_aside_and_replaced() {
     }));
 }
 
-/// Missing segments are noticed, not taken for segments that never were.
+/// A deleted segment file makes its group faulty instead of going unnoticed.
 #[test]
 fn a_missing_segment_is_missed() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
@@ -555,7 +555,7 @@ fn files_retire_and_segments_go() {
     }));
 }
 
-/// Entries behind an installed checkpoint were acknowledged: a loss of power takes none of them, whenever it comes.
+/// Acknowledged entries that continue an installed checkpoint survive a power loss at any moment of the install.
 #[test]
 fn entries_behind_an_installed_checkpoint_stay() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
@@ -602,7 +602,7 @@ async fn segmented(seed: u64) -> World {
     world
 }
 
-/// A second purge or install that a crash takes, asked for when the first was durable, has removed no file that is still needed.
+/// A second purge or install is requested once the first is durable, and is lost in a crash. It must not have deleted any needed file.
 #[test]
 fn what_is_not_durable_yet_takes_no_file_away() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
@@ -624,7 +624,7 @@ fn what_is_not_durable_yet_takes_no_file_away() {
                 result.unwrap();
                 disk.drag(".wal", 100_000);
                 ask(&later, ids[1], Box::new(|_| ()));
-                // A large frame is seldom whole on a disk that lost power.
+                // A large frame seldom survives a power loss whole, so the second request is most likely lost.
                 let last = later.last().unwrap();
                 later.append(vec![entry(last.index + 1, last.term, 40_000)], Box::new(|_| ()));
             };

@@ -1,4 +1,4 @@
-//! The recycler beside other work: the next start needs nothing that it took away, wherever a crash comes.
+//! The recycler concurrent with other work: wherever a crash comes, the next start needs no file that the recycler removed.
 
 use super::{
     super::{io::waiter, record::Record, segment_writer},
@@ -10,7 +10,7 @@ fn wal_files(disk: &SimDisk) -> usize {
     disk.files().iter().filter(|(path, _)| path.ends_with(".wal")).count()
 }
 
-/// Saves large votes until there is one more WAL file; `then` comes right behind its first flush.
+/// Saves large votes until a new WAL file begins; calls `then` right after the first flush to that file.
 async fn rotate(node: &Node, group: &Group, then: fn(&SimDisk)) {
     let (disk, before) = (node.disk.clone(), wal_files(&node.disk));
     while wal_files(&disk) == before {
@@ -27,7 +27,7 @@ async fn rotate(node: &Node, group: &Group, then: fn(&SimDisk)) {
     }
 }
 
-/// The recycler has recorded that a file retires and still lists it when the next file begins.
+/// A file's `Retired` record is durable, but the file is still listed as live when the next file begins.
 #[tokio::test(start_paused = true)]
 async fn a_file_that_has_retired_is_in_no_later_table() {
     local(async {

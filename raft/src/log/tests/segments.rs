@@ -1,4 +1,4 @@
-//! Segments after a crash between their sync and its record in the WAL: they hold more entries than count.
+//! Segments after a crash between their sync and its record in the WAL: they hold more entries than the WAL has recorded.
 
 use super::{
     super::{
@@ -24,7 +24,7 @@ fn first(group: &Group) -> Segment {
     group.shared.state().segments[0].clone()
 }
 
-/// Moves applied entries in steps of these sizes, up to the segment boundary, and dies when the WAL knows of the first step only.
+/// Writes applied entries to a segment in batches of these sizes, records only the first batch in the WAL, then kills the process.
 async fn die_in_the_middle(node: &mut Node, steps: &[u64]) {
     let directory = node.open().await;
     let group = match directory.group(G) {
@@ -90,7 +90,7 @@ async fn the_index_of_a_sealed_segment_is_used_by_later_lives_and_is_never_that_
         for dies in [false, true] {
             let mut node = Node::new(42);
             if dies {
-                // As long as what the next life writes, but with most entries 64 bytes further on.
+                // Leaves a segment of the same length as the next process writes, but with most entries 64 bytes further on.
                 die_in_the_middle(&mut node, &[40, 16, 64]).await;
             } else {
                 let directory = node.open().await;
@@ -118,11 +118,11 @@ async fn the_index_of_a_sealed_segment_is_used_by_later_lives_and_is_never_that_
     .await;
 }
 
-/// The first release continued within the last block: there the next life finds entries that were not recorded.
+/// The first release appended within the last block, so a later process may find entries there that the WAL never recorded.
 #[tokio::test(start_paused = true)]
 async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
     local(async {
-        // The fifth of those ends with the block, or is cut off by what is written at the next one.
+        // The fifth unrecorded entry either ends with the block, or is cut off by the write that starts at the next block.
         for fifth in [424, 700] {
             let entry = |index| entry(index, 1, if index == 10 { fifth } else { 700 });
             let mut node = Node::new(43);
@@ -153,7 +153,7 @@ async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
     .await;
 }
 
-/// Damage to the second entry's payload shows whether it is read.
+/// The second entry's payload is damaged, so a read fails if it touches that entry.
 #[tokio::test(start_paused = true)]
 async fn an_entry_beyond_the_limit_of_a_read_is_not_read() {
     local(async {

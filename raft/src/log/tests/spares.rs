@@ -1,4 +1,4 @@
-//! Spare files of the write-ahead log: a flush to a file that does not grow writes data alone.
+//! Spare files of the write-ahead log. They have their full size in advance, so a flush syncs only data and no new file length.
 
 use super::{
     super::walfiles::{self, Spares},
@@ -7,7 +7,7 @@ use super::{
 use crate::disk::Disk;
 use std::collections::BTreeSet;
 
-/// Size that is more than one piece of zeros, and not a multiple of it.
+/// Size above the 1 MiB chunk in which spares are zero-filled, and not a multiple of it.
 const LARGE: u64 = (2 << 20) + 12_288;
 
 #[tokio::test(start_paused = true)]
@@ -37,7 +37,7 @@ async fn files_of_the_log_are_full_before_they_are_written_but_the_second_of_a_d
         let directory = node.open().await;
         let group = create(&directory, G).await;
         let full = small().wal_file_bytes;
-        // A file that grew ends within a frame of that.
+        // A file that grew instead of coming from a spare ends less than one frame short of `full`.
         let nearly = full - 16_384;
         let (mut made, mut recycled, mut grown) = (0, 0, BTreeSet::new());
         for index in 0..200 {

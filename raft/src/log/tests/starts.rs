@@ -55,7 +55,7 @@ async fn lone_small_appends_leave_few_files_and_are_not_slowed_down() {
     .await;
 }
 
-/// More full files than there should be, of which nothing is applied.
+/// The log has more full WAL files than `wal_files_max`, and none of their entries is applied.
 #[tokio::test(start_paused = true)]
 async fn a_long_tail_is_not_copied_for_ever() {
     local(async {
@@ -101,7 +101,7 @@ async fn a_start_keeps_the_newer_of_two_checkpoints() {
         append(&group, (11..20).map(|i| entry(i, 1, 100)).collect()).await.unwrap();
         sealed().await;
         node.kill();
-        // The recycler writes it so before it comes to the record of the install.
+        // Writes a restart checkpoint that is newer than the install, as the recycler does while the install record is still in the WAL.
         let owner = Owner { group: G, replica: group.replica() };
         let path = files::restart_path(owner);
         files::write(&*node.disk, owner, &path, &checkpoint(15)).await.unwrap();
@@ -165,12 +165,12 @@ async fn starts_are_counted_and_an_older_copy_of_the_disk_tells_fewer() {
     .await;
 }
 
-/// Applied entries were committed: a replica refuses to truncate them, in a later life too.
+/// Applied entries were committed: a replica refuses to truncate them, also after a restart.
 #[tokio::test(start_paused = true)]
 async fn what_was_applied_in_an_earlier_life_is_not_cut() {
     let stamp = |index| Stamp { index, offset: index, offset_end: index + 1, max_timestamp: -1, note: Bytes::new() };
     local(async {
-        // Ends of the life, with the number of applied entries that the next one knows at least.
+        // With and without a clean close; `known` is an index that later processes must know as applied.
         for (seed, closes, known) in [(19, true, 8), (20, false, 5)] {
             let mut node = Node::new(seed);
             let directory = node.open().await;

@@ -15,7 +15,7 @@ use std::{
 
 type Tokios = <TokioRuntime as AsyncRuntime>::Watch;
 
-/// Counts how often it is woken.
+/// A waker that counts its wake-ups.
 #[derive(Default)]
 struct Woken(AtomicU32);
 
@@ -34,7 +34,7 @@ enum Op {
     CloneSender(usize),
     DropSender(usize),
     Subscribe(usize),
-    /// Begins to wait or polls again, then perhaps with another waker.
+    /// Starts waiting or polls again; with `true`, uses a new waker.
     Poll(usize, bool),
     Cancel(usize),
     Borrow(usize),
@@ -43,7 +43,7 @@ enum Op {
     Drop(usize),
 }
 
-/// A receiver that waits can only be had back from its future.
+/// A receiver, idle or waiting. A waiting receiver is owned by its future, which must finish to give it back.
 enum Place<R> {
     Idle(R),
     Waits(Wait<R>),
@@ -147,7 +147,7 @@ where
 }
 
 impl<R> Place<R> {
-    /// Drops what it waits with.
+    /// Cancels the wait, if there is one, and returns the receiver.
     fn idle(self) -> R {
         match self {
             Place::Idle(receiver) => receiver,
@@ -284,7 +284,7 @@ fn a_receiver_has_at_most_one_waker_in_the_list() {
     assert_eq!((first.0.load(SeqCst), second.0.load(SeqCst)), (1, 0));
 }
 
-/// Notes whether the locks are free when it is woken and when it is dropped, and the version that of the value.
+/// A waker that records, when woken and when dropped, whether the channel's locks are free and its version matches its value.
 struct Outside {
     sender: Sender<u32>,
     free: Arc<Mutex<Vec<bool>>>,
@@ -348,7 +348,7 @@ async fn who_always_finds_something_new_lets_others_have_their_turn() {
     assert!(other.is_finished());
 }
 
-/// Follows one sender to its end. A send that has returned, as its end, must have woken who waited for it.
+/// Receives until the sender is dropped, and returns the last value. Asserts that each completed send, and the drop, woke the receiver.
 fn follow(mut receiver: Receiver<u32>, returned: &AtomicU32, ended: &AtomicBool) -> u32 {
     let woken = Arc::new(Woken::default());
     let waker = woken.clone().into();
@@ -383,14 +383,14 @@ fn no_wake_up_is_lost_between_threads() {
         let followers =
             [receiver.clone(), receiver].map(|receiver| scope.spawn(|| follow(receiver, &returned, &ended)));
         for n in 1..=SENDS {
-            // A receiver that is about to wait stops at the list: between its first look and its second. While nobody waits, a
-            // send needs no list; else it would stand here for ever.
+            // Holding the list's lock stops a receiver that is about to wait between its two checks. The lock is kept only while the list
+            // is empty: otherwise the send would need it too, and deadlock.
             let list = (n % 2 == 0).then(|| sender.0.waiting.lock());
             let list = list.filter(|list| list.wakers.is_empty());
             thread::yield_now();
             let sent = sender.send(n);
             drop(list);
-            // An error is a follower's panic.
+            // An error means that the receiving threads have panicked.
             if sent.is_err() {
                 break;
             }

@@ -67,7 +67,7 @@ async fn what_is_read_wrong_from_memory_is_right_on_the_medium() {
     assert_eq!(file.read_at(0, 99).await.unwrap(), "content, more");
 }
 
-/// `top/group` with a synced file in it, whose name is synced.
+/// Creates the folder `top/group` with one file, and syncs the file and that folder, but not the folders above.
 async fn fill(disk: &SimDisk) {
     disk.create_directory("top/group").await.unwrap();
     let file = disk.open("top/group/file", true).await.unwrap();
@@ -155,8 +155,8 @@ const UNSYNCED: std::ops::Range<usize> = 8..16;
 const OLD: u8 = 1;
 const NEW: u8 = 2;
 
-/// Writes over the middle of a synced file, or behind it, and loses power; gives what is there, by sectors, and the writes that
-/// were torn.
+/// Writes into the middle or past the end of a file of `synced` sectors, then loses power. Returns the first byte of each sector
+/// that is left, and the number of torn writes.
 async fn torn_by(seed: u64, synced: usize) -> (Vec<u8>, u64) {
     let disk = SimDisk::new(env(seed), SimLimits::instant());
     let file = disk.open("file", true).await.unwrap();

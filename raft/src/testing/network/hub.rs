@@ -153,7 +153,7 @@ async fn deliver(hub: Hub, life: LifeNumber, wake: Arc<Notify>) {
             },
             (Due::Message(message), Some(inbox)) => {
                 inbox.message(message.from, message.boot, message.lane, message.bytes.into());
-                // Turns of other tasks come between deliveries, as they would between packets.
+                // Other tasks run between deliveries, as they would between packets.
                 tokio::task::yield_now().await;
             }
             (Due::Up(peer, boot, lane), Some(inbox)) => inbox.up(peer, boot, lane),

@@ -385,7 +385,7 @@ impl State {
 
     fn connect(&mut self, now: Instant, ends: (LifeNumber, LifeNumber), link: Link) {
         let (node, to, lane) = link;
-        // HELLO says the boot id: connections to and from former lives end here.
+        // The HELLO message carries the boot id, so connections to and from earlier boots end here.
         for lane in Lane::ALL {
             for (link, ends) in [((node, to, lane), ends), ((to, node, lane), (ends.1, ends.0))] {
                 if self.connections.get(&link).is_some_and(|c| c.ends != ends) {
@@ -396,7 +396,7 @@ impl State {
         if self.connections.contains_key(&link) {
             return;
         }
-        // Where one end had not heard of a break yet, answers to what the other has sent since are lost: both begin anew.
+        // If one end has not noticed an earlier break yet, answers may have been lost in that connection: both ends get `down`.
         let unaware = |(end, of): &(LifeNumber, Link)| (*end == ends.0 || *end == ends.1) && is_between(*of, link);
         let late: Vec<_> = self.unaware.keys().copied().filter(unaware).collect();
         for (end, of) in &late {

@@ -7,7 +7,7 @@ use crate::{
 use bytes::Bytes;
 use std::sync::{Arc, Mutex};
 
-/// Writes down what it hears.
+/// An inbox that records each message and connection event as a line of text.
 #[derive(Default)]
 struct Diary(Mutex<Vec<String>>);
 

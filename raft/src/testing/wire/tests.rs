@@ -12,11 +12,11 @@ use crate::{
 use bytes::Bytes;
 use std::net::Ipv4Addr;
 
-/// Rain, and a lot of it.
+/// A link with heavy loss, duplication and reordering.
 const BAD: LinkQuality =
     LinkQuality { delay: Duration::from_millis(2), jitter: Duration::from_millis(8), lost: 50, twice: 50, late: 20 };
 
-/// Numbers that came, in order, per lane; and how often a lane broke.
+/// An inbox that records the numbers received on each lane, in order, and counts broken connections.
 #[derive(Default)]
 struct Ear {
     came: Mutex<BTreeMap<Lane, Vec<u32>>>,
@@ -44,12 +44,12 @@ struct Node {
     ear: Arc<Ear>,
 }
 
-/// A network of this node at an address, which has neither inbox nor peers yet.
+/// Starts a node's QUIC network at an address, without inbox or peers.
 async fn bind(wire: &Wire, identity: &NodeIdentity, boot: u64, at: IpAddr) -> (TaskSet, Arc<QuicNetwork>, Env) {
     bind_with(wire, identity, boot, at, None).await
 }
 
-/// The same with a data directory, which was opened so often.
+/// As `bind`, with the id and the start count of the node's data directory.
 async fn bind_with(
     wire: &Wire,
     identity: &NodeIdentity,
@@ -170,7 +170,7 @@ fn one_way_is_silent_and_a_host_that_was_cut_says_nothing_more() {
 
         let before = wire.counts();
         wire.cut(host(1));
-        // Its tasks run on, as they do between the cut and their end; nobody hears of it.
+        // The node's tasks keep running between the cut and their abort, but nothing that they send arrives.
         let _ = a.network.send(NodeId(2), Lane::Data, 0, message(2));
         tokio::time::sleep(Duration::from_secs(10)).await;
         assert_eq!(b.ear.came.lock().unwrap()[&Lane::Data], [0, 1]);
@@ -226,7 +226,7 @@ fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_
     });
 }
 
-/// Each group has one of two streams, by its number.
+/// A Raft group's number selects one of the two data streams.
 #[test]
 fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
     let identities = identities();
@@ -240,7 +240,7 @@ fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
         let (began, mut asked) = (Instant::now(), None);
         let came = |number: u32| b.ear.came.lock().unwrap().get(&Lane::Data).is_some_and(|came| came.contains(&number));
         loop {
-            // Some 4 MiB wait all the time.
+            // Keeps about 4 MiB queued at all times.
             while loaded < 16 + b.ear.came.lock().unwrap().get(&Lane::Data).map_or(0, Vec::len) {
                 a.network.send(NodeId(2), Lane::Data, 0, Payload::from(large.clone())).unwrap();
                 loaded += 1;
@@ -293,7 +293,7 @@ fn a_node_with_an_older_copy_of_its_disk_is_told_so_and_not_heard() {
         let wire = Wire::new(7, LinkQuality::CALM);
         let _other = start(&wire, &identities[1], 2).await;
         let mut is_heard = Vec::new();
-        // A start, the next one, the disk as it was before both, before the second one, and another disk.
+        // Two starts; a disk restored to before both; one restored to before the second; and a different disk.
         for (boot, directory) in [(11, (7, 5)), (12, (7, 6)), (13, (7, 5)), (14, (7, 6)), (15, (8, 1))] {
             let directory = (DirectoryId(directory.0), directory.1);
             let (tasks, network, _) = bind_with(&wire, &identities[0], boot, host(1), Some(directory)).await;
@@ -329,7 +329,7 @@ fn a_second_process_with_a_nodes_id_is_refused_while_the_first_one_lives() {
         let where_it_runs = "node 1 runs twice, at 127.0.0.1 as 127.0.0.1:7421 and at 127.0.0.9 as 127.0.0.9:7421";
         assert!(why.contains(where_it_runs), "{why}");
         assert!(other.network.refused() > 0);
-        // A node that moved is another matter.
+        // Once the first process is gone, the second is accepted: the node has only moved.
         wire.cut(host(1));
         one.tasks.crash();
         until(|| copy.network.send(NodeId(2), Lane::Control, 0, message(99)).is_ok()).await;
@@ -343,7 +343,7 @@ fn handshakes_that_nobody_finishes_keep_no_peer_out() {
     simulate(async {
         let wire = Wire::new(7, LinkQuality::CALM);
         let one = start(&wire, &identities[0], 1).await;
-        // Nothing gets back to who begins them.
+        // Replies never reach the host that begins the handshakes.
         wire.block(host(1), host(8));
         let (tasks, strangers, _) = bind(&wire, &Ca::new().identity("wire", 2), 8, host(8)).await;
         strangers.set_peers((1_000..1_300).map(|node| peer(node, host(1))).collect());
@@ -359,7 +359,7 @@ fn handshakes_that_nobody_finishes_keep_no_peer_out() {
     });
 }
 
-/// A CA takes another's place while all nodes run.
+/// A node switches to a new certificate authority while all nodes run.
 #[test]
 fn certificates_are_replaced_while_the_node_runs() {
     let (old, new) = (Ca::new(), Ca::new());

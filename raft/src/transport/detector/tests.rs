@@ -35,7 +35,7 @@ impl Script {
         outputs
     }
 
-    /// A life is heard each 100 ms.
+    /// Feeds a healthy heartbeat of `boot` every 100 ms, each followed by a tick.
     fn go_on(&mut self, range_ms: std::ops::Range<u32>, boot: u64) {
         for at in range_ms.step_by(100) {
             self.beat(at, boot, Vouched::default());
@@ -119,7 +119,7 @@ fn the_detectors_own_sleep_is_not_held_against_others() {
     script.ticks(0..400);
     assert_eq!(script.ticks(9000..9100), []);
     assert_eq!(script.state(), State::Alive);
-    // 300 ms of silence before the sleep, an interval of it and 100 ms after it.
+    // Silence counted: 300 ms before the stall, one interval for the stall, and 100 ms after it.
     assert_eq!(script.ticks(9100..9200).len(), 2);
 }
 
@@ -197,7 +197,7 @@ async fn three_nodes_watch_each_other() {
             assert!((400 * MS..700 * MS).contains(&took), "{took:?}");
             assert!(call.await.is_err());
             assert_eq!(nodes[0].sees(2), State::Alive);
-            // A new life is known soon.
+            // A restart is noticed soon.
             let _again = node(&hub, 3, 2);
             assert!(nodes[0].until(3, State::Alive).await < 500 * MS);
             assert_eq!(nodes[0].detector.liveness().borrow()[&NodeId(3)].boot, Some(BootId(2)));

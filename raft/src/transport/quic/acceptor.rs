@@ -16,12 +16,12 @@ use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, rustls:
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-/// Timeout of the handshake, and again of HELLO.
+/// Timeout of the handshake, and separately of each step of reading HELLO.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Bytes read from a stream before others have their turn.
+/// Bytes read from a stream before the reader yields to other tasks.
 const READ_BYTES: usize = 256 << 10;
 
-/// Concurrent handshakes from which on a new peer must first validate its address (QUIC Retry), at no cost to this node.
+/// Number of concurrent handshakes at which new peers must first validate their address (QUIC Retry), which costs this node no state.
 const HANDSHAKES_PROVED: usize = 16;
 /// Maximum of concurrent handshakes: a cluster's nodes need a few each.
 const HANDSHAKES_MAX: usize = 256;
@@ -35,7 +35,7 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint, control: bool) 
             shared.refusals.note(incoming.remote_address(), "too many connections are being made at once");
             incoming.refuse();
         } else if count >= HANDSHAKES_PROVED && incoming.may_retry() {
-            // An error is for those who may not.
+            // This fails only when `may_retry` is false.
             let _ = incoming.retry();
         } else {
             shared.env.spawn(visit(shared.clone(), incoming, control, under_way.clone()));
@@ -78,12 +78,12 @@ async fn visit(shared: Arc<Shared>, incoming: Incoming, control: bool, under_way
     match visitor {
         Ok(visitor) => visitor.stay(&shared).await,
         Err(close) => {
-            // A peer that stops, or is stopping here, is no stranger.
+            // A link that is being stopped does not count as a refusal.
             if close != Close::Bye {
                 shared.refusals.note(remote, &close);
             }
             close.close(&connection);
-            // Until the peer has it.
+            // Wait until the connection is closed.
             connection.closed().await;
         }
     }
@@ -98,7 +98,7 @@ fn gave_up(error: &ConnectionError) -> bool {
     }
 }
 
-/// A peer's connection whose HELLO was good.
+/// An incoming connection whose HELLO was accepted.
 struct Visitor {
     connection: Connection,
     link: Arc<Link>,
@@ -216,7 +216,7 @@ async fn read(shared: &Arc<Shared>, lane: &LaneLink, number: u64, mut stream: Re
     Err(Close::Broken { what: "a stream that ended" })
 }
 
-/// The node that the peer's certificate names.
+/// Returns the node that the peer's certificate names.
 fn identity(connection: &Connection) -> Option<NodeId> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     named(chain.first()?).map(|(_, node)| node)

@@ -18,7 +18,7 @@ use std::{
 pub(super) const SOCKET_BYTES: usize = 4 << 20;
 /// Flow control window of one stream, in bytes. A larger window only adds queueing.
 const WINDOW: u32 = 1 << 20;
-/// Window of one stream when the socket buffers were refused.
+/// Flow control window of one stream when the system granted smaller socket buffers than requested.
 const WINDOW_SMALL: u32 = 256 << 10;
 /// CUBIC's initial window over loopback. quinn's default of 12,000 B sends nothing at all with a large MTU.
 const INITIAL_WINDOW_LOOPBACK: u64 = 1 << 20;
@@ -32,7 +32,7 @@ const INITIAL_RTT: Duration = Duration::from_millis(30);
 /// The largest MTU that segmentation offload can carry: ten segments must fit one UDP datagram.
 const MTU_WITH_OFFLOAD_MAX: u16 = 6550;
 
-/// Packets that may wait for their acknowledgement: most leave with an answer, and cost no packet of their own.
+/// Packets that may arrive before an acknowledgement is due: most acknowledgements then travel with an answer, not in their own packet.
 const PACKETS_PER_ACK: u32 = 8;
 /// Maximum delay of an acknowledgement.
 const ACK_DELAY: Duration = Duration::from_millis(5);
@@ -113,7 +113,7 @@ impl Profile {
             .ack_frequency_config(Some(acknowledge))
             .congestion_controller_factory(Arc::new(cubic))
             .initial_mtu(mtu.initial)
-            // Nothing raises it again where nothing is discovered: a few losses would leave small packets for good.
+            // Without discovery nothing raises the MTU again, so a few losses would leave packets small for good.
             .min_mtu(if mtu.discover { Mtu::INTERNET.initial } else { mtu.initial })
             .mtu_discovery_config(mtu.discover.then(MtuDiscoveryConfig::default))
             .enable_segmentation_offload(mtu.offload);
@@ -135,7 +135,7 @@ impl Profile {
         Ok(config)
     }
 
-    /// Builds the config of the accepting side. It sends little but acknowledgements, so the safe MTU is enough.
+    /// Builds the config of the accepting side. It sends little but acknowledgements, so the control lane's settings serve all lanes.
     pub(super) fn server(&self, tls: &Credentials, local: SocketAddr) -> Result<ServerConfig, StartError> {
         let crypto =
             QuicServerConfig::try_from(tls.server.clone()).map_err(|error| StartError::Tls(error.to_string()))?;
@@ -154,10 +154,10 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
         Some(socket2::Protocol::UDP),
     )?;
     if address.ip().is_unspecified() && address.is_ipv6() {
-        // All of this machine: IPv4 too, whatever the system's default is.
+        // `[::]` should accept IPv4 too, whatever the system's default is.
         let _ = socket.set_only_v6(false);
     }
-    // A refusal shows in what is granted.
+    // Errors are ignored: the granted sizes are read back below.
     let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
     let _ = socket.set_send_buffer_size(SOCKET_BYTES);
     socket.set_nonblocking(true)?;

@@ -24,7 +24,7 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Timeout of the handshake, and again of HELLO's answer.
+/// Timeout of the name look-up, of the handshake, and of HELLO's answer, each.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Time after which a connection attempt may be abandoned for a redial.
@@ -51,7 +51,7 @@ struct Dialler {
     profile: Arc<Profile>,
     link: Arc<Link>,
     lane: Lane,
-    /// Attempts that led to no connection: each turns to the next address of the peer's name.
+    /// Number of failed connection attempts; each moves the start on to the next address of the peer's name.
     tries: AtomicUsize,
 }
 
@@ -103,14 +103,14 @@ impl Dialler {
                 Ok(connection) => connection,
                 Err(why) => return Some(why),
             },
-            // The peer dialled us just now: an attempt that went nowhere so far may be at the end of its retransmissions.
+            // The peer has just dialled us, so it is up: start afresh rather than wait for a slow attempt's next retransmission.
             () = kicked => return None,
         };
         let talk = self.talk(&connection);
         let mut talk = pin!(talk);
         let why = tokio::select! {
             biased;
-            // A lost connection's own reason is the one worth knowing.
+            // Checked first: the connection's own close reason says more than the stream error that follows from it.
             error = connection.closed() => explain(&error),
             ended = &mut talk => {
                 ended.close(&connection);
@@ -128,14 +128,14 @@ impl Dialler {
         Some(why)
     }
 
-    /// Dials the addresses of the peer's name side by side, a moment apart: UDP has no refusal, so a wrong one is only silent.
-    /// The first handshake wins.
+    /// Dials all addresses of the peer's name concurrently, `HEAD_START` apart: over UDP a wrong address does not refuse, it only stays
+    /// silent. The first completed handshake wins.
     async fn connect(&self) -> Result<Connection, String> {
         let address = &self.link.address(self.lane);
         let mut found = self.resolve(address).await?;
         let count = found.len();
         found.rotate_left(self.tries.fetch_add(1, Relaxed) % count);
-        // A refusal says more than the silence of the other addresses.
+        // Keep the first refusal: it is a better error than the timeouts of the other addresses.
         let refusal = &OnceLock::new();
         let dials = (0_u32..).zip(found).map(|(place, remote)| {
             Box::pin(async move {
@@ -166,7 +166,7 @@ impl Dialler {
         connecting.await.map_err(|error| explain(&error))
     }
 
-    /// The addresses that the endpoint's socket can reach, at least one.
+    /// Resolves `address` to the socket addresses that the endpoint can reach; fails if there is none.
     async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>, String> {
         if let Ok(address) = address.parse() {
             return Ok(vec![address]);
@@ -237,7 +237,7 @@ impl Dialler {
         Ok(welcome)
     }
 
-    /// Writes one stream for as long as it can be written.
+    /// Opens one stream and writes the outbox's messages to it until a write fails.
     async fn write(&self, connection: &Connection, stream: usize) {
         let outbox = &self.lane().outbox;
         let Ok(mut sender) = connection.open_uni().await else { return };

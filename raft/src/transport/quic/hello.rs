@@ -1,6 +1,6 @@
 //! The HELLO exchange that opens a connection, and the reasons for closing one.
 //!
-//! `length u32 │ MessagePack map with one-letter names`: fields that are not known are skipped.
+//! A message is `length u32 │ MessagePack map with one-letter names`; unknown fields are skipped.
 
 use super::{BOOTS_MAX, Boots, Lineages, lineage};
 use crate::{BootId, DirectoryId, NodeId, transport::Lane};
@@ -77,7 +77,7 @@ pub(super) fn lane_of(number: u8) -> Option<Lane> {
     Lane::ALL.into_iter().find(|lane| lane_number(*lane) == number)
 }
 
-/// Why a connection is closed. Numbers go over the wire: never reused.
+/// Why a connection is closed. Each reason has a code that goes over the wire; codes are never reused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Close {
     #[error("the node stops or no longer knows this peer")]

@@ -1,7 +1,7 @@
-//! The starts of data directories that nodes pass on in each HELLO, to keep two histories of a cluster apart.
+//! Lineages: the recent starts (number and boot id) of data directories, passed on in HELLO to keep two histories of a cluster apart.
 //!
-//! An older copy of a directory can form a majority with nodes that never saw its later start. That majority may reuse terms, so
-//! Raft takes its entries for those of the first history. The two sides do differ in the starts that they know of that directory.
+//! An older copy of a directory can form a majority with nodes that never saw its later start. That majority may reuse terms, so Raft
+//! mistakes its entries for those of the original history. The two sides can be told apart by the starts that they know of that directory.
 //!
 //! **Invariants**
 //! - Two nodes that know conflicting starts of a directory refuse each other, also after that directory is gone.
@@ -20,7 +20,7 @@ pub(super) const BYTES_MAX: usize = 1 + DIRECTORIES_MAX * (20 + STARTS_MAX * 18)
 /// A node, its data directory, and that directory's last starts.
 pub(super) type Lineage = (NodeId, DirectoryId, Boots);
 
-/// The last starts of other nodes' data directories, seen or heard of. The directory last seen to start comes first.
+/// The last starts of other nodes' data directories, seen directly or reported by peers. The directory last seen to start comes first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Lineages(Vec<Lineage>);
@@ -53,7 +53,7 @@ impl Lineages {
         Ok(())
     }
 
-    /// Stores a lineage that has a later start than is known, and returns its place.
+    /// Stores a lineage if it has a later start than the known one, and returns its position in the list.
     fn learn(&mut self, new: &Lineage) -> Option<usize> {
         let last = new.2.keys().next_back()?;
         let place = self.0.iter().position(|known| is_same_directory(known, new)).unwrap_or_else(|| {
@@ -73,7 +73,7 @@ fn is_same_directory(one: &Lineage, other: &Lineage) -> bool {
     (one.0, one.1) == (other.0, other.1)
 }
 
-/// Detects diverged lineages of one directory: returns the shorter one's last start if the longer one reaches back to it but lacks it.
+/// Detects diverged lineages of one directory: returns the earlier of their last starts if the other reaches back to it but lacks it.
 fn conflict(one: &Lineage, other: &Lineage) -> Option<u64> {
     let start = *one.2.keys().next_back()?.min(other.2.keys().next_back()?);
     let differ = one.2.range(..=start).next_back()? != other.2.range(..=start).next_back()?;

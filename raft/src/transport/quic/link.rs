@@ -32,7 +32,7 @@ const GONE: Duration = Duration::from_millis(500);
 
 pub(super) struct Link {
     pub(super) node: NodeId,
-    /// Whether the node is missing from the list of peers: it dialled us, and is dialled so that it can be answered.
+    /// Whether the node is a guest: not in the list of peers, but it dialled us, and is dialled back so that it can be answered.
     pub(super) guest: AtomicBool,
     peer: Mutex<Peer>,
     lanes: [LaneLink; 3],
@@ -47,7 +47,7 @@ pub(super) struct LaneLink {
     pub(super) outbox: Outbox,
     /// Signal to dial at once, because the peer is reachable.
     pub(super) redial: Notify,
-    /// The handles by which connections are ended from outside. Never held while the inbox is called.
+    /// Handles for closing the connections from other tasks. This lock is never held while the inbox is called.
     handles: Mutex<Handles>,
     status: Mutex<LaneStatus>,
     /// Why there is no connection.
@@ -143,8 +143,8 @@ impl Link {
         self.lanes.iter().any(|lane| lock(&lane.status).inbound.is_some())
     }
 
-    /// Detects two processes with this node id, on two machines or on one. Returns the addresses of another boot that was heard just now,
-    /// if `boot` connects from or listens at a different address.
+    /// Detects two processes with the peer's node id, on two machines or on one. If another boot was heard within `GONE`, and `boot`
+    /// connects from or listens at a different address, returns that other boot's IP and listen address.
     pub(super) fn double(&self, boot: BootId, from: IpAddr, listens: &str) -> Option<(IpAddr, String)> {
         let mut known = lock(&self.listens);
         let heard = || {
@@ -176,7 +176,7 @@ impl Link {
 }
 
 impl LaneLink {
-    /// Ends both connections; their tasks report it.
+    /// Closes the inbound and the outbound connection; their tasks then tell the inbox.
     pub(super) fn end(&self, why: &Close) {
         let handles = std::mem::take(&mut *lock(&self.handles));
         handles.outbound.iter().chain(&handles.inbound).for_each(|connection| why.close(connection));

@@ -1,8 +1,8 @@
 //! The network over QUIC.
 //!
-//! Each node dials each peer: a control, a data and (when first used) a bulk connection, and sends on what it dialled only.
-//! Two UDP sockets: control on a thread of its own, so that a busy arbiter never silences the failure detector; data and
-//! bulk on the runtime of the caller.
+//! Each node dials a control, a data and (on first use) a bulk connection to each peer, and sends only on the connections that it dialled.
+//! There are two UDP sockets: control has a thread of its own, so that a busy actor thread never silences the failure detector; data and
+//! bulk run on the caller's runtime.
 //!
 //! ```text
 //!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 2 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
@@ -12,8 +12,8 @@
 //! message's sender is the connection's identity.
 //! **Invariant:** the messages of a `(peer, lane, key)` go over one stream, in order; a lost connection is reported (`down`)
 //! on both sides before a later one delivers.
-//! A node that is not listed but proves to be of the cluster may say HELLO (it joins): it is dialled back where its HELLO
-//! says, for as long as it stays.
+//! A node that is not in the list of peers but has a certificate of the cluster may connect, in order to join. It is dialled back at the
+//! addresses in its HELLO for as long as it stays connected.
 
 mod acceptor;
 mod config;
@@ -66,7 +66,7 @@ pub struct Options {
     pub identity: NodeIdentity,
     /// This node's boot id.
     pub boot: BootId,
-    /// The cluster's id where it is known already.
+    /// The cluster's id, if it is already known.
     pub cluster_id: Option<[u8; 16]>,
     /// The data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)): peers refuse an older copy of it.
     pub directory: Option<(DirectoryId, u64)>,
@@ -82,13 +82,13 @@ pub struct Options {
     pub control_address: SocketAddr,
     /// The data and control addresses (`host:port`) advertised to peers that do not know this node; `None` uses the listen addresses.
     pub advertised: Option<(String, String)>,
-    /// Bytes that may wait per peer and lane.
+    /// Maximum bytes in the send queue of each peer and lane.
     pub waiting_max: usize,
     /// Maximum message size, except on the bulk lane.
     pub message_max: usize,
     /// Maximum message size on the bulk lane: a checkpoint is one message. The receiver allocates only as bytes arrive.
     pub bulk_message_max: usize,
-    /// Bytes per second to one peer on the bulk lane.
+    /// Rate limit of the bulk lane to one peer, in bytes per second.
     pub bulk_rate: u64,
     /// Packet sizes to other machines.
     pub mtu: Mtu,
@@ -271,7 +271,7 @@ impl QuicNetwork {
         Ok(Arc::new(QuicNetwork { shared, local, stop, running: Mutex::new(Some(ended)) }))
     }
 
-    /// The bound addresses: data and bulk, control.
+    /// Returns the bound addresses: first the one for data and bulk, then the one for control.
     pub fn local_addresses(&self) -> (SocketAddr, SocketAddr) {
         self.local
     }
@@ -287,7 +287,7 @@ impl QuicNetwork {
     /// Node and cluster stay what they were at the start, whatever `identity` says.
     ///
     /// # Errors
-    /// When the peers would refuse the new certificate, or it cannot be used at all. Then the one before stays in use.
+    /// Fails if peers would refuse the new certificate, or if it cannot be used at all. The previous one then stays in use.
     pub fn replace_identity(&self, identity: &NodeIdentity) -> Result<(), IdentityError> {
         let NodeIdentity { cluster_name, node, .. } = self.shared.options.identity.clone();
         let identity = NodeIdentity { cluster_name, node, ..identity.clone() };
@@ -311,7 +311,7 @@ impl QuicNetwork {
         self.shared.double.notified().await;
     }
 
-    /// Waits until a new start was seen or heard of, and returns the newest one seen of each peer. One task may wait for it.
+    /// Waits until a node's new start is seen or reported; returns the newest start seen of each peer. At most one task may wait for it.
     pub async fn changed_starts(&self) -> PeerStarts {
         self.shared.starts_changed.notified().await;
         self.shared.peer_starts.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -405,7 +405,7 @@ impl Shared {
         self.lineages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refuses a peer whose data directory is an older copy or has another history, and notes the start of any other.
+    /// Refuses a peer whose data directory is an older copy or has another history; otherwise records the peer's start.
     fn check_start(
         &self,
         node: NodeId,
@@ -492,7 +492,7 @@ fn begin(endpoints: &[mpsc::UnboundedSender<Arc<Link>>], links: Vec<Arc<Link>>) 
     }
 }
 
-/// An endpoint on its thread.
+/// The task that runs one QUIC endpoint: control, or data and bulk.
 struct Running {
     shared: Arc<Shared>,
     profile: Arc<Profile>,

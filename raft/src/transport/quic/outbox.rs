@@ -1,7 +1,7 @@
 //! The send queue for one peer and lane.
 //!
-//! **Invariant:** `waiting` is the sum of the bytes of messages that were taken and neither written nor dropped; it passes
-//! the limit by one message at most, and only when nothing else waits.
+//! **Invariant:** `waiting` is the total size of the messages that were accepted and neither written nor dropped. It exceeds the limit only
+//! for a single message that was accepted when nothing else waited.
 
 use crate::{NodeId, Payload, transport::SendError};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -11,11 +11,11 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// Bytes of small messages that are written at once.
+/// Maximum bytes of messages in one write; a larger message is written alone.
 const BATCH_BYTES: usize = 256 << 10;
 /// Size from which a part goes to QUIC without a copy. Smaller ones are copied together: QUIC walks its chunks for each packet.
 const PART_BYTES: usize = 16 << 10;
-/// Bytes in front of each message.
+/// Size of the length prefix of each message.
 pub(super) const FRAME_HEADER: usize = 4;
 
 pub(super) struct Outbox {
@@ -133,7 +133,7 @@ impl Outbox {
     }
 }
 
-/// Maps a key to a stream. Consecutive keys go to different streams, and so do keys that differ in high bits only.
+/// Maps a key to a stream. The hash spreads consecutive keys over the streams, and also keys that differ only in high bits.
 fn stream_of(key: u64, streams: usize) -> usize {
     let mixed = key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
     usize::try_from(mixed).unwrap_or(0) % streams

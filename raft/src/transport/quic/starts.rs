@@ -1,4 +1,4 @@
-//! The rule by which a peer's data directory is an older copy, which may have lost votes and acknowledged entries.
+//! Detection of a peer whose data directory is an older copy, which may have lost votes and acknowledged entries.
 
 use crate::{BootId, DirectoryId};
 use std::collections::BTreeMap;

@@ -65,7 +65,7 @@ impl Node {
         while self.next().await != *expected {}
     }
 
-    /// The first trouble with a lane that says `part`.
+    /// Waits until a peer's `lane` reports a connection problem that contains `part`, and returns its text.
     async fn trouble(&self, lane: Lane, part: &str) -> String {
         let begun = Wall::now();
         loop {
@@ -145,7 +145,7 @@ async fn calls_are_answered_and_an_unlisted_node_of_the_cluster_is_answered_too(
     let (a, b) = (start(1).await, start(2).await);
     let (asks, serves) = (Rpc::new(a.clone(), Env::real()), Rpc::new(b.clone(), Env::real()));
     serves.serve(9, Arc::new(Echo));
-    // b knows nobody.
+    // `b` has no listed peers.
     b.set_peers(Vec::new());
     a.set_peers(vec![b.shared.advertised.clone()]);
     for lane in Lane::ALL {
@@ -177,7 +177,7 @@ async fn an_answer_that_found_no_connection_is_reported_lost_once_there_is_one()
     let (asks, serves) = (Rpc::new(a.clone(), Env::real()), Rpc::new(b.clone(), Env::real()));
     serves.serve(9, Arc::new(Echo));
     let peer = a.shared.advertised.clone();
-    // The other node at the address refuses at once.
+    // `b` dials a node of another CA at that address, so the handshake fails at once.
     let stranger = node(other.identity("prod", 1), 1).await;
     b.set_peers(vec![Peer { address: stranger.peer().address, ..peer.clone() }]);
     a.set_peers(vec![b.shared.advertised.clone()]);
@@ -246,7 +246,7 @@ async fn a_cluster_id_and_an_expired_certificate_are_compared_too() {
     a.network.set_peers(vec![b.peer(), empty.peer()]);
     a.trouble(Lane::Data, "both clusters have this name but not the same id").await;
     assert!(a.network.troubles().iter().all(|trouble| trouble.node != NodeId(3)));
-    // A node whose clock stands in 2019 thinks well of its certificate; the others do not.
+    // A node whose clock says 2019 accepts its own expired certificate; the others do not.
     tokio::task::LocalSet::new()
         .run_until(async {
             let in_2019 = Env::simulated(1, 1_560_000_000_000, TaskSet::default());
@@ -272,7 +272,7 @@ async fn a_killed_peer_is_down_and_its_next_life_is_up() {
             let (address, control_address) = b.network.local_addresses();
             tasks.crash();
             drop(b);
-            // Nobody said goodbye.
+            // The crashed node did not close its connections.
             a.until(&Heard::Down(NodeId(2), Lane::Control)).await;
             let again = Options { address, control_address, ..options(ca.identity("prod", 2), 2) };
             let begun = Wall::now();
@@ -302,7 +302,7 @@ async fn what_waits_is_bounded_and_a_disconnect_drops_it() {
     let (mut a, mut b) = (node_with(small, Env::real()).await, node(ca.identity("prod", 2), 1).await);
     connected(&mut a, &mut b).await;
     let message = || Payload::from(Bytes::from(vec![0; 100_000]));
-    // No turn for the writer within this loop: the bound is met exactly.
+    // The loop never yields to the writer, so the queue fills exactly to its limit.
     let mut taken = 0;
     let full = loop {
         match a.network.send(NodeId(2), Lane::Data, 1, message()) {
@@ -316,7 +316,7 @@ async fn what_waits_is_bounded_and_a_disconnect_drops_it() {
     a.until(&Heard::Down(NodeId(2), Lane::Data)).await;
     b.until(&Heard::Down(NodeId(1), Lane::Data)).await;
     a.until(&Heard::Up(NodeId(2), BootId(1), Lane::Data)).await;
-    // A peer that is left out.
+    // A peer that is removed from the list is disconnected.
     a.network.set_peers(Vec::new());
     a.until(&Heard::Down(NodeId(2), Lane::Control)).await;
 }
@@ -355,7 +355,7 @@ async fn told(node: &Node, liar: &NodeIdentity, lie: impl FnOnce(&mut hello::Hel
     }
 }
 
-/// A copy of a node's folder that was started beside it, with other ports.
+/// The second process stands for a copy of a node's data directory, started beside the original on other ports.
 #[tokio::test]
 async fn a_second_process_of_a_node_is_refused_while_the_first_is_heard() {
     let ca = Ca::new();
@@ -367,7 +367,7 @@ async fn a_second_process_of_a_node_is_refused_while_the_first_is_heard() {
     let (code, why) = loop {
         b.network.send(NodeId(1), Lane::Control, 0, Bytes::new().into()).unwrap();
         let (code, why) = told(&a, &copy, |hello| hello.boot = BootId(99), &[0xff; 100]).await;
-        // A busy machine may hear the first too late for once.
+        // On a busy machine the first process's message may arrive too late to count; then try again.
         if code == 10 || begun.elapsed() > Duration::from_secs(20) {
             break (code, why);
         }
@@ -401,11 +401,11 @@ async fn who_lies_in_hello_or_breaks_the_frame_is_shown_the_door() {
     let twin = ca.identity("prod", 1);
     let (code, _) = told(&a, &twin, |_| {}, &[]).await;
     assert_eq!(code, 5);
-    // Good words, then a message of 4 GiB.
+    // A valid HELLO, then a message of 4 GiB.
     let (code, why) = told(&a, &liar, |_| {}, &[0xff; 100]).await;
     assert_eq!((code, why.as_str()), (9, "what came cannot be read: a message's length"));
     a.until(&Heard::Down(NodeId(2), Lane::Data)).await;
-    // Nothing of it stopped the node.
+    // The node still accepts a well-behaved peer.
     let mut b = node(ca.identity("prod", 2), 2).await;
     connected(&mut a, &mut b).await;
 }

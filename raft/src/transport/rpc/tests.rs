@@ -18,7 +18,7 @@ impl Service for Echo {
     }
 }
 
-/// Keeps requests and their slots.
+/// A service that keeps requests and their reply slots without answering.
 #[derive(Default)]
 struct Hold(Mutex<Vec<(Payload, ReplySender)>>);
 impl Service for Hold {
@@ -126,7 +126,7 @@ async fn a_broken_lane_fails_what_waits_on_it_and_nothing_else() {
 async fn a_call_whose_answer_found_no_way_ends_when_there_is_one() {
     let hub = Hub::new(1, Timing { jitter: Duration::ZERO, ..Timing::default() });
     let (a, _b) = two(&hub).await;
-    // The way back breaks, the way there stands: what is asked now is answered into nothing.
+    // Only the return connection breaks: requests still arrive, but their answers cannot be sent.
     hub.break_connection(NodeId(2), NodeId(1), Lane::Data);
     let begun = Instant::now();
     assert_eq!(ask(&a, ECHO, 1).await, Err(CallError::Down { node: NodeId(2), lane: Lane::Data }));
@@ -229,7 +229,7 @@ async fn over_breaking_connections_order_holds_and_every_call_ends() {
             Err(CallError::Down { .. }) => down += 1,
             Err(CallError::NotSent(_)) => assert!(!seen.contains(&n)),
             Err(CallError::Dropped { .. }) => {}
-            // It came after the last answers were given.
+            // Only a request that arrived after the held ones were taken stays unanswered.
             Err(CallError::TimedOut { .. }) => assert!(!seen.contains(&n), "{n}"),
             Err(error) => panic!("call {n}: {error}"),
         }

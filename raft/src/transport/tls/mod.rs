@@ -5,8 +5,8 @@
 //! constraints must permit both: DNS names below `highwater`, and no constraint on URIs, which webpki refuses altogether.
 //!
 //! **Invariant:** TLS 1.3, mutual, one provider given explicitly; no resumption and no 0-RTT, since both skip the checks here.
-//! **Invariant:** what was verified is a certificate of this cluster for exactly one node.
-//! Not here: making certificates.
+//! **Invariant:** a certificate that passes verification belongs to this cluster and identifies exactly one node.
+//! This module does not create certificates.
 
 mod verify;
 
@@ -26,7 +26,7 @@ use rustls::{
 };
 use std::{fmt, sync::Arc, time::Duration};
 
-/// The protocol that peers speak.
+/// The ALPN id of the protocol between nodes.
 pub const ALPN: &[u8] = b"highwater-peer/1";
 
 /// Maximum length of a cluster's name.
@@ -107,7 +107,7 @@ impl NodeIdentity {
 
         let revoked = CertificateRevocationListDer::pem_slice_iter(&self.ca_pem).collect::<Result<Vec<_>, _>>();
         let revoked = revoked.map_err(|error| pem("revocation list", &error))?;
-        // A list speaks of its own CA alone.
+        // A revocation list covers only its own CA, so certificates of a CA without a list are allowed.
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
             .with_crls(revoked.clone())
             .allow_unknown_revocation_status()
@@ -148,7 +148,7 @@ impl NodeIdentity {
     }
 }
 
-/// Whether a name can stand in certificates as a DNS label.
+/// Checks that a name is a valid cluster name, which must be usable as a DNS label in certificates.
 pub fn is_cluster_name(name: &str) -> bool {
     let inner = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     (1..=CLUSTER_NAME_BYTES_MAX).contains(&name.len())
@@ -157,12 +157,12 @@ pub fn is_cluster_name(name: &str) -> bool {
         && !name.ends_with('-')
 }
 
-/// The DNS name of a node's certificate, which peers dial.
+/// Returns the DNS name in a node's certificate, which peers dial.
 pub fn dns_name(cluster: &str, node: NodeId) -> String {
     format!("node-{node}.{cluster}.highwater")
 }
 
-/// The URI name in a node's certificate, which identifies the node.
+/// Returns the URI name in a node's certificate, which identifies the node.
 pub fn uri_name(cluster: &str, node: NodeId) -> String {
     format!("highwater://{cluster}/node/{node}")
 }

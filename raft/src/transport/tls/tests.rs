@@ -22,7 +22,7 @@ impl Ca {
         Ca { pem, issuer: Issuer::new(params, key) }
     }
 
-    /// The identity of a node; valid until the end of `until_year`.
+    /// Issues a node's identity, valid until the end of `until_year`.
     pub(crate) fn identity_until(&self, cluster: &str, node: u32, until_year: i32) -> NodeIdentity {
         let node = NodeId(node);
         let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
@@ -158,7 +158,7 @@ fn a_revoked_node_is_refused_in_both_roles() {
     assert!(own.contains("peers will refuse this node's own certificate"), "{own}");
 }
 
-/// Two handshakes in memory of the same two sides.
+/// Runs two in-memory handshakes between the same client and server, and returns whether each was full or resumed.
 fn twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
     let name = ServerName::try_from(dns_name("prod", NodeId(2))).unwrap();
     let (client, server) = (Arc::new(client.clone()), Arc::new(server.clone()));
@@ -184,7 +184,7 @@ fn twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
     })
 }
 
-/// Each side refuses by itself: the other one may be of another make.
+/// Client and server must each refuse resumption on their own: the peer may be another implementation that allows it.
 #[test]
 fn no_session_is_resumed_and_nothing_is_said_early() {
     let ca = Ca::new();

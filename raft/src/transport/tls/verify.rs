@@ -138,7 +138,7 @@ impl Server {
         let name = ServerName::try_from(dns_name(&self.cluster, node))
             .map_err(|error| NotTrusted::Other { whose: format!("node {node}"), why: error.to_string() })?;
         let verified = self.inner.verify_server_cert(certificate, chain, &name, &[], now);
-        // The chain is judged before the names: what another CA says of names is worth nothing.
+        // Chain errors take precedence over name errors: names in a certificate of another CA mean nothing.
         match verified {
             Err(error @ Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
                 let actual = check_cluster(certificate, &self.cluster)?;

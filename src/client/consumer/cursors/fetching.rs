@@ -1,4 +1,4 @@
-//! Incoming side of the cursors: positions and records that are to be asked for, and the use of the answers.
+//! Incoming side of the cursors: decides which offsets to look up and which records to fetch, and applies the answers.
 
 use super::{Chunk, Cursor, Cursors, Notice, OutOfRange, Stand, Want, free};
 use crate::{
@@ -19,12 +19,12 @@ const UNREADABLE_MAX: Duration = Duration::from_secs(10);
 const UNREADABLE_GAP: Duration = Duration::from_secs(2);
 
 impl Cursors {
-    /// Partitions whose records can be fetched now, and the time at which more can.
+    /// Returns the partitions that can be fetched now, and the earliest time at which a postponed one can.
     pub(in crate::client::consumer) fn wanted(&self, now: Instant) -> (Vec<Want>, Option<Instant>) {
         self.due(now, |cursor| cursor.stand == Stand::Known && !cursor.paused && cursor.leaving.is_none())
     }
 
-    /// Partitions whose position is to be looked up now, and the time at which more are.
+    /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed one is due.
     pub(in crate::client::consumer) fn sought(&self, now: Instant) -> (Vec<(Want, Position)>, Option<Instant>) {
         let open = |stand| matches!(stand, Stand::Sought(_) | Stand::Unsure(_) | Stand::Doubted);
         let (wants, later) = self.due(now, |cursor| open(cursor.stand) && cursor.leaving.is_none());
@@ -67,7 +67,7 @@ impl Cursors {
                     then => return cursor.stand = Stand::Sought(then),
                 }
             }
-            // The cursor goes on unchanged: records that were given and are not done stay so.
+            // The position is confirmed and the cursor stays as it is, so that delivered records do not count as processed.
             Stand::Doubted => return cursor.stand = Stand::Known,
             Stand::Sought(_) => offset,
             Stand::Found(_) | Stand::Known | Stand::Failed => return,
@@ -79,8 +79,8 @@ impl Cursors {
         }
     }
 
-    /// Moves a partition to another offset. The last buffered chunk goes too, even if all of it was given: behind a position that moves
-    /// back it would count as read.
+    /// Moves a partition to another offset and drops its buffer, even a fully delivered last chunk: after a move backwards that chunk would
+    /// advance the position to its own end.
     fn move_to(&mut self, partition: TopicPartition, offset: u64) {
         self.drop_buffer(partition);
         if let Some(cursor) = self.all.get_mut(&partition) {
@@ -107,8 +107,8 @@ impl Cursors {
         (!std::mem::replace(&mut cursor.offline, true)).then(|| cursor.topic.clone())
     }
 
-    /// Handles a leader that cannot read its log, and may repair it from another replica. Returns the partition's topic once that takes too
-    /// long.
+    /// Handles a leader that cannot read its log, and may repair it from another replica: postpones the partition. Returns its topic, once,
+    /// when the failure has lasted for `UNREADABLE_MAX`.
     pub(in crate::client::consumer) fn unreadable(
         &mut self,
         partition: TopicPartition,
@@ -135,8 +135,8 @@ impl Cursors {
         Some(cursor.topic.clone())
     }
 
-    /// Handles a leader that does not have the offset yet, and may or may not get it: from `again_at` on the offset is looked up. Buffered
-    /// records before it are given first.
+    /// Handles a leader whose log does not reach the wanted offset yet: the offset is verified by a look-up from `again_at` on. Buffered
+    /// records are delivered first.
     pub(in crate::client::consumer) fn doubt(&mut self, want: Want, again_at: Instant) {
         let Some(cursor) = self.current(want.partition, want.version) else { return };
         cursor.not_before = Some(again_at);
@@ -145,8 +145,8 @@ impl Cursors {
         }
     }
 
-    /// Handles a position that is not in the log; `nearest` is the valid offset next to it. Buffered records before it are given first:
-    /// until then the position is asked for again, not before `again_at`.
+    /// Applies the `OutOfRange` policy to a position that is not in the log; `nearest` is the closest valid offset. While earlier records
+    /// are still buffered, only postpones the next fetch until `again_at`.
     pub(in crate::client::consumer) fn out_of_range(
         &mut self,
         want: Want,
@@ -177,7 +177,8 @@ impl Cursors {
         Ok(is_removed.then_some(Notice::Removed { topic, partition, offsets: offset..nearest }))
     }
 
-    /// Takes fetched records of a partition. `take` limits the records that count, from the wanted offset on (a subscription's credit).
+    /// Buffers the fetched records of a partition. For subscription `source`, `take` is the number of records that its credit covers, from
+    /// the wanted offset on; later ones are ignored.
     pub(in crate::client::consumer) fn fetched(
         &mut self,
         want: Want,
@@ -194,8 +195,8 @@ impl Cursors {
         cursor.high_watermark = cursor.high_watermark.max(said.high_watermark);
         cursor.not_before = None;
         cursor.offline = false;
-        // An answer that begins earlier comes from a leader that was asked before the answers of the last one had come: its later part is
-        // new.
+        // An answer may begin before `fetch_from`, when a new leader was asked before the old one's answers had arrived. Its later part is
+        // still new.
         let continues = match sabotage::on(Bug::OverlapDropped) {
             false => want.offset <= cursor.fetch_from,
             true => want.offset == cursor.fetch_from,

@@ -63,7 +63,7 @@ impl Cursors {
                     return Some(failed);
                 }
                 Some(Ok(_)) | None => {
-                    // Batches may end with offsets that have no record (markers, compacted records): the next position is behind them.
+                    // Batches may end with offsets that have no record (markers, compacted records): the position skips them.
                     cursor.position = cursor.position.max(chunk.offset_end);
                     self.buffered -= chunk.bytes;
                     free(&mut self.given, chunk.source, chunk.credit);

@@ -4,14 +4,14 @@
 //!  committed ≤ processed ≤ position ≤ fetch_from ≤ (high watermark)
 //!              └ given, maybe not done ┘└ buffered ┘
 //! ```
-//! `fetching` is what comes in, `giving` what goes out, `sharing` what a group has to do with it.
+//! `fetching` buffers incoming records, `giving` delivers them to the program, and `sharing` handles a group's assignments and commits.
 //!
 //! **Invariants**
-//! - records of a partition are given in order, without a gap, from its position on; what an answer brings is taken only when
-//!   it leaves no gap behind `fetch_from` and belongs to the cursor's present version, and only from there on;
-//! - a version ends with each seek, pause, revocation and loss: whatever was under way for it is ignored;
-//! - a partition that leaves gives nothing more, and stays until all that was given is processed;
-//! - a group's partition gives nothing before its start is in the group's coordinator.
+//! - records of a partition are delivered in order, without a gap, from its position on; an answer is used only if it belongs to the
+//!   cursor's present version and begins at or before `fetch_from`, and only its records from `fetch_from` on;
+//! - a version ends with each seek, pause, revocation and loss: answers to its requests are ignored;
+//! - a revoked partition delivers nothing more, and stays until all its delivered records are processed;
+//! - a group's partition delivers nothing before the coordinator has stored its start offset.
 
 mod fetching;
 mod giving;
@@ -63,7 +63,7 @@ struct Cursor {
     topic: TopicName,
     version: u64,
     stand: Stand,
-    /// Whether the position was known once; `position` is valid from then on.
+    /// Whether the position has been resolved since the start or the last seek; `position` is valid only then.
     stood: bool,
     fetch_from: u64,
     position: u64,
@@ -83,7 +83,7 @@ struct Cursor {
     attempts: u32,
     /// Generation in which the group assigned the partition; absent outside of a group.
     granted: Option<Generation>,
-    /// Whether the program chose the position by a seek; the group's start does not count then.
+    /// Whether the program chose the position by a seek, which overrides the group's start offset.
     chosen: bool,
 }
 
@@ -91,10 +91,10 @@ struct Cursor {
 enum Stand {
     /// The offset at this position has to be looked up.
     Sought(Position),
-    /// The session of an earlier owner expired. The end has to be looked up first, as all records before it may have been given; then the
-    /// offset at this position.
+    /// The session of an earlier owner expired. The log's end is looked up first, as all records before it may have been delivered; then
+    /// the offset at this position.
     Unsure(Position),
-    /// The group starts at this offset, unless the coordinator knows another one: it has to be asked.
+    /// The proposed start offset of the group, which the coordinator still has to confirm or replace with the one it has.
     Found(u64),
     Known,
     /// The position is known, but a leader did not have the offset: it must be looked up at a leader that has confirmed its leadership.
@@ -224,7 +224,7 @@ impl Cursors {
         }
     }
 
-    /// Stops consuming a partition that goes to another member; returns a notice of the records that are given again there.
+    /// Stops consuming a partition that goes to another member; returns a notice of the uncommitted records that will be redelivered.
     pub(super) fn lose(&mut self, partition: TopicPartition) -> Option<Notice> {
         let uncommitted = self.all.get(&partition).and_then(|cursor| {
             let offsets = cursor.committed?..cursor.position;
@@ -305,7 +305,7 @@ impl Cursors {
         self.renew(partition);
         let Some(cursor) = self.all.get_mut(&partition) else { return };
         if cursor.granted.is_some() {
-            // The group was given the records between the new and the old position.
+            // After a seek backwards, the records up to the old position are redeliveries.
             cursor.redelivered_below = cursor.redelivered_below.max(cursor.position);
         }
         (cursor.chosen, cursor.stood) = (true, false);
@@ -322,7 +322,7 @@ impl Cursors {
         self.all.get(&partition).filter(|cursor| cursor.stands()).map(|cursor| cursor.position)
     }
 
-    /// Highest watermark that answers showed.
+    /// Returns the largest high watermark that answers have reported for the partition.
     pub(super) fn high_watermark(&self, partition: TopicPartition) -> Option<u64> {
         self.all.get(&partition).map(|cursor| cursor.high_watermark)
     }

@@ -38,7 +38,7 @@ impl Cursors {
         for partition in self.partitions() {
             let Some(cursor) = self.all.get(&partition) else { continue };
             let stays = match said.get(&partition) {
-                // Others may have had the partition in between.
+                // The partition was assigned anew, so other members may have had it in between.
                 Some(assigned) if cursor.granted != Some(assigned.granted) => {
                     notices.extend(self.lose(partition));
                     continue;
@@ -88,7 +88,7 @@ impl Cursors {
 
     // ---- where partitions start
 
-    /// Start offsets that were found and that the coordinator has to be told.
+    /// Returns the start offsets that were looked up and still have to be sent to the coordinator.
     pub(in crate::client::consumer) fn starts(&self) -> Vec<StartOffset> {
         let found = self.all.iter().filter_map(|(at, cursor)| match cursor.stand {
             Stand::Found(offset) if cursor.leaving.is_none() => {
@@ -99,7 +99,7 @@ impl Cursors {
         found.collect()
     }
 
-    /// Takes a start offset from the coordinator.
+    /// Applies the start offset that the coordinator confirmed; a position that the program chose by a seek stays.
     pub(in crate::client::consumer) fn started(&mut self, start: &StartOffset) {
         let partition = TopicPartition { topic: start.topic, partition: start.partition };
         let Some(cursor) = self.all.get_mut(&partition) else { return };
@@ -111,7 +111,7 @@ impl Cursors {
 
     // ---- what the coordinator is told
 
-    /// Offsets that are not committed yet, up to the records that are done or were given.
+    /// Returns the offsets to commit: the processed or the delivered position of each partition, where it differs from the committed one.
     pub(in crate::client::consumer) fn uncommitted(&self, upto: Upto) -> Vec<CommitOffset> {
         let known = self.all.iter().filter(|(_, cursor)| cursor.is_committable());
         let offsets = known.map(|(at, cursor)| match upto {
@@ -137,8 +137,8 @@ impl Cursors {
         }
     }
 
-    /// Whether records of one of these partitions were given that no commit covers: the coordinator must hear of them before the next owner
-    /// begins.
+    /// Whether any of these partitions has delivered records that no commit covers: the coordinator must be told of them before the next
+    /// owner begins.
     pub(in crate::client::consumer) fn is_untold(&self, among: impl Fn(&TopicPartition) -> bool) -> bool {
         let open = |cursor: &Cursor| cursor.given() > Some(cursor.committed.unwrap_or(0));
         self.all.iter().any(|(partition, cursor)| among(partition) && open(cursor))

@@ -67,7 +67,7 @@ fn a_position_that_goes_back_skips_nothing() {
     let mut cursors = cursors(10);
     let asked = want(&cursors);
     bring(&mut cursors, asked, 10..20, 1);
-    // All records of the chunk are given, and it is still buffered.
+    // All records of the chunk are delivered, but the chunk is still buffered.
     assert_eq!(cursors.take(10).0.len(), 10);
     cursors.out_of_range(Want { offset: 20, ..asked }, 5, tokio::time::Instant::now()).unwrap();
     cursors.resolved(AT, asked.version, 0);

@@ -118,7 +118,7 @@ fn a_late_answer_is_of_no_batch_that_was_split_off() {
     assert!(receipts[1].clone().now_or_never().is_none() && receipts[2].clone().now_or_never().is_none());
 }
 
-/// A request that was given up may be delivered much later; under another id nothing would keep it from landing behind newer records.
+/// A request that was given up may arrive much later. A higher epoch of the same producer id fences it; a new id would not.
 #[test]
 fn records_behind_one_that_was_given_up_fence_it() {
     let (mut window, room, mut now) = (window(true), Arc::new(Semaphore::new(1)), Instant::now());

@@ -56,14 +56,14 @@ impl Group {
         self.state == State::Stable && !self.is_stored
     }
 
-    /// Releases the assignments that waited for the log.
+    /// Marks the group as stored, and answers the syncs that waited for that.
     pub(in super::super) fn stored(&mut self, now: Instant) {
         self.is_stored = true;
         self.send_assignments(now);
     }
 
-    /// Returns the error for a member whose instance id belongs to `holder`. The member may have replaced a restored holder after the
-    /// roster was stored; it then joins anew, as being fenced would end its client.
+    /// Returns the error for a member whose instance id belongs to `holder`. A holder restored from the roster may be outdated: the
+    /// member may have replaced it since. The member is then told to join again, because being fenced is fatal to a client.
     pub(super) fn fenced_by(&self, holder: &str) -> Wrong {
         match self.members.get(holder) {
             Some(holder) if holder.is_restored => Wrong::UnknownMember,

@@ -45,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct Client {
     generation: Generation,
     consumes: BTreeSet<TopicPartition>,
-    /// Joins of this name: answers to an earlier life are dropped with its connection.
+    /// The client's incarnation under this member id: answers to an earlier one are dropped, as they would be with its connection.
     life: u64,
 }
 
@@ -57,7 +57,7 @@ struct World {
     answers: Vec<(MemberId, u64, Generation, BTreeSet<TopicPartition>)>,
     lives: u64,
     version: u64,
-    /// The present ids: a topic that is made again has another.
+    /// The topics' current ids; a recreated topic gets a new one.
     ids: [TopicId; 2],
 }
 
@@ -222,7 +222,7 @@ impl World {
         }
     }
 
-    /// Everybody reports and listens until nothing changes: then everybody has what is meant for it.
+    /// Exchanges reports and answers until the group is stable, then checks that each member consumes exactly its target partitions.
     fn settle(&mut self) {
         (self.reports, self.answers) = (Vec::new(), Vec::new());
         for _ in 0..4 {

@@ -16,12 +16,12 @@ mod scenarios;
 
 pub(super) const AT: At = At { index: 1, term: 1, stamp_ms: 0 };
 
-/// Topic ids in tests: the first letter of the name.
+/// Returns a topic's id for tests, made from the first letter of its name.
 pub(super) fn topic(name: &str) -> TopicId {
     TopicId([name.as_bytes()[0]; 16])
 }
 
-/// `orders/0`, with `=N` behind it an offset.
+/// Parses a partition with an optional offset: `orders/0` or `orders/0=N`.
 fn offset(word: &str) -> (TopicPartition, u64) {
     let (place, offset) = word.split_once('=').unwrap_or((word, "0"));
     let (name, partition) = place.split_once('/').unwrap();
@@ -37,6 +37,7 @@ fn member(word: &str) -> Option<MemberId> {
     (word != "-").then(|| word.parse().unwrap())
 }
 
+/// Parses a line of a script, which is one of:
 /// `join G MEMBER|- TOPIC… [start=POSITION]`, `leave G M`, `expire G M SESSION`, `report G M GENERATION T/P=DELIVERED…`,
 /// `commit G M|- GENERATION [#N] T/P=OFFSET…`, `start G M GENERATION T/P=OFFSET…`, `reset G T/P=OFFSET…`, `delete G`,
 /// `topics VERSION NAME:PARTITIONS… -GONE…`.
@@ -136,7 +137,7 @@ fn told(reply: Reply) -> String {
     }
 }
 
-/// Topic ids are long: `orders/0` in their place.
+/// Replaces the long topic ids in `text` with the topics' names.
 fn named(text: &str) -> String {
     ["orders", "logs"].iter().fold(text.to_owned(), |text, name| text.replace(&topic(name).to_string(), name))
 }

@@ -1,5 +1,5 @@
-//! Ownership, generations and offsets against a model that knows nothing of how partitions are shared out: it sees who
-//! owns what, as members do, and from that alone says what each commit, start, reset and delete must do.
+//! Property test of ownership, generations and offsets against a model that does not know the assignment algorithm. The model
+//! observes owners as members do, and from that alone predicts the result of each commit, start, reset and delete.
 
 use super::*;
 use proptest::prelude::*;
@@ -19,7 +19,7 @@ enum Step {
     Expire {
         who: usize,
     },
-    /// Gives up what it was told to, if it `knows` of it.
+    /// A member reports only its assigned partitions: in the current generation if `knows`, else in the one before.
     Report {
         who: usize,
         knows: bool,
@@ -42,7 +42,7 @@ enum Step {
         offset: u64,
     },
     Delete,
-    /// The topic goes; one of the same name comes.
+    /// The topic is deleted and recreated under the same name.
     Again,
     Restart,
 }
@@ -70,10 +70,10 @@ fn step() -> impl Strategy<Value = Step> {
 
 #[derive(Default)]
 struct Model {
-    /// Owner of each partition, and the generation of the group when it became that.
+    /// Each partition's owner, with the generation in which it got the partition.
     owners: BTreeMap<u32, (MemberId, Generation)>,
     committed: BTreeMap<u32, u64>,
-    /// The last commit of each member, by its count.
+    /// The number of each member's last commit.
     counted: BTreeMap<MemberId, u64>,
     generation: Generation,
 }
@@ -135,7 +135,7 @@ impl World {
         assert!(group.generation() >= known, "generations rise, also over a group's end");
         self.model.generation = group.generation();
         for (who, now) in &after {
-            // A member whose assignment changed is told, whatever generation it knew; and generations tell them apart.
+            // A changed assignment must be news to a member that knows the previous generation.
             if before.get(who) != Some(now) {
                 assert_eq!(group.is_news(who, known), Some(true), "{who} is not told: {before:?} to {after:?}");
             }
@@ -150,7 +150,7 @@ impl World {
                     assert!(group.generation() > known, "a new owner is a new generation");
                     self.model.owners.insert(partition, (owner, group.generation()));
                 }
-                // Left and joined again in one step: a new ownership of the same member.
+                // The owner is the same, but may have been granted the partition anew within this step.
                 Some(owner) => {
                     let granted = after[&owner].iter().find(|(at, _)| *at == place).map(|(_, granted)| *granted);
                     if let (Some(granted), Some(was)) = (granted, self.model.owners.get_mut(&partition)) {

@@ -1,4 +1,5 @@
-//! Any order of lost replicas, late reports and topics: ids are unique, quorums never shrink, all heals that can.
+//! Property tests over any order of lost replicas, late reports and topic changes: ids are unique, quorums never shrink, and every group
+//! with a quorum heals.
 
 use super::*;
 use proptest::prelude::*;
@@ -30,12 +31,12 @@ enum Step {
         group: usize,
         replica: usize,
     },
-    /// The group's leader sets the voters that are wanted, and reports them, or is gone before.
+    /// The group's leader sets the wanted voters, and reports them to the controller only if `told`.
     Swap {
         group: usize,
         told: bool,
     },
-    /// A report of voters that Raft had before.
+    /// A repeated or delayed report of a group's earlier voters.
     OldReport {
         which: usize,
     },
@@ -69,9 +70,9 @@ struct World {
     /// Each group's voters according to Raft.
     voters: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
     reports: Vec<Swapped>,
-    /// Every replica ever, and where.
+    /// Every replica that ever existed, with its group and node.
     seen: BTreeMap<ReplicaId, (GroupId, NodeId)>,
-    /// Sound replicas that Raft had as voters.
+    /// The number of topic creations so far, from which topic ids are derived.
     topics: u8,
     blocks: BTreeSet<i64>,
 }
@@ -120,7 +121,7 @@ impl World {
         metadata.groups.iter().nth(of).map(|(id, placement)| (*id, placement.clone()))
     }
 
-    /// Takes one step of a group's leader. `false`: it has no quorum.
+    /// Sets a group's wanted voters as its leader would, and reports them if `told`. Returns `false` if the group has no quorum.
     fn swap(&mut self, group: GroupId, placement: &Placement, told: bool) -> bool {
         let actual = self.voters[&group].clone();
         let votes = |id: &&ReplicaId| {
@@ -221,7 +222,7 @@ impl World {
         let groups: Vec<_> = self.machine.metadata().groups.keys().copied().collect();
         for group in groups {
             let mut quorum = true;
-            // A report may show that a majority which seemed lost is not: its successors begin then.
+            // Two rounds: a report may show that a majority is not lost after all, and its successors start only then.
             for _ in 0..2 {
                 let placement = self.machine.metadata().groups[&group].clone();
                 for replica in placement.replicas.iter().filter(|r| r.state == ReplicaState::Learner) {

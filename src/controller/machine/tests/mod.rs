@@ -20,7 +20,7 @@ fn number<T: std::str::FromStr + Default>(words: &[&str], name: &str) -> T {
     words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok()).unwrap_or_default()
 }
 
-/// `a=b` words with a dot or the setting without one.
+/// Returns the topic settings among `words`: the `NAME=VALUE` pairs whose name is longer than those of the options, such as `avoid`.
 fn settings<'a>(words: &'a [&'a str]) -> impl Iterator<Item = (String, &'a str)> {
     let pairs = words.iter().filter_map(|word| word.split_once('='));
     pairs.filter(|(name, _)| name.len() > 5).map(|(name, value)| (name.to_owned(), value))
@@ -35,9 +35,9 @@ pub(super) fn bootstrap(nodes: &[u32], coordinators: u64) -> Command {
     })
 }
 
-/// `bootstrap NODE,NODE… COORDINATORS`, `register NODE DIRECTORY`, `create NAME id=N p=N r=N avoid=N SETTING=VALUE…`,
-/// `alter NAME p=N SETTING=VALUE|SETTING=default…`, `delete NAME`, `faulty GROUP REPLICA`, `caught-up GROUP REPLICA`,
-/// `swapped GROUP REPLICA,REPLICA…`, `block NODE`.
+/// Parses a script line: `bootstrap NODE,NODE… COORDINATORS`, `register NODE DIRECTORY`,
+/// `create NAME id=N p=N r=N avoid=N SETTING=VALUE…`, `alter NAME p=N SETTING=VALUE|SETTING=default…`, `delete NAME`,
+/// `faulty GROUP REPLICA`, `caught-up GROUP REPLICA`, `swapped GROUP REPLICA,REPLICA…`, `block NODE`.
 fn command(line: &str) -> Command {
     let words: Vec<_> = line.split_whitespace().collect();
     let list = |word: &str| word.split(',').map(|n| n.parse().unwrap()).collect::<Vec<u64>>();
@@ -86,7 +86,8 @@ fn command(line: &str) -> Command {
     }
 }
 
-/// Commands as above; `quiet COMMAND` prints nothing; `nodes`, `topics`, `group N`, `hosted NODE` show state.
+/// Runs a script and returns its transcript. A line is a command as above; `quiet COMMAND` prints nothing; `version`, `nodes`, `topics`,
+/// `group N` and `hosted NODE` show state.
 fn run(script: &str) -> String {
     let mut machine = ControllerMachine::default();
     let mut out = String::new();

@@ -261,7 +261,8 @@ fn a_lost_majority_is_offline_and_keeps_what_is_left() {
         ");
 }
 
-/// It ends what is offline, with the successor that had begun or without; what is damaged in it stays lost.
+/// A node that returns with its former directory brings offline groups back online, whether or not a learner had started as successor. A
+/// replica that was reported as damaged stays lost.
 #[test]
 fn a_directory_that_is_back_brings_back_what_is_offline() {
     check!("
@@ -329,7 +330,7 @@ fn a_majority_that_only_seems_lost_gets_its_successors_with_the_report_of_a_swap
         ");
 }
 
-/// With three nodes wiped one after the other, faster than swaps are reported.
+/// Three nodes are wiped one after another, faster than swaps are reported.
 #[test]
 fn a_node_never_gets_back_the_id_of_a_replica_of_the_controller_that_is_lost() {
     check!("

@@ -29,7 +29,7 @@ pub(super) struct Part {
     pub(super) log_start: i64,
     /// Node that the client is to read from; −1 is this one.
     pub(super) preferred_replica: i32,
-    /// Epoch and end offset up to which the client has read this log.
+    /// Diverging epoch and its end offset, if the client has read beyond the end of that epoch in this log.
     pub(super) diverging: Option<(i32, i64)>,
     pub(super) records: Vec<Bytes>,
 }

@@ -1,4 +1,4 @@
-//! Idempotent producers that a partition does not know, and whose batch is above sequence 0.
+//! Handling of a batch whose idempotent producer is unknown to the partition, and whose sequence is above 0.
 //!
 //! Either the partition has forgotten the producer (expiry, a topic created again) and must take the batch, or an earlier batch was
 //! refused, perhaps by another node, and must not be overtaken. The client's retry tells which, as clients retry from their oldest
@@ -31,7 +31,8 @@ struct Lowest {
 }
 
 impl Sequences {
-    /// Notes a batch, and returns whether its producer resumes with it.
+    /// Records a batch's arrival. Returns true for the retry of the producer's lowest batch after it was refused as from an unknown
+    /// producer: the partition must then accept its sequence.
     pub(super) fn arrived(
         &mut self,
         at: TopicPartition,

@@ -70,7 +70,7 @@ async fn topics_are_checked_against_all_nodes_and_refused_with_kafkas_codes() {
     local(async {
         use wire::{create_partitions_request::*, create_topics_request::*};
         let world = world().await;
-        // It is registered, and does not live.
+        // Node 2 is registered, but not alive.
         world.second_node(0).await;
         let mut client = Client::new(&world);
         for (name, num_partitions, replication_factor, code) in [

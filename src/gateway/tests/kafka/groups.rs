@@ -27,7 +27,7 @@ const BILLING: GroupName = GroupName::from_static("billing");
 /// A consumer's subscription to two topics.
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x02\0\x05other\0\x06orders\xff\xff\xff\xff";
 
-/// A world whose last replica is the coordinator.
+/// Creates the test world with a group coordinator, which is the last of its `replica_handles`.
 async fn with_coordinator() -> World {
     let mut world = world().await;
     let on_failed = Rc::new(|why: String| assert!(std::thread::panicking(), "the coordinator failed: {why}"));
@@ -38,7 +38,7 @@ async fn with_coordinator() -> World {
     world
 }
 
-/// Ends the coordinator's term, and with it all that is not in the log, and lets it lead in `term`.
+/// Makes the coordinator step down, which drops all state that is not in its log, and lead again in `term`.
 async fn elect(world: &World, term: u64) {
     for (term, leading) in [(term - 1, false), (term, true)] {
         settle().await;

@@ -1,10 +1,10 @@
-//! Any bytes, any order of retries: the invariants hold.
+//! Property tests: the partition's invariants hold for arbitrary bytes and any order of retries.
 
 use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// A batch as a producer might send it: `back` sequences before or `ahead` after the one that would follow.
+/// A test step. In `Send`, a negative `off` retries the batch that many batches back, and a positive one skips that many sequences.
 #[derive(Clone, Debug)]
 enum Step {
     Send { producer: i64, epoch: i16, off: i64, records: i32 },

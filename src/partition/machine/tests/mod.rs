@@ -39,7 +39,8 @@ fn number<T: std::str::FromStr>(words: &[&str], name: &str) -> Option<T> {
     words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok())
 }
 
-/// Lines: `term N`, `stamp MS`, `produce [pID eEPOCH sSEQUENCE] nRECORDS`, `trim N`, `expire MS`, `end-of EPOCH`, `state`.
+/// Runs a script. Its lines are `term N`, `stamp MS`, `produce [pID eEPOCH sSEQUENCE] nRECORDS`, `trim N`, `expire MS`,
+/// `end-of EPOCH` and `state`.
 fn run(script: &str) -> String {
     let mut machine = PartitionMachine::default();
     let mut at = At { index: 0, term: 1, stamp_ms: 0 };

@@ -1,11 +1,11 @@
-//! The producer table against a model of KIP-98 that remembers everything: each verdict, word for word.
+//! Property test of the producer table against a model of KIP-98 that keeps every batch: all replies must be equal.
 
 use super::*;
 use crate::limits;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// Which sequence a producer sends, seen from what it sent last.
+/// The sequence number that a producer sends, relative to its earlier batches.
 #[derive(Clone, Copy, Debug)]
 enum Sequence {
     Next,
@@ -66,7 +66,7 @@ struct Sent {
     stamp_ms: u64,
 }
 
-/// All that each producer appended since it was forgotten last.
+/// A model of the producer table: all batches that each producer has appended since it last expired.
 #[derive(Default)]
 struct Model {
     log: BTreeMap<i64, Vec<Sent>>,
@@ -79,7 +79,7 @@ impl Model {
         u32::try_from((u64::from(sent.sequence) + u64::from(sent.records)) % (1 << 31)).unwrap()
     }
 
-    /// Appends, or says why not.
+    /// Returns the expected reply to a batch, and appends the batch if it is accepted.
     fn send(&mut self, id: i64, epoch: u16, found: u32, records: u32) -> Reply {
         let producer = ProducerId(id);
         let known = self.log.get(&id).map_or(&[][..], |log| log);
@@ -128,7 +128,7 @@ impl Model {
         Reply::Expired { producers: u32::try_from(before - self.log.len()).unwrap() }
     }
 
-    /// Epoch, sequence and records of what a producer sends.
+    /// Returns the epoch, sequence and record count of the batch that a `Send` step stands for.
     fn choose(&self, id: i64, epoch_up: u16, stale: bool, sequence: Sequence, records: i32) -> (u16, u32, u32) {
         let log = self.log.get(&id).map_or(&[][..], |log| log);
         let records = records.cast_unsigned();

@@ -1,4 +1,4 @@
-//! Lease cursors against a list of records.
+//! Tests of the lease cursor against a model that keeps one state per record.
 
 use super::*;
 use crate::types::QueueMode;
@@ -50,7 +50,7 @@ fn attach(attempts_max: u32) -> Command {
         .command()
 }
 
-/// The list, and how records left it.
+/// The model of a cursor: each record's state, and counts of the ways in which records left the queue.
 #[derive(Default)]
 struct List {
     records: Vec<Known>,

@@ -1,4 +1,4 @@
-//! Turns of a leader whose log the test writes.
+//! Tests of a leader's queues in which the test decides which commands are applied, and when.
 
 use super::*;
 use crate::{
@@ -14,7 +14,7 @@ use highwater_raft::{
 
 const QUEUE: u64 = 64;
 
-/// A leader whose log does what it is told.
+/// A partition leader without Raft: the test applies commands to its machine directly.
 struct Leader {
     machine: PartitionMachine,
     queues: Queues,
@@ -63,7 +63,7 @@ impl Leader {
         self.proposals(request).iter().for_each(|command| self.apply(command));
     }
 
-    /// The end of a turn.
+    /// Runs the end of a turn: rollbacks, lease expiry and notifications. Returns the next deadline.
     fn turn(&mut self, undone: Vec<Undone>) -> Option<Instant> {
         self.queues.settle(&self.machine, &self.status, &self.env, undone, &mut Out::default())
     }
@@ -129,7 +129,7 @@ async fn one_record_wakes_one_worker_and_the_next_one_soon() {
     let mut heard = || watches.iter_mut().filter_map(|watch| watch.now_or_never()).count();
     assert_eq!(heard(), 1);
     assert!(next <= clock::now() + NOTIFY_AGAIN, "who heard it may not come");
-    // Nothing is there for the others: no turn is for them but at their own time.
+    // Once the record is taken, the other watches need no turn before their own deadlines.
     leader.acquire();
     let next = leader.turn(Vec::new()).unwrap();
     assert!(next > clock::now() + Duration::from_secs(20));

@@ -29,7 +29,7 @@ impl World {
         (self.machine.queues()[&QUEUE].heap_bytes() + self.leases.heap_bytes()) as u64
     }
 
-    /// Elects a replica that has nothing but a checkpoint, and returns the size of that.
+    /// Elects a replica restored from a checkpoint, and returns the checkpoint's size.
     fn elect_new_replica(&mut self) -> u64 {
         let (checkpoint, mut machine) = (self.machine.checkpoint(), PartitionMachine::default());
         machine.restore(&checkpoint).unwrap();

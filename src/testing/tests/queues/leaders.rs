@@ -1,4 +1,4 @@
-//! Each semantic of a queue by itself, with the leader killed in its middle.
+//! Each feature of a work queue in isolation, with the leader killed midway.
 
 use super::*;
 use crate::api::EXPIRY_HEADER;
@@ -7,7 +7,7 @@ fn numbers(jobs: &[Job]) -> Vec<u32> {
     jobs.iter().map(|job| number(&job.record)).collect()
 }
 
-/// Runs a test with leases that only the leader knows, and with leases in the log.
+/// Runs a test in two queue modes: `any`, whose leases only the leader knows, and `keyed`, whose leases are in the log.
 fn in_both_modes(queue: &str, records: u32, test: impl AsyncFn(&TestCluster, &Client)) {
     for mode in ["any", "keyed"] {
         TestCluster::builder().seed(40).run(async |cluster| {
@@ -106,7 +106,7 @@ fn a_worker_that_is_cut_off_ends_its_job_before_the_key_goes_to_another() {
         let mut job = next(&mut worker(&client, 1).await).await;
         cluster.deafen_clients(BOUND);
         timeout(Duration::from_millis(3_002), job.lost()).await.expect("it ends with its lease");
-        // Asked again, it says the same.
+        // A second call resolves too.
         job.lost().await;
     });
 }
@@ -284,7 +284,7 @@ fn dead_records_wait_with_the_reason_while_their_topic_is_away() {
     });
 }
 
-/// Nothing else uses the worker's client: any other request would find the next leader for it.
+/// The worker must find the new leader by itself: its client sends no other request that would refresh the metadata.
 #[test]
 fn a_worker_without_room_for_more_jobs_finds_the_next_leader() {
     for works_s in [0, 20] {
@@ -379,7 +379,7 @@ fn a_queue_holds_no_more_than_its_cap_against_retention() {
         replace_leader(&cluster).await;
         tokio::time::sleep(Duration::from_secs(65)).await;
         let state = state(&client).await;
-        // Whole segments go, so somewhat more than the cap stays.
+        // Retention removes whole segments, so somewhat more than the cap stays.
         assert!((10..20).contains(&state.unsettled) && state.expired == 40 - state.unsettled, "{state:?}");
     });
 }

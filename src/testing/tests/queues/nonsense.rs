@@ -1,4 +1,4 @@
-//! Bad input to work queues, and what is said of it.
+//! Bad input to work queues, and the errors that it gets.
 
 use super::*;
 use crate::{
@@ -43,12 +43,12 @@ fn what_makes_no_sense_is_answered_in_words() {
         let one = |first| Lease { first, end: first + 1, ..given };
         for (said, stands) in [
             (one(0), Ok(Standing::Done)),
-            // Twice.
+            // The same record again.
             (one(0), Ok(Standing::Before)),
-            // Never given.
+            // Records that were never leased.
             (one(4), Ok(Standing::Lost)),
             (one(900), Ok(Standing::Lost)),
-            // Of somebody else.
+            // Another worker's lease.
             (Lease { lease: given.lease + 1, ..one(1) }, Ok(Standing::Lost)),
             (Lease { first: 2, end: 1, ..given }, Err(Code::BadRequest)),
             (Lease { first: 0, end: u64::MAX, ..given }, Err(Code::BadRequest)),
@@ -56,12 +56,12 @@ fn what_makes_no_sense_is_answered_in_words() {
             let told = settle(&mut link, topic, said, Verdict::Accept).await;
             assert_eq!(told.map_err(|refused| refused.code), stands, "{said:?}");
         }
-        // All that this connection has, however much that is.
+        // Lease 0 with the full range means all records that this connection holds.
         let all = Lease { first: 0, end: u64::MAX, lease: 0, attempt: 0 };
         assert_eq!(settle(&mut link, topic, all, Verdict::Return).await, Ok(Standing::Done));
         assert_eq!(settle(&mut link, topic, all, Verdict::Accept).await, Ok(Standing::Lost), "it has none");
         assert_eq!(settle(&mut link, topic, one(1), Verdict::Accept).await, Ok(Standing::Lost), "it was given back");
-        // A silent worker.
+        // A worker stays silent until its lease expires.
         let Message::Acquired(Acquired { partitions }) = ask(&mut link, acquire("workers", 1)).await else { panic!() };
         let held = partitions.iter().find(|it| it.refused.is_none()).unwrap().leased[0];
         assert_eq!((held.first, held.attempt), (1, 1));
@@ -76,7 +76,7 @@ fn what_makes_no_sense_is_answered_in_words() {
         assert_eq!(settle(&mut link, topic, below, Verdict::Accept).await, Ok(Standing::Done));
         assert_eq!(settle(&mut link, topic, below, Verdict::Accept).await, Ok(Standing::Before));
         assert_eq!(state(&client).await.accepted, 4);
-        // The connection ends: others get them.
+        // When the connection ends, its records go to other workers.
         drop((link, connection));
         let mut jobs = client.worker(workers()).concurrency(9).jobs().await.unwrap();
         let job = timeout(BOUND, jobs.next()).await.expect("it is given again").unwrap().unwrap();

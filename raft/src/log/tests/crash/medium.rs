@@ -1,15 +1,15 @@
 //! Model of a disk that lists every state in which a loss of power may leave it.
 //!
-//! Any subset of the changes since a file's last sync may be there, and any sectors of one write; of the changes
-//! to names since their folder's last sync a prefix is there. (A journalling file system writes names in order
-//! and data in none.) A folder is a name in the folder above; an empty folder is the same as none.
+//! Any subset of the changes since a file's last sync may survive, and any sectors of one write. Of the changes to names
+//! since their folder's last sync a prefix survives. (A journalling file system writes names in order and data in any
+//! order.) A folder is a name in its parent; an empty folder is the same as none.
 
 use crate::testing::disk::{NameChange, Names, Step, put};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const SECTOR: usize = 512;
-/// Number of unsynced changes of which every subset is tried; of earlier ones only prefixes are.
+/// Number of the latest unsynced changes for which every subset is tried; for earlier changes only prefixes are tried.
 pub(super) const SUBSETS_OF: usize = 12;
 
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
@@ -53,7 +53,7 @@ impl Change {
     }
 }
 
-/// Sectors of a write that are there.
+/// Sectors of a write that survive a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Sectors {
     All,
@@ -78,12 +78,12 @@ impl Sectors {
     }
 }
 
-/// State of the disk without its bytes: the changes that are there, of files and of names. Equal states have equal bytes.
+/// Description of the disk after a power loss: the changes to files and names that survived. Equal states have equal bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct State {
     names: BTreeMap<String, u64>,
     versions: BTreeMap<u64, u64>,
-    /// Sectors that are there, by the number of the change.
+    /// Surviving sectors of each unsynced change, by the change's number.
     kept: BTreeMap<u64, Sectors>,
 }
 
@@ -181,7 +181,7 @@ fn subsets(unsynced: &[(u64, usize)], deep: bool) -> Vec<Kept> {
         let chosen: Vec<_> = first.iter().copied().chain(chosen).collect();
         all.push(whole(&chosen));
     }
-    // One write is torn; the others are there, or only those before it, or none.
+    // One write is torn; of the other changes all survive, or only the earlier ones, or none.
     for (i, (n, sectors)) in unsynced.iter().enumerate() {
         for torn in tears(u32::try_from(*sectors).unwrap(), deep) {
             for others in [unsynced, &unsynced[..i], &[]] {
@@ -194,7 +194,7 @@ fn subsets(unsynced: &[(u64, usize)], deep: bool) -> Vec<Kept> {
     all
 }
 
-/// Prefixes of a write, and all but one of its sectors; of a large one those at some places. `deep`: any of its sectors.
+/// Returns ways to tear a write: a prefix survives, or all sectors but one; sampled for large writes. `deep` adds further subsets.
 fn tears(sectors: u32, deep: bool) -> Vec<Sectors> {
     if deep && sectors <= 9 {
         return (1..(1u64 << sectors) - 1).map(Sectors::Mask).collect();

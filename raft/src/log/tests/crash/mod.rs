@@ -1,15 +1,15 @@
-//! Recovery from every state that a loss of power can leave: behind each step of a short life, each subset of what was
-//! not synced, writes torn between sectors; and again in the middle of recovery itself.
+//! Recovery from every state that a power loss can leave: after each disk step of a short workload, with each subset of the
+//! unsynced changes and with writes torn between sectors; and after a second power loss in the middle of recovery itself.
 //!
 //! Assertions after each crash: the directory opens and no group is faulty (torn is not damaged); all groups hold
 //! exactly the state after one and the same operation, with no acknowledged operation missing and no unrequested one
 //! present; a second recovery gives the same state.
 //!
-//! The reverse is tested, too: synced data that are missing are reported, by each start until that is written down.
+//! The reverse is tested, too: missing synced data are reported, by every start until the damage is durably recorded.
 //!
-//! `HIGHWATER_CRASH=deep` (with `-- --nocapture every_crash`, to see how far it is) also takes each subset of the sectors of small
-//! writes, recovers twice from every state, and breaks off more recoveries. Above [`DEEP_STATES`] it takes a part of these
-//! further states, the same in each run: a few minutes in a debug build.
+//! `HIGHWATER_CRASH=deep` (with `-- --nocapture every_crash`, to see progress) also tries each subset of the sectors of small
+//! writes, recovers twice from every state, and interrupts more recoveries. If there are more than [`DEEP_STATES`] such states it
+//! tries a sample, the same in each run: a few minutes in a debug build.
 
 mod medium;
 mod workload;
@@ -22,13 +22,13 @@ use std::{
 };
 use workload::{Life, Logical, Seen, checkpoint, is_content, live, offset_at, stamp, tiny};
 
-/// Share of recoveries behind which a second one follows: one in so many.
+/// Sampling interval: every n-th recovery is followed by a second one.
 const RECOVERED_TWICE: usize = 4;
-/// Share of recoveries that are broken off: one in so many.
+/// Sampling interval: every n-th recovery is also interrupted by a power loss at each of its steps.
 const BROKEN_OFF: usize = 200;
-/// Share of recoveries that `deep` breaks off. Breaking one off takes fifty others, and breaking off all of them takes hours.
+/// `BROKEN_OFF` for a `deep` run. Interrupting one recovery costs about fifty more, so interrupting all would take hours.
 const DEEP_BROKEN_OFF: usize = 40;
-/// States that `deep` takes at most, beside those that are taken anyway.
+/// Maximum number of states that a `deep` run tries in addition to the usual ones.
 const DEEP_STATES: usize = 50_000;
 /// Number of states between two lines of progress.
 const PROGRESS: usize = 1_000;
@@ -45,7 +45,7 @@ struct Counts {
     states_in_recovery: usize,
 }
 
-/// Further checks of a state.
+/// Optional checks to run on a state: a second recovery, and interrupted recoveries.
 #[derive(Clone, Copy)]
 struct Often {
     twice: bool,
@@ -102,7 +102,7 @@ fn every_crash_leaves_what_was_acknowledged() {
     assert!(counts.points > 300 && counts.states > 2_500 && counts.states_in_recovery > 800, "{counts:?}");
 }
 
-/// Further states that `deep` takes, chosen by their content, so the same ones in each run.
+/// Sample of the additional states of a `deep` run. It is chosen by their hash, so each run tries the same ones.
 struct Further {
     each: u64,
 }
@@ -172,7 +172,7 @@ fn a_folder_whose_name_is_not_synced_is_missed() {
     assert!(why.as_ref().is_some_and(|why| why.starts_with("group ")), "{why:?}");
 }
 
-/// Recovers from these files; returns the number of the operation after which the directory held the same.
+/// Recovers from these files; returns the number of the operation whose expected state was found.
 async fn recovered(
     life: &Life,
     files: Files,
@@ -317,7 +317,7 @@ fn a_synced_sector_that_is_gone_is_said() {
                 sectors += 1;
                 match open(hurt).await {
                     Err(_) => said += 1,
-                    // It was padding, a footer, or stood in a segment too.
+                    // The sector held padding, a footer, or data that are also in a segment.
                     Ok((seen, _)) => assert_eq!(seen, *newest, "{path} at {at}: silently lost"),
                 }
             }
@@ -328,7 +328,7 @@ fn a_synced_sector_that_is_gone_is_said() {
     assert!(said > sectors / 4, "{said} of {sectors}");
 }
 
-/// A start without the newest file, broken off anywhere, hides nothing that is missing from the next one.
+/// If the newest WAL file is missing and the start is interrupted at any step, the next start still reports the loss.
 #[test]
 fn a_newest_file_that_is_gone_is_said_by_every_start() {
     let states = run(async {

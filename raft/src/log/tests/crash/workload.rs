@@ -71,13 +71,13 @@ pub(super) struct Life {
     pub(super) steps: Vec<Step>,
     /// Expected state after each operation; the first is that of an unused directory.
     pub(super) seen: Vec<Seen>,
-    /// Steps of the disk and number of operations, at each request and at each acknowledgement.
+    /// Pairs of (disk steps so far, operation number): `asked` has one per request, `acked` one per acknowledgement.
     pub(super) asked: Vec<(usize, usize)>,
     pub(super) acked: Vec<(usize, usize)>,
 }
 
 impl Life {
-    /// Numbers of operations that were acknowledged and asked for by the time of so many steps.
+    /// Returns how many operations were acknowledged and how many requested within the first `steps` disk steps.
     pub(super) fn bounds(&self, steps: usize) -> (usize, usize) {
         let upto = |log: &[(usize, usize)]| log.iter().filter(|(at, _)| *at <= steps).map(|(_, n)| *n).max();
         (upto(&self.acked).unwrap_or(0), upto(&self.asked).unwrap_or(0))
@@ -134,7 +134,7 @@ impl Run {
         self.append(H, 1, 1).await;
         sealed().await;
         self.vote(G, b"two");
-        // Asked for together: one frame.
+        // Requested together, so they share one frame.
         self.append(G, 1, 2);
         self.append(H, 1, 2);
         self.truncate(G, 2);

@@ -3,6 +3,16 @@
 #[cfg(feature = "node")]
 pub use crate::consumer_group as group;
 
+impl crate::api::Code {
+    #[doc(hidden)]
+    #[allow(non_upper_case_globals, reason = "it was a variant")]
+    pub const NotHome: Self = Self::NotCoordinator;
+}
+
+pub(crate) mod wire {
+    pub use crate::api::*;
+}
+
 pub(crate) mod limits {
     pub use crate::limits::{
         CONNECTIONS_DEFAULT as CONNECTIONS_MAX, COORDINATORS_MAX as HOME_GROUPS,

@@ -31,8 +31,8 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "session",
-        "types clock advice limits batch config metrics runtime api wire replica controller partition consumer_group peer auth \
-         quota broker",
+        "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer auth quota \
+         broker",
     ),
     // A gateway reaches the domain only through broker and session.
     ("gateway", "types clock advice limits batch config metrics tls runtime api wire auth quota broker session"),

@@ -84,10 +84,6 @@ impl From<u16> for Code {
 }
 
 impl Code {
-    /// [`Code::NotCoordinator`], as programs of earlier releases name it.
-    #[doc(hidden)]
-    #[allow(non_upper_case_globals, reason = "it was a variant")]
-    pub const NotHome: Self = Self::NotCoordinator;
     /// All codes.
     pub const ALL: &[Code] = &[
         Self::BadRequest,

@@ -3,15 +3,14 @@
 //!
 //! **Invariants**
 //! - No listener is open to the network by accident: [`admission`] is asked before it is bound, whoever made the config.
-//! - Each native request passes [`allow`], and so does each administrative request of Kafka's protocol; a request without a rule does
-//!   not compile. Kafka's produce, fetch and membership requests, which every admitted client may make, call the broker directly.
+//! - Each request of each protocol is judged by one table, [`Right::needed_for`]; a request without a row does not compile.
 //! - Each administrative request leaves a line in the log that says who sent it ([`Caller`]).
 //!
 //! Not supported: SASL, principals with ACLs per topic and group, tokens.
 
 mod rights;
 
-pub use rights::{Caller, allow, is_administrative};
+pub use rights::{Caller, Right, allow};
 
 use crate::{advice::Advice, config::Listener};
 use std::net::SocketAddr;

@@ -5,6 +5,39 @@ use crate::{
     limits::RESERVED_PREFIX,
 };
 
+/// A right that a request needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Right {
+    /// To see the cluster, its topics, offsets and groups.
+    Describe,
+    /// To consume records, alone, in a group or from a work queue.
+    Read,
+    /// To produce records.
+    Write,
+    /// To change shared state: topics, the offsets of whole groups, leaderships.
+    Manage,
+}
+
+impl Right {
+    /// Returns the right that a request of this kind needs; `None` for the handshake, and for answers, which are refused as requests.
+    pub const fn needed_for(kind: Kind) -> Option<Self> {
+        use Kind as K;
+        match kind {
+            K::Metadata | K::ClusterStatus | K::ListOffsets => Some(Self::Describe),
+            K::FindGroup | K::ListGroups | K::DescribeGroup | K::DescribeQueue => Some(Self::Describe),
+            K::Fetch | K::Subscribe | K::Grant | K::Unsubscribe | K::Acquire | K::Settle | K::Renew => Some(Self::Read),
+            K::Join | K::Heartbeat | K::Leave | K::Commit | K::Start => Some(Self::Read),
+            K::Produce | K::InitProducer => Some(Self::Write),
+            K::CreateTopic | K::AlterTopic | K::DeleteTopic | K::DeleteRecords | K::PurgeQueue => Some(Self::Manage),
+            K::ResetGroup | K::DeleteGroup | K::DeleteOffsets | K::TransferLeader => Some(Self::Manage),
+            K::Hello | K::Welcome | K::Refused | K::Done | K::MetadataAnswer | K::ClusterStatusAnswer => None,
+            K::Produced | K::ProducerReady | K::Fetched | K::Delivery | K::ListedOffsets | K::TopicCreated => None,
+            K::GroupFound | K::Joined | K::HeartbeatAnswer | K::Committed | K::Started | K::GroupList => None,
+            K::GroupDescription | K::Acquired | K::Settled | K::QueueDescription | K::Purged => None,
+        }
+    }
+}
+
 /// The client at the other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
@@ -24,6 +57,21 @@ impl Caller {
         Self { address: "this process".into(), client: String::new(), certificate: None, manages: true }
     }
 
+    /// Whether the client has a right. Admitted clients have all but [`Right::Manage`], which depends on their listener.
+    pub fn has(&self, right: Right) -> bool {
+        right != Right::Manage || self.manages
+    }
+
+    /// Checks that the client may make requests of this kind.
+    pub fn may(&self, kind: Kind) -> Result<(), Refused> {
+        if Right::needed_for(kind).is_none_or(|right| self.has(right)) {
+            return Ok(());
+        }
+        let said = "this listener takes no administrative requests (manage = false in its config): \
+                    use a listener that does, such as the one for administrators";
+        Err(Refused::new(Code::Denied, said))
+    }
+
     /// Logs an administrative request with its sender.
     pub fn log(&self, request: &Message) {
         let what = describe(request);
@@ -38,34 +86,9 @@ impl Caller {
     }
 }
 
-/// Whether a request changes shared state: topics, the offsets of whole groups, leaderships.
-pub fn is_administrative(request: &Message) -> bool {
-    use Message as M;
-    match request {
-        M::CreateTopic(_) | M::AlterTopic(_) | M::DeleteTopic(_) => true,
-        M::ResetGroup(_) | M::DeleteGroup(_) | M::TransferLeader(_) | M::PurgeQueue(_) => true,
-        M::DeleteRecords(_) | M::DeleteOffsets(_) => true,
-        M::Metadata(_) | M::ClusterStatus(_) | M::ListGroups(_) | M::DescribeGroup(_) | M::ListOffsets(_) => false,
-        M::Produce(_) | M::InitProducer(_) | M::Fetch(_) => false,
-        M::Subscribe(_) | M::Grant(_) | M::Unsubscribe(_) => false,
-        M::FindGroup(_) | M::Join(_) | M::Heartbeat(_) | M::Leave(_) | M::Commit(_) | M::Start(_) => false,
-        M::Acquire(_) | M::Settle(_) | M::Renew(_) | M::DescribeQueue(_) => false,
-        // No requests: they are refused as such.
-        M::Hello(_) | M::Refused(_) | M::Welcome(_) | M::MetadataAnswer(_) | M::Produced(_) | M::Fetched(_) => false,
-        M::ListedOffsets(_) | M::ProducerReady(_) | M::Delivery(_) | M::Done(_) | M::TopicCreated(_) => false,
-        M::GroupFound(_) | M::Joined(_) | M::HeartbeatAnswer(_) | M::Committed(_) | M::GroupList(_) => false,
-        M::GroupDescription(_) | M::ClusterStatusAnswer(_) | M::Started(_) => false,
-        M::Acquired(_) | M::Settled(_) | M::QueueDescription(_) | M::Purged(_) => false,
-    }
-}
-
 /// Checks that the caller is authorised to make this request.
 pub fn allow(caller: &Caller, request: &Message) -> Result<(), Refused> {
-    if is_administrative(request) && !caller.manages {
-        let said = "this listener takes no administrative requests (manage = false in its config): \
-                    use a listener that does, such as the one for administrators";
-        return Err(Refused::new(Code::Denied, said));
-    }
+    caller.may(request.kind())?;
     match request {
         Message::CreateTopic(create) if create.name.as_str().starts_with(RESERVED_PREFIX) => {
             Err(Refused::reserved("topic", create.name.as_str()))

@@ -16,7 +16,7 @@ pub use queues::{Acquired, Leaseholder};
 
 use crate::{
     api::{self, Code, Done, Message, Refused},
-    auth::{self, Caller},
+    auth::{self, Caller, Right},
     config::Config,
     consumer_group::Groups,
     controller::{
@@ -196,7 +196,7 @@ impl Broker {
     /// The caller's rights are checked, and an administrative request leaves a line in the log.
     pub async fn ask(self, request: Message) -> Result<Message, Refused> {
         self.allow(&request)?;
-        if !auth::is_administrative(&request) {
+        if Right::needed_for(request.kind()) != Some(Right::Manage) {
             return self.answer(request).await;
         }
         let (kind, caller) = (request.kind(), self.caller.clone());

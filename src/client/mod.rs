@@ -1,5 +1,64 @@
 //! Client of a cluster: producer, consumer, worker and admin over the native protocol, over the network or in process.
 //!
+//! # Connect
+//! `highwater dev` prints the addresses of its nodes and the file of their CA.
+//! ```no_run
+//! # use highwater::*;
+//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+//! let roots = tls::Roots::read("highwater-dev/certs/ca.pem".as_ref())?;
+//! let client = Client::connect(["localhost:7420"], tls::client_config(&roots, None)?).await?;
+//! # Ok(()) }
+//! ```
+//! # Produce
+//! `send` waits for room in the buffer. Its receipt resolves when a majority has the record on disk.
+//! ```
+//! # use {highwater::*, std::time::Duration};
+//! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
+//! # let client = cluster.client().await;
+//! const ORDERS: TopicName = TopicName::from_static("orders");
+//! client.admin().create_topic(NewTopic::new(ORDERS).partitions(3)).await?;
+//! let producer = client.producer().build();
+//! let receipt = producer.send(Record::new(ORDERS, "2 apples").key("ada").header("source", "shop")).await?;
+//! assert_eq!(receipt.await?.offset, Some(0));
+//! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+//! ```
+//! # Consume in a group
+//! Members share the partitions. A new group begins at the end unless it has a `start`.
+//! ```
+//! # use {highwater::*, std::time::Duration};
+//! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
+//! # let client = cluster.client().await;
+//! # const ORDERS: TopicName = TopicName::from_static("orders");
+//! # client.admin().create_topic(NewTopic::new(ORDERS)).await?;
+//! # client.producer().build().send(Record::new(ORDERS, "2 apples")).await?.await?;
+//! const BILLING: GroupName = GroupName::from_static("billing");
+//! let consumer = client.consumer().start(Position::Earliest).auto_commit(None);
+//! let mut consumer = consumer.subscribe(BILLING, [ORDERS]).await?;
+//! let orders = consumer.poll(Duration::from_secs(10)).await?;
+//! assert_eq!(orders[0].value, Some("2 apples".into()));
+//! consumer.commit().await?;
+//! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+//! ```
+//! # Have records pushed
+//! The credit bounds the records that are sent and not handled yet.
+//! ```
+//! # use {highwater::*, std::time::Duration};
+//! # #[cfg(feature = "testing")] testing::TestCluster::builder().nodes(1).run(async |cluster| {
+//! # let client = cluster.client().await;
+//! # const ORDERS: TopicName = TopicName::from_static("orders");
+//! # client.admin().create_topic(NewTopic::new(ORDERS)).await?;
+//! # client.producer().build().send(Record::new(ORDERS, "2 apples")).await?.await?;
+//! let (seen, mut offsets) = tokio::sync::mpsc::channel(1);
+//! let consumer = client.consumer().follow([ORDERS], Position::Earliest).await?;
+//! let listening = consumer.listen(Credit { records: 10, ..Credit::default() }, move |order: Delivery| {
+//!     let seen = seen.clone();
+//!     async move { _ = seen.send(order.offset).await }
+//! });
+//! assert_eq!(offsets.recv().await, Some(0));
+//! listening.stop().await?;
+//! # Ok::<_, Box<dyn std::error::Error>>(()) }).unwrap();
+//! ```
+//! # Inside
 //! ```text
 //!  Producer ─ window per partition ─┐                        ┌ pipeline: pipelined produce, answers in order
 //!  Consumer ─ cursors ─ fetchers ───┼─ Cluster (who leads) ─ Pool (one connection per node) ─┼ link per long poll, heartbeat, question

@@ -127,6 +127,10 @@ fn node(config: &Config, report: &mut Report<'_>) {
 
 fn check_listener(path: &str, listener: &Listener, report: &mut Report<'_>) {
     let key = |name: &str| format!("{path}.{name}");
+    if listener.kind == ListenerKind::Console {
+        return report
+            .about(&key("kind"), r#"this release has no console; health and metrics are served by kind = "http""#);
+    }
     let bind = listener.bind;
     let open = !bind.ip().is_loopback();
     if listener.client_certificates && listener.anonymous {
@@ -138,10 +142,8 @@ fn check_listener(path: &str, listener: &Listener, report: &mut Report<'_>) {
             "an http listener has no TLS; bind it to loopback, or allow anonymous = true",
         );
     } else if open && !listener.anonymous && !listener.client_certificates {
-        let certificates = match listener.kind {
-            ListenerKind::Native | ListenerKind::Kafka => ", ask for client_certificates = true",
-            ListenerKind::Http => "",
-        };
+        let certificates =
+            if listener.kind == ListenerKind::Http { "" } else { ", ask for client_certificates = true" };
         let message = format!(
             "{bind} is open to the network: bind 127.0.0.1{certificates}, or let everybody in by anonymous = true"
         );
@@ -173,7 +175,7 @@ fn ports(config: &Config, report: &mut Report<'_>) {
         let bound = (format!("listener.{i}.bind"), listener.bind);
         match listener.kind {
             ListenerKind::Native => udp.push(bound),
-            ListenerKind::Http | ListenerKind::Kafka => tcp.push(bound),
+            ListenerKind::Http | ListenerKind::Kafka | ListenerKind::Console => tcp.push(bound),
         }
     }
     for (transport, bound) in [("UDP", udp), ("TCP", tcp)] {

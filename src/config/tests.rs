@@ -214,6 +214,13 @@ fn open_listeners_say_whom_they_let_in() {
 }
 
 #[test]
+fn the_kind_of_a_console_is_reserved() {
+    let text = "[[listener]]\nkind = \"console\"\nbind = \"127.0.0.1:7424\"";
+    let said = Config::parse(text, "x.toml").unwrap_err().to_string();
+    assert!(said.contains("x.toml:2: this release has no console"), "{said}");
+}
+
+#[test]
 fn addresses_print_as_they_parse() {
     for text in ["localhost:1", "10.0.0.1:7421", "[::1]:7421", "broker-1.example.org:65535"] {
         assert_eq!(text.parse::<Address>().unwrap().to_string(), text);

@@ -13,7 +13,6 @@ use crate::{
     partition::{Park, Waiter, WakeTarget, Wakeup, Why},
     runtime::{self, BytePermit, Lost, ReplySlot, Turn, Wake},
     types::TopicPartition,
-    wire::Frame,
 };
 use actix::{Actor, ActorContext, Addr, AsyncContext, Context, Handler, Message, Recipient, SpawnHandle};
 use bytes::Bytes;
@@ -57,14 +56,16 @@ fn ended() -> Refused {
     Refused::new(Code::ShuttingDown, "the session ended before an answer: connect again")
 }
 
-/// A frame pushed to a subscriber. Bounded by credit; `permit` is held until it is sent.
+/// A delivery pushed to a subscriber. Bounded by credit; `permit` is held until it is sent.
 #[derive(Debug)]
 pub struct Push {
-    /// The delivery.
-    pub frame: Frame,
-    /// Size of the frame's body in bytes.
-    pub bytes: u64,
-    /// The frame's permit from the response pool.
+    /// The correlation id of the request that began the subscription.
+    pub correlation: u32,
+    /// The partition and the number of records.
+    pub delivery: api::Delivery,
+    /// The record batches of the delivery.
+    pub body: Vec<Bytes>,
+    /// The batches' permit from the response pool.
     pub permit: Option<BytePermit>,
 }
 
@@ -423,14 +424,14 @@ impl ConsumerSession {
                 observe::delivered(self.number, link, records, bytes);
                 if let Some(Listener { correlation, pushes }) = self.listeners.get(&link) {
                     self.broker.count_fetched([&found.delivery.partition]);
-                    let frame = Frame::new(*correlation, found.delivery).with_body(found.body);
-                    let _ = pushes.send(Push { frame, bytes, permit: found.permit });
+                    let Delivery { delivery, body, permit } = found;
+                    let _ = pushes.send(Push { correlation: *correlation, delivery, body, permit });
                 }
             }
             Effect::Dismiss { link, partition, refused, .. } => {
                 if let Some(Listener { correlation, pushes }) = self.listeners.get(&link) {
-                    let frame = Frame::new(*correlation, dismissal(&self.broker, &partition, refused));
-                    let _ = pushes.send(Push { frame, bytes: 0, permit: None });
+                    let delivery = dismissal(&self.broker, &partition, refused);
+                    let _ = pushes.send(Push { correlation: *correlation, delivery, body: Vec::new(), permit: None });
                 }
             }
         }

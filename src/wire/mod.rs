@@ -20,6 +20,6 @@ pub mod quic;
 pub(crate) mod tests;
 
 #[doc(hidden)]
-pub use crate::api::*;
+pub use crate::released::wire::*;
 pub use frame::{BODY_BYTES_MAX, Frame, FrameError, HEAD_BYTES_MAX, HEADER_LEN, Header, VERSION};
 pub use link::{Connection, Gate, Link, LinkClosed, LinkReceiver, LinkSender, MemoryConnection, memory_connection};

@@ -5,20 +5,23 @@ use super::{
     client::Client,
     wire,
 };
-use crate::limits;
+use crate::{api::Kind, auth::Right, limits};
 use std::rc::Rc;
 
 /// A request that clients may send, with its oldest and newest version.
-pub(super) struct Served {
-    pub(super) key: i16,
+pub(in crate::gateway) struct Served {
+    pub(in crate::gateway) key: i16,
     pub(super) oldest: i16,
     pub(super) newest: i16,
+    /// The native request whose right it needs.
+    pub(in crate::gateway) kind: Kind,
 }
 
 macro_rules! apis {
-    ($($(#[$doc:meta])* $list:ident { $($key:literal $request:ident $oldest:literal $newest:literal,)* })*) => {
+    ($($(#[$doc:meta])* $list:ident { $($key:literal $request:ident $oldest:literal $newest:literal as $kind:ident,)* })*) => {
         $($(#[$doc])*
-        pub(super) const $list: &[Served] = &[$(Served { key: $key, oldest: $oldest, newest: $newest }),*];)*
+        pub(in crate::gateway) const $list: &[Served] =
+            &[$(Served { key: $key, oldest: $oldest, newest: $newest, kind: Kind::$kind }),*];)*
 
         async fn begin_served(client: &Rc<Client>, call: Call) -> PendingReply {
             match call.key {
@@ -37,52 +40,52 @@ macro_rules! apis {
 apis! {
     /// Requests that are advertised, in the versions of Kafka 4.2.
     SERVED {
-        0 ProduceRequest 0 13,
-        1 FetchRequest 4 18,
-        2 ListOffsetsRequest 1 11,
-        3 MetadataRequest 0 13,
-        8 OffsetCommitRequest 2 10,
-        9 OffsetFetchRequest 1 10,
-        10 FindCoordinatorRequest 0 6,
-        11 JoinGroupRequest 0 9,
-        12 HeartbeatRequest 0 4,
-        13 LeaveGroupRequest 0 5,
-        14 SyncGroupRequest 0 5,
-        15 DescribeGroupsRequest 0 6,
-        16 ListGroupsRequest 0 5,
-        18 ApiVersionsRequest 0 4,
-        19 CreateTopicsRequest 2 7,
-        20 DeleteTopicsRequest 1 6,
-        21 DeleteRecordsRequest 0 2,
-        22 InitProducerIdRequest 0 5,
-        23 OffsetForLeaderEpochRequest 2 4,
-        32 DescribeConfigsRequest 1 4,
-        33 AlterConfigsRequest 0 2,
-        35 DescribeLogDirsRequest 1 4,
-        37 CreatePartitionsRequest 0 3,
-        42 DeleteGroupsRequest 0 2,
-        43 ElectLeadersRequest 0 2,
-        44 IncrementalAlterConfigsRequest 0 1,
-        46 ListPartitionReassignmentsRequest 0 0,
-        47 OffsetDeleteRequest 0 0,
-        60 DescribeClusterRequest 0 2,
-        61 DescribeProducersRequest 0 0,
-        74 ListConfigResourcesRequest 0 1,
-        75 DescribeTopicPartitionsRequest 0 0,
+        0 ProduceRequest 0 13 as Produce,
+        1 FetchRequest 4 18 as Fetch,
+        2 ListOffsetsRequest 1 11 as ListOffsets,
+        3 MetadataRequest 0 13 as Metadata,
+        8 OffsetCommitRequest 2 10 as Commit,
+        9 OffsetFetchRequest 1 10 as DescribeGroup,
+        10 FindCoordinatorRequest 0 6 as FindGroup,
+        11 JoinGroupRequest 0 9 as Join,
+        12 HeartbeatRequest 0 4 as Heartbeat,
+        13 LeaveGroupRequest 0 5 as Leave,
+        14 SyncGroupRequest 0 5 as Join,
+        15 DescribeGroupsRequest 0 6 as DescribeGroup,
+        16 ListGroupsRequest 0 5 as ListGroups,
+        18 ApiVersionsRequest 0 4 as Hello,
+        19 CreateTopicsRequest 2 7 as CreateTopic,
+        20 DeleteTopicsRequest 1 6 as DeleteTopic,
+        21 DeleteRecordsRequest 0 2 as DeleteRecords,
+        22 InitProducerIdRequest 0 5 as InitProducer,
+        23 OffsetForLeaderEpochRequest 2 4 as ListOffsets,
+        32 DescribeConfigsRequest 1 4 as Metadata,
+        33 AlterConfigsRequest 0 2 as AlterTopic,
+        35 DescribeLogDirsRequest 1 4 as ClusterStatus,
+        37 CreatePartitionsRequest 0 3 as AlterTopic,
+        42 DeleteGroupsRequest 0 2 as DeleteGroup,
+        43 ElectLeadersRequest 0 2 as Metadata,
+        44 IncrementalAlterConfigsRequest 0 1 as AlterTopic,
+        46 ListPartitionReassignmentsRequest 0 0 as Metadata,
+        47 OffsetDeleteRequest 0 0 as DeleteOffsets,
+        60 DescribeClusterRequest 0 2 as ClusterStatus,
+        61 DescribeProducersRequest 0 0 as Metadata,
+        74 ListConfigResourcesRequest 0 1 as Metadata,
+        75 DescribeTopicPartitionsRequest 0 0 as Metadata,
     }
     /// Requests that are not advertised, and are answered with an error.
     REFUSED {
-        17 SaslHandshakeRequest 0 1,
-        25 AddOffsetsToTxnRequest 0 4,
-        26 EndTxnRequest 0 5,
-        29 DescribeAclsRequest 1 3,
-        30 CreateAclsRequest 1 3,
-        31 DeleteAclsRequest 1 3,
-        36 SaslAuthenticateRequest 0 2,
-        48 DescribeClientQuotasRequest 0 1,
-        49 AlterClientQuotasRequest 0 1,
-        68 ConsumerGroupHeartbeatRequest 0 1,
-        76 ShareGroupHeartbeatRequest 1 1,
+        17 SaslHandshakeRequest 0 1 as Hello,
+        25 AddOffsetsToTxnRequest 0 4 as Hello,
+        26 EndTxnRequest 0 5 as Hello,
+        29 DescribeAclsRequest 1 3 as Hello,
+        30 CreateAclsRequest 1 3 as Hello,
+        31 DeleteAclsRequest 1 3 as Hello,
+        36 SaslAuthenticateRequest 0 2 as Hello,
+        48 DescribeClientQuotasRequest 0 1 as Hello,
+        49 AlterClientQuotasRequest 0 1 as Hello,
+        68 ConsumerGroupHeartbeatRequest 0 1 as Hello,
+        76 ShareGroupHeartbeatRequest 1 1 as Hello,
     }
 }
 
@@ -95,8 +98,9 @@ const PRODUCE_OLDEST: i16 = 3;
 /// Size limit of handshake requests and unknown requests, in bytes. A client id alone may have 32 KiB.
 const SMALL_FRAME_BYTES_MAX: u32 = 64 << 10;
 
-fn is_answered(key: i16, version: i16) -> bool {
-    SERVED.iter().chain(REFUSED).find(|served| served.key == key).is_some_and(|served| match key {
+/// Finds the row of a request, if this version of it is answered.
+fn find(key: i16, version: i16) -> Option<&'static Served> {
+    SERVED.iter().chain(REFUSED).find(|served| served.key == key).filter(|served| match key {
         PRODUCE => (PRODUCE_OLDEST..=served.newest).contains(&version),
         // A version that is too new is answered too, with the list of supported versions.
         API_VERSIONS => version >= served.oldest,
@@ -108,18 +112,22 @@ fn is_answered(key: i16, version: i16) -> bool {
 /// connection may begin with any request, and would repeat a refused one for ever.
 pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
     match key {
-        _ if !is_answered(key, version) => SMALL_FRAME_BYTES_MAX,
+        _ if find(key, version).is_none() => SMALL_FRAME_BYTES_MAX,
         API_VERSIONS | SASL_HANDSHAKE | SASL_AUTHENTICATE => SMALL_FRAME_BYTES_MAX,
         PRODUCE => limits::FRAME_BODY_BYTES_MAX,
         _ => limits::FRAME_HEAD_BYTES_MAX,
     }
 }
 
-/// Dispatches a request to its handler.
+/// Checks the caller's right and dispatches a request to its handler.
 pub(super) async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
     let Call { key, version, .. } = call;
-    match is_answered(key, version) {
-        true => begin_served(client, call).await,
-        false => failed(format!("request {key} of version {version} is not served")),
+    let Some(served) = find(key, version) else {
+        return failed(format!("request {key} of version {version} is not served"));
+    };
+    match client.broker.caller().may(served.kind) {
+        // An administrative request is denied item by item, in `Client::ask`: its client expects a code for each topic or group.
+        Err(refused) if Right::needed_for(served.kind) != Some(Right::Manage) => failed(refused.message),
+        _ => begin_served(client, call).await,
     }
 }

@@ -27,7 +27,7 @@ impl Serve for LeaveGroupRequest {
         };
         // Removing a member of another client, or one by its instance id alone, is administration.
         let are_own = members.iter().all(|(member, _)| !member.is_empty() && client.broker.may_act_as(member));
-        if !are_own && !client.broker.caller().manages {
+        if !are_own && !client.broker.caller().has(crate::auth::Right::Manage) {
             return refused(ErrorCode::GroupAuthorizationFailed);
         }
         let left = match client.broker.groups().leave_classic(group, members).await {

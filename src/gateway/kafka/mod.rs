@@ -17,7 +17,7 @@
 mod alter_configs;
 mod answer;
 mod api_versions;
-mod apis;
+pub(super) mod apis;
 mod client;
 mod configs;
 mod connection;

@@ -1,6 +1,7 @@
 //! Authorized operations (KIP-430): what the connection's listener allows, as a bit for each of Kafka's ACL operations.
 
 use super::client::Client;
+use crate::auth::Right;
 
 const READ: i32 = 1 << 3;
 const WRITE: i32 = 1 << 4;
@@ -23,7 +24,7 @@ pub(super) const CLUSTER: i32 =
 
 /// Returns those of `operations` that the client may use; `i32::MIN` if the request did not ask for them.
 pub(super) fn allowed(client: &Client, operations: i32, is_asked: bool) -> i32 {
-    match (is_asked, client.broker.caller().manages) {
+    match (is_asked, client.broker.caller().has(Right::Manage)) {
         (false, _) => i32::MIN,
         (true, true) => operations,
         (true, false) => operations & !MANAGING,

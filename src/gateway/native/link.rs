@@ -125,9 +125,9 @@ struct Outgoing {
 
 impl Outgoing {
     fn push(&mut self, push: Push) {
-        self.bytes += push.frame.body.iter().map(Bytes::len).sum::<usize>();
-        self.pushed += push.bytes;
-        self.frames.push(push.frame);
+        self.bytes += push.body.iter().map(Bytes::len).sum::<usize>();
+        self.pushed += u64::from(push.delivery.partition.bytes);
+        self.frames.push(Frame::new(push.correlation, push.delivery).with_body(push.body));
         self.permits.extend(push.permit);
     }
 

@@ -1,9 +1,17 @@
 //! Administrative requests, and those that are not served.
 
 use super::{Client, local, world};
-use crate::gateway::kafka::wire::{
-    self, describe_configs_request::DescribeConfigsResource, message, metadata_request::MetadataRequestTopic,
+use crate::{
+    auth::{Caller, Right},
+    gateway::kafka::{
+        apis,
+        wire::{
+            self, KafkaRequest as _, describe_configs_request::DescribeConfigsResource, message,
+            metadata_request::MetadataRequestTopic,
+        },
+    },
 };
+use std::collections::BTreeMap;
 
 fn orders() -> DescribeConfigsResource {
     message!(DescribeConfigsResource { resource_type: 2, resource_name: "orders".into() })
@@ -137,6 +145,48 @@ async fn features_that_are_not_served_are_not_advertised_and_have_a_final_code()
         assert_eq!(client.ask(1, wire::ConsumerGroupHeartbeatRequest::default()).await.error_code, 35);
         assert_eq!(client.ask(1, wire::ShareGroupHeartbeatRequest::default()).await.error_code, 35);
         assert_eq!(client.ask(3, message!(wire::FindCoordinatorRequest { key_type: 1 })).await.error_code, 53);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_administrative_request_is_denied_by_a_listener_that_does_not_manage() {
+    local(async {
+        use wire::{
+            alter_configs_request::*, create_partitions_request::*, create_topics_request::*,
+            delete_records_request::*, offset_delete_request::*,
+        };
+        let world = world().await;
+        let mut client = Client::for_caller(world.gateway.clone(), Caller { manages: false, ..Caller::in_process() });
+        let mut codes = BTreeMap::new();
+        macro_rules! ask {
+            ($request:ident $fields:tt $($code:tt)*) => {
+                let answer = client.ask(2, message!(wire::$request $fields)).await;
+                codes.insert(wire::$request::API_KEY.value(), answer$($code)*.error_code);
+            };
+        }
+        let topics = vec![message!(CreatableTopic { name: "new".into(), num_partitions: 1, replication_factor: 1 })];
+        ask!(CreateTopicsRequest { topics }.topics[0]);
+        ask!(DeleteTopicsRequest { topic_names: vec!["orders".into()] }.responses[0]);
+        let partitions = vec![message!(DeleteRecordsPartition { offset: -1 })];
+        let topics = vec![message!(DeleteRecordsTopic { name: "orders".into(), partitions })];
+        ask!(DeleteRecordsRequest { topics }.topics[0].partitions[0]);
+        let resources = vec![message!(AlterConfigsResource { resource_type: 2, resource_name: "orders".into() })];
+        ask!(AlterConfigsRequest { resources }.responses[0]);
+        let topics = vec![message!(CreatePartitionsTopic { name: "orders".into(), count: 9 })];
+        ask!(CreatePartitionsRequest { topics }.results[0]);
+        ask!(DeleteGroupsRequest { groups_names: vec!["billing".into()] }.results[0]);
+        let topics =
+            vec![message!(OffsetDeleteRequestTopic { name: "orders".into(), partitions: vec![Default::default()] })];
+        let request = message!(OffsetDeleteRequest { group_id: "billing".into(), topics });
+        codes.insert(OffsetDeleteRequest::API_KEY.value(), client.ask(0, request).await.error_code);
+        codes
+            .insert(wire::IncrementalAlterConfigsRequest::API_KEY.value(), client.alter("segment.ms", 0, "1000").await);
+
+        let administrative = apis::SERVED.iter().filter(|served| Right::needed_for(served.kind) == Some(Right::Manage));
+        assert!(administrative.map(|served| &served.key).eq(codes.keys()), "a request is not asked here: {codes:?}");
+        // Authorization failed: for the topic, the group or the cluster.
+        assert!(codes.values().all(|code| (29..=31).contains(code)), "{codes:?}");
     })
     .await;
 }

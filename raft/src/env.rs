@@ -12,6 +12,7 @@ pub(crate) mod vital;
 pub use quic::{AnyId, Datagrams, Socket};
 pub(crate) use seldom::Seldom;
 
+use futures_util::FutureExt as _;
 use std::{
     cell::RefCell,
     future::Future,
@@ -133,6 +134,8 @@ impl Env {
 
     /// Runs a task on the current runtime.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        // Boxed, so that tokio's task is compiled once and not for each future.
+        let future = future.boxed();
         match &*self.0 {
             Kind::Real(_) => drop(tokio::spawn(future)),
             Kind::Simulated { tasks, .. } => tasks.spawn(future),
@@ -141,6 +144,7 @@ impl Env {
 
     /// Runs a task on the current thread (an arbiter's, or one with a `LocalSet`).
     pub fn spawn_local(&self, future: impl Future<Output = ()> + 'static) {
+        let future = future.boxed_local();
         match &*self.0 {
             Kind::Real(_) => drop(tokio::task::spawn_local(future)),
             Kind::Simulated { tasks, .. } => tasks.spawn_local(future),

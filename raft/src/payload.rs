@@ -35,31 +35,11 @@ impl Payload {
 
     /// The bytes of `range` as one slice: shared when they lie in one part, else copied. `None` when out of range.
     pub fn slice(&self, range: Range<usize>) -> Option<Bytes> {
-        if range.start > range.end || range.end > self.len {
-            return None;
+        let mut reader = Reader { parts: &self.parts, offset: range.start, left: self.len.checked_sub(range.start)? };
+        while let Some((first, rest)) = reader.parts.split_first().filter(|(first, _)| reader.offset >= first.len()) {
+            (reader.parts, reader.offset) = (rest, reader.offset - first.len());
         }
-        let mut start = range.start;
-        let want = range.end - range.start;
-        for (i, part) in self.parts.iter().enumerate() {
-            if start > part.len() || (start == part.len() && want > 0) {
-                start -= part.len();
-                continue;
-            }
-            if start + want <= part.len() {
-                return Some(part.slice(start..start + want));
-            }
-            let mut joined = BytesMut::with_capacity(want);
-            joined.extend_from_slice(&part[start..]);
-            for next in &self.parts[i + 1..] {
-                let left = want - joined.len();
-                joined.extend_from_slice(&next[..left.min(next.len())]);
-                if joined.len() == want {
-                    break;
-                }
-            }
-            return Some(joined.freeze());
-        }
-        Some(Bytes::new())
+        reader.take(range.end.checked_sub(range.start)?)
     }
 
     /// Returns a reader positioned at the start.

@@ -79,9 +79,9 @@ pub(super) fn run(output: Output, command: Command) -> anyhow::Result<ExitCode> 
 }
 
 fn check(output: Output, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
-    let mut good = Vec::new();
-    if output == Output::Json {
-        let checked = files.into_iter().map(|file| match Config::load(&file) {
+    let (mut good, mut checked) = (Vec::new(), Vec::new());
+    for file in files {
+        checked.push(match Config::load(&file) {
             Ok(config) => {
                 let remarks = remarks(&file, &config, &good);
                 let (node, cluster) = (Some(config.node.id.0), Some(config.cluster.name.clone()));
@@ -93,33 +93,19 @@ fn check(output: Output, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
                 Checked { file, node: None, cluster: None, problems, remarks: Vec::new() }
             }
         });
-        let checked: Vec<_> = checked.collect();
-        let clean = checked.iter().all(|one| one.problems.is_empty());
-        output.value(&checked, String::new)?;
-        return Ok(if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
-    let mut clean = true;
-    for file in files {
-        match load(&file) {
-            Ok(config) => {
-                super::output::say(format!(
-                    "{}: node {} of cluster {:?}, no problems",
-                    file.display(),
-                    config.node.id,
-                    config.cluster.name
-                ))?;
-                for remark in remarks(&file, &config, &good) {
-                    super::output::tell(format!("{}: {remark}", file.display()));
-                }
-                good.push((file, config));
+    if output == Output::Json {
+        output.value(&checked, String::new)?;
+    } else {
+        for Checked { file, node, cluster, problems, remarks } in &checked {
+            if let (Some(node), Some(cluster)) = (node, cluster) {
+                super::output::say(format!("{}: node {node} of cluster {cluster:?}, no problems", file.display()))?;
             }
-            Err(error) => {
-                clean = false;
-                super::output::tell(format!("{error:#}"));
-            }
+            problems.iter().for_each(super::output::tell);
+            remarks.iter().for_each(|remark| super::output::tell(format!("{}: {remark}", file.display())));
         }
     }
-    Ok(if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if good.len() == checked.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Reads and checks a config file.
@@ -140,9 +126,7 @@ pub(super) fn cluster_of(path: &Path) -> anyhow::Result<ClusterFile> {
 fn cluster_node(config: &Config, path: PathBuf) -> ClusterNode {
     let advertised = |kind| {
         let listener = config.listeners.0.iter().find(|listener| listener.kind == kind);
-        listener
-            .map(|l| l.advertised.as_ref().map_or_else(|| l.bind.to_string(), ToString::to_string))
-            .unwrap_or_default()
+        listener.map(|listener| listener.advertised().to_string()).unwrap_or_default()
     };
     ClusterNode {
         id: config.node.id.0,

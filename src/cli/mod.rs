@@ -223,18 +223,13 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
-    start_logging("warn");
+    logs::start("warn");
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
 }
 
 /// Awaits a request to the cluster, telling the user if it takes long.
 async fn answered<T>(command: impl Future<Output = T>) -> T {
     waiting::told(|| Some("waits for the cluster's answer".into()), command).await
-}
-
-/// Starts logging to stderr, filtered by `RUST_LOG`.
-fn start_logging(default: &str) {
-    logs::start(default);
 }
 
 /// Executes `highwater-chaos run …` for `highwater chaos …`. That program is a separate crate, because it needs the test kit.

@@ -45,7 +45,7 @@ pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
 
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let config = super::config::load(&args.config)?;
-    super::start_logging(LOGS);
+    super::logs::start(LOGS);
     // Supervised nodes get no warning: those of `dev` share one machine and one folder of certificates.
     if let Some(keys) = strange_keys(&config).filter(|_| !args.supervised) {
         tracing::warn!(

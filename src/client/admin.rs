@@ -353,10 +353,7 @@ impl Admin {
                     at: *at,
                 };
                 let asked = ListOffsets { partitions: questions.iter().map(query).collect() };
-                let answer = match cluster.connection(node).await {
-                    Ok(live) => live.call(asked, self.inner.request_timeout.min(super::OFFSETS_WAIT)).await,
-                    Err(error) => Err(error),
-                };
+                let answer = cluster.call(node, asked, self.inner.request_timeout.min(super::OFFSETS_WAIT)).await;
                 let listed = match answer {
                     Ok(Frame { message: Message::ListedOffsets(listed), .. }) => listed.partitions,
                     Ok(frame) => {
@@ -407,10 +404,7 @@ impl Admin {
         let mut missing = BTreeMap::new();
         let mut homes_missing = BTreeSet::new();
         let nodes = self.inner.cluster.pool.nodes();
-        let ask = async |node: &NodeId| {
-            let live = self.inner.cluster.connection(*node).await?;
-            live.call(ListGroups {}, self.inner.request_timeout).await
-        };
+        let ask = async |node: &NodeId| self.inner.cluster.call(*node, ListGroups {}, self.inner.request_timeout).await;
         // Nodes are asked at the same time, as several may be silent.
         for (node, answer) in nodes.iter().zip(join_all(nodes.iter().map(ask)).await) {
             match answer {
@@ -593,10 +587,7 @@ impl Admin {
             let mut why = String::from("no leader is known");
             if let Some(route) = self.inner.cluster.route(at) {
                 let transfer = TransferLeader { topic: topic.id, partition, to };
-                let answer = match self.inner.cluster.connection(route.node).await {
-                    Ok(live) => live.call(transfer, self.inner.request_timeout).await,
-                    Err(error) => Err(error),
-                };
+                let answer = self.inner.cluster.call(route.node, transfer, self.inner.request_timeout).await;
                 match answer {
                     Ok(frame) => {
                         self.inner.cluster.ask();

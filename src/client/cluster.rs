@@ -512,10 +512,7 @@ impl Cluster {
         if let Some(turn) = turn.checked_rem(nodes.len()) {
             nodes.rotate_left(turn);
         }
-        let known = nodes.is_empty();
-        let bootstrap = self.bootstrap.iter().cloned().map(Target::Address);
-        let nodes: Vec<_> = nodes.into_iter().map(Target::Node).collect();
-        if known { bootstrap.collect() } else { nodes.into_iter().chain(bootstrap).collect() }
+        nodes.into_iter().map(Target::Node).chain(self.bootstrap.iter().cloned().map(Target::Address)).collect()
     }
 
     /// Returns the topics to ask for, and the last value of each node's metadata change counter.
@@ -596,6 +593,16 @@ impl Cluster {
     /// Returns the connection to a node, and dials it when there is none.
     pub(super) async fn connection(&self, node: NodeId) -> Result<Arc<Live>, RequestError> {
         self.pool.connection(node).await
+    }
+
+    /// Sends a request to a node and waits for the answer, as [`Live::call`] does; dials the node when there is no connection.
+    pub(super) async fn call(
+        &self,
+        node: NodeId,
+        request: impl Into<Message>,
+        wait: Duration,
+    ) -> Result<Frame, RequestError> {
+        self.connection(node).await?.call(request, wait).await
     }
 }
 

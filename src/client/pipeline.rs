@@ -5,6 +5,7 @@
 //! - a pipeline that gets no answer times out, but not because the network is slow: the time counts from its last answer, and is
 //!   extended by the time needed to transmit the bytes in flight on the connection.
 
+use super::pool::lock;
 use crate::{
     api::Message,
     clock,
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -124,10 +125,6 @@ impl Pending {
             let _ = answer.send(Err(Lost(why.to_owned())));
         }
     }
-}
-
-fn lock(pending: &Mutex<Pending>) -> std::sync::MutexGuard<'_, Pending> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn write(

@@ -158,10 +158,7 @@ impl Admin {
         let mut why = String::from("no leader is known");
         while begun.elapsed() < inner.request_timeout {
             if let Some(route) = inner.cluster.route(at) {
-                let answer = match inner.cluster.connection(route.node).await {
-                    Ok(live) => live.call(purge.clone(), inner.request_timeout).await,
-                    Err(error) => Err(error),
-                };
+                let answer = inner.cluster.call(route.node, purge.clone(), inner.request_timeout).await;
                 match answer {
                     Ok(Frame { message: Message::Purged(purged), .. }) => return Ok(purged.records),
                     Ok(frame) => {
@@ -208,10 +205,7 @@ impl Admin {
             for (node, asked) in by_node {
                 let partitions = asked.iter().map(|(it, _)| (it.topic, it.partition)).collect();
                 let describe = DescribeQueue { group: group.clone(), partitions, record, with_settled };
-                let answer = match inner.cluster.connection(node).await {
-                    Ok(live) => live.call(describe, inner.request_timeout).await,
-                    Err(error) => Err(error),
-                };
+                let answer = inner.cluster.call(node, describe, inner.request_timeout).await;
                 let described = match answer.map(|frame| frame.message) {
                     Ok(Message::QueueDescription(described)) => described.partitions,
                     Ok(other) => return Err(unexpected(&format!("node {node}"), "DescribeQueue", &other).into()),

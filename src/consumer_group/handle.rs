@@ -343,51 +343,38 @@ impl Groups {
 
     /// Lists, for Kafka clients, the groups that this node currently coordinates.
     pub async fn overview(&self) -> Vec<classic::Overview> {
-        let coordinators = self.shared.coordinators.load_full();
-        let ask = |address: &ActorAddress<Request>| {
-            let (slot, answer) = ReplySlot::<Answered<Vec<classic::Overview>>>::channel();
-            address.send(Request::Classic(classic::Request::Overview(AnswerSlot(slot))));
-            tokio::time::timeout(DEADLINE, answer)
-        };
-        let answers = join_all(coordinators.values().map(ask)).await;
-        answers.into_iter().filter_map(|answer| answer.ok()?.0.ok()).flatten().collect()
+        let answers = self.ask_all(|slot| Request::Classic(classic::Request::Overview(slot))).await;
+        answers.into_values().flatten().flatten().collect()
     }
 
     /// Returns the committed offsets of the groups that this node coordinates, as far as it knows them.
     pub async fn positions(&self) -> Vec<Committed> {
-        let coordinators = self.shared.coordinators.load_full();
-        let ask = |address: &ActorAddress<Request>| {
-            let (slot, answer) = ReplySlot::<Answered<Vec<Committed>>>::channel();
-            address.send(Request::Positions(AnswerSlot(slot)));
-            tokio::time::timeout(DEADLINE, answer)
-        };
-        let answers = join_all(coordinators.values().map(ask)).await;
-        answers.into_iter().filter_map(|answer| answer.ok()?.0.ok()).flatten().collect()
+        self.ask_all(Request::Positions).await.into_values().flatten().flatten().collect()
     }
 
     /// Lists the groups that this node currently coordinates.
     pub async fn list(&self) -> Listed {
-        let coordinators = self.shared.coordinators.load_full();
-        let asked: Vec<_> = coordinators.values().map(|address| list_of(address.clone())).collect();
         let (mut groups, mut elsewhere) = (Vec::new(), Vec::new());
-        for (coordinator, answer) in coordinators.keys().zip(join_all(asked).await) {
+        for (coordinator, answer) in self.ask_all(Request::List).await {
             match answer {
                 Some(some) => groups.extend(some),
                 None => elsewhere
-                    .push((*coordinator, self.shared.view.leaders().of(*coordinator).and_then(|leader| leader.node))),
+                    .push((coordinator, self.shared.view.leaders().of(coordinator).and_then(|leader| leader.node))),
             }
         }
         groups.sort_by(|a, b| a.group.cmp(&b.group));
         Listed { groups, elsewhere }
     }
-}
 
-/// Lists a coordinator's groups if this node leads it.
-async fn list_of(address: ActorAddress<Request>) -> Option<Vec<api::GroupSummary>> {
-    let (slot, answer) = ReplySlot::<Answered<Vec<api::GroupSummary>>>::channel();
-    address.send(Request::List(AnswerSlot(slot)));
-    match tokio::time::timeout(DEADLINE, answer).await {
-        Ok(Answered(list)) => list.ok(),
-        Err(_) => None,
+    /// Asks all coordinators with a replica here at once; `None` for those that this node does not lead, or that do not answer in time.
+    async fn ask_all<T: Send + 'static>(&self, request: fn(AnswerSlot<T>) -> Request) -> BTreeMap<GroupId, Option<T>> {
+        let coordinators = self.shared.coordinators.load_full();
+        let ask = |address: &ActorAddress<Request>| {
+            let (slot, answer) = ReplySlot::channel();
+            address.send(request(AnswerSlot(slot)));
+            tokio::time::timeout(DEADLINE, answer)
+        };
+        let answers = join_all(coordinators.values().map(ask)).await;
+        coordinators.keys().copied().zip(answers.into_iter().map(|answer| answer.ok()?.0.ok())).collect()
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Envelope, Replica, ReplicaLogic,
-    turn::{After, Then},
+    turn::{After, Leading, Then},
 };
 use crate::{
     clock,
@@ -54,28 +54,35 @@ impl<D: ReplicaLogic> Handler<Turn> for FollowerActor<D> {
     type Result = ();
 
     fn handle(&mut self, _: Turn, context: &mut Self::Context) {
-        let Some(mut replica) = self.replica.take() else { return };
-        let turn = catch_unwind(AssertUnwindSafe(|| replica.turn(None, &mut self.requests)));
-        match turn {
-            Ok(After { next, then: Then::Stay }) => {
-                set_timer(&mut self.timer, next, context);
-                replica.wake.over(&replica.env);
-                self.replica = Some(replica);
-            }
-            Ok(After { then, .. }) => {
-                context.stop();
-                replica.go_on(then);
-            }
-            Err(panic) => {
-                context.stop();
-                replica.end(Some(panicked(&*panic)));
-            }
-        }
+        let Some(replica) = self.replica.take() else { return };
+        self.replica = run_turn(replica, None, &mut self.requests, &mut self.timer, context);
     }
 }
 
+/// Runs a turn of a replica. Returns the replica if it stays with this actor; otherwise the actor stops.
+pub(super) fn run_turn<D: ReplicaLogic, A: Actor<Context = Context<A>> + Handler<Turn>>(
+    mut replica: Replica<D>,
+    leading: Option<&mut Leading<D>>,
+    requests: &mut VecDeque<D::Request>,
+    timer: &mut Option<(Instant, SpawnHandle)>,
+    context: &mut Context<A>,
+) -> Option<Replica<D>> {
+    let then = match catch_unwind(AssertUnwindSafe(|| replica.turn(leading, requests))) {
+        Ok(After { next, then: Then::Stay }) => {
+            set_timer(timer, next, context);
+            replica.wake.over(&replica.env);
+            return Some(replica);
+        }
+        Ok(After { then, .. }) => then,
+        Err(panic) => Then::Failed(panicked(&*panic)),
+    };
+    context.stop();
+    replica.go_on(then);
+    None
+}
+
 /// Sets the actor's single timer, which triggers a turn at `next` even if no message arrives.
-pub(super) fn set_timer<A>(timer: &mut Option<(Instant, SpawnHandle)>, next: Option<Instant>, context: &mut Context<A>)
+fn set_timer<A>(timer: &mut Option<(Instant, SpawnHandle)>, next: Option<Instant>, context: &mut Context<A>)
 where
     A: Actor<Context = Context<A>> + Handler<Turn>,
 {

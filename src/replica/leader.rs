@@ -2,11 +2,11 @@
 
 use super::{
     Envelope, Replica, ReplicaLogic,
-    follower::{FollowerActor, panicked, set_timer},
-    turn::{After, Leading, Then},
+    follower::{FollowerActor, panicked, run_turn},
+    turn::{Leading, Then},
 };
 use crate::runtime::{self, Turn};
-use actix::{Actor, ActorContext, AsyncContext, Context, Handler, SpawnHandle};
+use actix::{Actor, AsyncContext, Context, Handler, SpawnHandle};
 use std::{
     collections::VecDeque,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -55,23 +55,8 @@ impl<D: ReplicaLogic> Handler<Turn> for LeaderActor<D> {
     type Result = ();
 
     fn handle(&mut self, _: Turn, context: &mut Self::Context) {
-        let Some(mut replica) = self.replica.take() else { return };
-        let turn = catch_unwind(AssertUnwindSafe(|| replica.turn(Some(&mut self.leading), &mut self.requests)));
-        match turn {
-            Ok(After { next, then: Then::Stay }) => {
-                set_timer(&mut self.timer, next, context);
-                replica.wake.over(&replica.env);
-                self.replica = Some(replica);
-            }
-            Ok(After { then, .. }) => {
-                context.stop();
-                replica.go_on(then);
-            }
-            Err(panic) => {
-                context.stop();
-                replica.end(Some(panicked(&*panic)));
-            }
-        }
+        let Some(replica) = self.replica.take() else { return };
+        self.replica = run_turn(replica, Some(&mut self.leading), &mut self.requests, &mut self.timer, context);
     }
 }
 

@@ -428,7 +428,7 @@ impl ConsumerSession {
                     let _ = pushes.send(Push { correlation: *correlation, delivery, body, permit });
                 }
             }
-            Effect::Dismiss { link, partition, refused, .. } => {
+            Effect::Dismiss { link, partition, refused } => {
                 if let Some(Listener { correlation, pushes }) = self.listeners.get(&link) {
                     let delivery = dismissal(&self.broker, &partition, refused);
                     let _ = pushes.send(Push { correlation: *correlation, delivery, body: Vec::new(), permit: None });

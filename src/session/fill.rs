@@ -75,6 +75,14 @@ struct Cursor {
     done: bool,
 }
 
+impl Cursor {
+    /// Ends the reading of this partition. Returns the bytes that the last read added: none.
+    fn end(&mut self, refused: Option<Refused>) -> u64 {
+        (self.done, self.refused) = (true, refused);
+        0
+    }
+}
+
 fn bytes_of(batches: &[Served]) -> u64 {
     batches.iter().map(|batch| batch.bytes_len() as u64).sum()
 }
@@ -159,17 +167,12 @@ async fn read_some(
     let left = bytes_max.saturating_sub(total).min(cursor.room);
     let ask = left.min(limits::FETCH_PARTITION_BYTES_MAX.into());
     if total > 0 && left == 0 {
-        cursor.done = true;
         filled.more = true;
-        return Ok(0);
+        return Ok(cursor.end(None));
     }
     let handle = match broker.find(partition_of(want)) {
         Ok(handle) => handle,
-        Err(refused) => {
-            cursor.done = true;
-            cursor.refused = Some(refused);
-            return Ok(0);
-        }
+        Err(refused) => return Ok(cursor.end(Some(refused))),
     };
     let read = handle.read(cursor.offset, usize::try_from(ask).unwrap_or(usize::MAX));
     let (batches, taken) = match read {
@@ -180,29 +183,19 @@ async fn read_some(
             // A batch that does not fit would be read and verified for nothing. The next is taken to be as large as the last.
             let is_full = cursor.batches.last().is_some_and(|last| last.bytes_len() as u64 > left);
             if is_full || !room.take(ask).await? {
-                cursor.done = true;
                 filled.more = true;
-                return Ok(0);
+                return Ok(cursor.end(None));
             }
             match reading.await {
                 Ok(batches) => (batches, Some(ask)),
                 Err(error) => {
                     room.give_back(ask);
-                    cursor.done = true;
-                    cursor.refused = Some(error.refused());
-                    return Ok(0);
+                    return Ok(cursor.end(Some(error.refused())));
                 }
             }
         }
-        Read::Empty => {
-            cursor.done = true;
-            return Ok(0);
-        }
-        Read::Refused(error) => {
-            cursor.done = true;
-            cursor.refused = Some(error.refused());
-            return Ok(0);
-        }
+        Read::Empty => return Ok(cursor.end(None)),
+        Read::Refused(error) => return Ok(cursor.end(Some(error.refused()))),
     };
     let mut added = Vec::new();
     let mut bytes = 0;
@@ -222,9 +215,8 @@ async fn read_some(
     match taken {
         Some(taken) => room.give_back(taken.saturating_sub(bytes)),
         None if bytes > 0 && !room.take(bytes).await? => {
-            cursor.done = true;
             filled.more = true;
-            return Ok(0);
+            return Ok(cursor.end(None));
         }
         None => {}
     }

@@ -161,7 +161,6 @@ pub(super) enum Effect {
     /// Tell the subscriber that a partition left the subscription.
     Dismiss {
         link: LinkId,
-        subscription: SubscriptionId,
         partition: FetchPartition,
         refused: Refused,
     },

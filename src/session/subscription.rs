@@ -123,7 +123,7 @@ impl Machine {
     ) {
         if let Err(refused) = self.admit(subscribe.partitions.len()) {
             for partition in subscribe.partitions {
-                effects.push(Effect::Dismiss { link, subscription: id, partition, refused: refused.clone() });
+                effects.push(Effect::Dismiss { link, partition, refused: refused.clone() });
             }
             return;
         }
@@ -245,7 +245,7 @@ impl Machine {
                 subscription.credit.settle(Amount::default());
                 let link = subscription.link;
                 if let Some(partition) = self.leave(id, place, effects) {
-                    effects.push(Effect::Dismiss { link, subscription: id, partition, refused });
+                    effects.push(Effect::Dismiss { link, partition, refused });
                 }
             }
         }
@@ -290,7 +290,7 @@ impl Machine {
                 Standing::Refused(refused) => {
                     let link = subscription.link;
                     if let Some(partition) = self.leave(id, place, effects) {
-                        effects.push(Effect::Dismiss { link, subscription: id, partition, refused });
+                        effects.push(Effect::Dismiss { link, partition, refused });
                     }
                     continue;
                 }

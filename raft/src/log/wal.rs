@@ -19,13 +19,14 @@ use super::{
 };
 use crate::{GroupId, clock, disk::File};
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use std::{
     collections::{BTreeMap, VecDeque},
     io,
     sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
-use tokio::{sync::mpsc, time::Instant};
+use tokio::sync::mpsc;
 
 /// Maximum bytes and records of one frame (a single record may be larger).
 const FRAME_BYTES: u64 = 8 << 20;
@@ -128,7 +129,7 @@ impl Wal {
                 let count = tokio::select! {
                     biased;
                     count = ops.recv_many(&mut taken, FRAME_RECORDS) => count,
-                    () = sleep_until(seal_at), if seal_at.is_some() => {
+                    Some(()) = OptionFuture::from(seal_at.map(tokio::time::sleep_until)) => {
                         self.seal(sealed).await?;
                         sealed = true;
                         seal_at = (!self.applying.is_empty()).then(|| clock::now() + NOTE_APPLIED);
@@ -414,11 +415,4 @@ fn take_frame(waiting: &mut VecDeque<Op>) -> (Vec<Op>, Option<Op>) {
         }
     }
     (batch, None)
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
-    }
 }

@@ -215,7 +215,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-fn snapshot(checkpoint: log::Checkpoint) -> io::Result<Snapshot> {
+pub(super) fn snapshot(checkpoint: log::Checkpoint) -> io::Result<Snapshot> {
     let beside = Beside::decode(checkpoint.membership.clone()).map_err(io::Error::other)?;
     let meta = SnapshotMeta { last_log_id: Some(log_id(checkpoint.last)), last_membership: beside.membership };
     Ok(Snapshot { meta, snapshot: checkpoint })

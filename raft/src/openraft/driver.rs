@@ -26,6 +26,7 @@ use crate::{
     },
 };
 use ::openraft::ServerState;
+use futures_util::future::OptionFuture;
 use openraft_rt::{Instant as _, WatchReceiver};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -147,15 +148,8 @@ pub(super) async fn drive(replica: Arc<Replica>, mut commands: mpsc::UnboundedRe
                 (Ok(()), None) => {}
             },
             changed = stirred.changed(), if idle => if changed.is_err() { return },
-            () = sleep_until(next), if next.is_some() => {}
+            Some(()) = OptionFuture::from(next.map(tokio::time::sleep_until)) => {}
         }
-    }
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
     }
 }
 

@@ -27,7 +27,7 @@ use ::openraft::{
     },
 };
 use futures_util::{Stream, StreamExt};
-use std::{future::Future, io, pin::Pin, sync::Arc, time::Duration};
+use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 /// Base deadline for sending and installing a checkpoint, before its size is counted.
 const CHECKPOINT: Duration = Duration::from_secs(60);
@@ -274,12 +274,6 @@ impl RaftNetworkV2<Types> for Client {
 /// Returns the deadline for sending a checkpoint. A call to an unreachable node fails long before.
 fn time_for_checkpoint(bytes: usize) -> Duration {
     CHECKPOINT + Duration::from_secs(u64::try_from(bytes / CHECKPOINT_BYTES_PER_S).unwrap_or(u64::MAX))
-}
-
-impl From<AskError> for io::Error {
-    fn from(error: AskError) -> Self {
-        io::Error::other(error)
-    }
 }
 
 #[cfg(test)]

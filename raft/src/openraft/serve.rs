@@ -12,7 +12,7 @@ use super::{
     codec::{Reply, Request},
     driver::Command,
     replica::{Contact, Replica},
-    types::{Snapshot, SnapshotMeta, Types, log_id},
+    types::{Snapshot, Types},
 };
 use crate::{
     GroupId, NodeId, Payload, ReplicaId, clock, log,
@@ -196,14 +196,5 @@ async fn unary(replica: Arc<Replica>, request: Request, answer: ReplySender) {
 }
 
 fn snapshot(checkpoint: log::Checkpoint) -> Option<Snapshot> {
-    match super::codec::Beside::decode(checkpoint.membership.clone()) {
-        Ok(beside) => {
-            let meta = SnapshotMeta { last_log_id: Some(log_id(checkpoint.last)), last_membership: beside.membership };
-            Some(Snapshot { meta, snapshot: checkpoint })
-        }
-        Err(error) => {
-            tracing::warn!(%error, "a checkpoint does not decode");
-            None
-        }
-    }
+    super::apply::snapshot(checkpoint).inspect_err(|error| tracing::warn!(%error, "a checkpoint does not decode")).ok()
 }

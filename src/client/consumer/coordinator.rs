@@ -73,10 +73,7 @@ impl Coordinator {
             None => self.find(inner).await?,
         };
         *lock(&self.node) = Some(coordinator);
-        let call = async {
-            let live = inner.cluster.connection(coordinator).await?;
-            live.call(message, parked + slack).await
-        };
+        let call = inner.cluster.call(coordinator, message, parked + slack);
         let answer = tokio::select! {
             biased;
             answer = call => answer,

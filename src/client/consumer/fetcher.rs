@@ -318,10 +318,7 @@ impl Fetcher {
         };
         let inner = self.shared.inner.clone();
         let (abort, registration) = AbortHandle::new_pair();
-        let request = async move {
-            let live = inner.cluster.connection(node).await?;
-            live.call(fetch, wait + ANSWER_SLACK).await
-        };
+        let request = async move { inner.cluster.call(node, fetch, wait + ANSWER_SLACK).await };
         let landed = Abortable::new(request, registration).map(move |answer| match answer {
             Ok(answer) => Landed::Fetch(id, answer),
             Err(_) => Landed::GivenUp,
@@ -345,10 +342,7 @@ impl Fetcher {
         self.asked.extend(questions.iter().map(asked));
         questions.iter().for_each(|(want, _, route)| self.shared.sends(want.partition, *route));
         let inner = self.shared.inner.clone();
-        let answer = async move {
-            let live = inner.cluster.connection(node).await?;
-            live.call(request, inner.request_timeout.min(OFFSETS_WAIT)).await
-        };
+        let answer = async move { inner.cluster.call(node, request, inner.request_timeout.min(OFFSETS_WAIT)).await };
         self.under_way.push(answer.map(move |answer| Landed::Offsets(id, node, questions, answer)).boxed());
     }
 

@@ -550,14 +550,18 @@ impl Window {
     pub(super) fn stalled(&self, after: Duration, now: Instant) -> Option<ProduceError> {
         let patience = self.settings.linger.saturating_add(after);
         let entry = self.entries.front().filter(|entry| now.duration_since(entry.born) >= patience)?;
-        Some(ProduceError::TimedOut {
+        Some(self.timed_out(entry, now))
+    }
+
+    fn timed_out(&self, entry: &Entry, now: Instant) -> ProduceError {
+        ProduceError::TimedOut {
             topic: self.place.topic.name.clone(),
             partition: self.place.partition,
             waited: now.duration_since(entry.born),
             sends: entry.sends,
             last: entry.last.clone(),
             maybe_appended: entry.unknown || entry.in_flight,
-        })
+        }
     }
 
     /// Fails batches whose delivery time-out is over. If such a batch has a sequence number, all others of unknown outcome fail too: sent
@@ -572,15 +576,7 @@ impl Window {
         for at in (0..self.entries.len()).rev() {
             let entry = &self.entries[at];
             if at < expired || hole && (entry.unknown || entry.in_flight) {
-                let error = ProduceError::TimedOut {
-                    topic: self.place.topic.name.clone(),
-                    partition: self.place.partition,
-                    waited: now.duration_since(entry.born),
-                    sends: entry.sends,
-                    last: entry.last.clone(),
-                    maybe_appended: entry.unknown || entry.in_flight,
-                };
-                self.fail(at, error);
+                self.fail(at, self.timed_out(entry, now));
             }
         }
         if hole {

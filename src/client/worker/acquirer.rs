@@ -180,10 +180,7 @@ impl Acquirer {
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
         };
         let inner = self.shared.inner.clone();
-        Box::pin(async move {
-            let live = inner.cluster.connection(node).await?;
-            live.call(acquire, wait + ANSWER_SLACK).await
-        })
+        Box::pin(async move { inner.cluster.call(node, acquire, wait + ANSWER_SLACK).await })
     }
 
     /// Acquires records from a node, and watches it if it has none.

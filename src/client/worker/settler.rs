@@ -182,8 +182,7 @@ fn tell(
 }
 
 async fn call(shared: &Shared, node: NodeId, message: Message) -> Result<Settled, RequestError> {
-    let live = shared.inner.cluster.connection(node).await?;
-    match live.call(message, shared.inner.request_timeout).await?.message {
+    match shared.inner.cluster.call(node, message, shared.inner.request_timeout).await?.message {
         Message::Settled(settled) => Ok(settled),
         other => Err(unexpected(&format!("node {node}"), "Settle", &other)),
     }

@@ -112,6 +112,7 @@ impl ErrorCode {
 }
 
 /// A refusal: Kafka's error code and a message for people.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal(pub(super) ErrorCode, pub(super) String);
 
 impl Refusal {

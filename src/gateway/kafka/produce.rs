@@ -4,8 +4,8 @@ use super::{
     answer::{Api, Call, Ended, PendingReply, failed, reply},
     client::{Client, offset_of},
     configs::TIMESTAMP_BEFORE_MAX_MS,
-    error::{About, ErrorCode},
-    records::{self, Wrong},
+    error::{About, ErrorCode, Refusal},
+    records,
     wire::{
         ProduceRequest, ProduceResponse, StrBytes, Uuid, message,
         produce_request::{PartitionProduceData, TopicProduceData},
@@ -41,7 +41,7 @@ struct Pending {
 struct Topic {
     name: StrBytes,
     id: Uuid,
-    parts: Vec<(i32, Result<Pending, Wrong>)>,
+    parts: Vec<(i32, Result<Pending, Refusal>)>,
 }
 
 impl Api for ProduceRequest {
@@ -95,9 +95,11 @@ async fn topic(
         BY_ID.. => client.broker.name_of(id).map(|_| id).ok_or(ErrorCode::UnknownTopicId),
     };
     let found = match (&request.transactional_id, request.acks) {
-        (Some(_), _) => Err(Wrong(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not served".into())),
-        (None, -1..=1) => found.map_err(|code| Wrong(code, "there is no such topic".into())),
-        (None, acks) => Err(Wrong(ErrorCode::InvalidRequiredAcks, format!("acks is 0, 1 or -1, not {acks}"))),
+        (Some(_), _) => {
+            Err(Refusal(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not served".into()))
+        }
+        (None, -1..=1) => found.map_err(|code| Refusal(code, "there is no such topic".into())),
+        (None, acks) => Err(Refusal(ErrorCode::InvalidRequiredAcks, format!("acks is 0, 1 or -1, not {acks}"))),
     };
     let mut parts = Vec::new();
     for part in asked.partition_data {
@@ -119,13 +121,13 @@ fn produce(
     topic: TopicId,
     part: PartitionProduceData,
     permit: &mut BytePermit,
-) -> Result<Pending, Wrong> {
-    let unknown = |_| Wrong(ErrorCode::UnknownTopicOrPartition, "there is no such partition".into());
+) -> Result<Pending, Refusal> {
+    let unknown = |_| Refusal(ErrorCode::UnknownTopicOrPartition, "there is no such partition".into());
     let partition = u32::try_from(part.index).map_err(unknown)?;
     let batch = records::checked(part.records, version)?;
     let log_append_time = client.broker.log_append_time(topic);
     if log_append_time.is_none() {
-        check_timestamps(client, topic, &batch).map_err(|said| Wrong(ErrorCode::InvalidTimestamp, said))?;
+        check_timestamps(client, topic, &batch).map_err(|said| Refusal(ErrorCode::InvalidTimestamp, said))?;
     }
     // An answer to acks=1 has an offset, which is sure only when a majority has the records.
     let ack = if request.acks == 0 { AckLevel::None } else { AckLevel::Quorum };
@@ -157,7 +159,7 @@ fn check_timestamps(client: &Client, topic: TopicId, batch: &Batch) -> Result<()
     }
 }
 
-async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending, Wrong>) -> PartitionProduceResponse {
+async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending, Refusal>) -> PartitionProduceResponse {
     let (wrong, log_start) = match part {
         Err(wrong) => (wrong, None),
         Ok(Pending { partition, producer, log_append_time, produced }) => {
@@ -185,7 +187,7 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
             }
         }
     };
-    let Wrong(code, said) = wrong;
+    let Refusal(code, said) = wrong;
     message!(PartitionProduceResponse {
         index,
         error_code: code.into(),
@@ -197,16 +199,16 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
 }
 
 /// Translates a partition's refusal; see [`sequences`] for that of an unknown producer.
-async fn refusal(client: &Client, at: TopicPartition, producer: Option<Producer>, refused: Refused) -> Wrong {
+async fn refusal(client: &Client, at: TopicPartition, producer: Option<Producer>, refused: Refused) -> Refusal {
     if let Some(producer) = producer
         && refused.code == Code::UnknownProducer
         && client.broker.enable_kafka_commands().await.is_ok()
     {
         return match client.sequences.borrow_mut().unknown(at, producer) {
-            true => Wrong(ErrorCode::OutOfOrderSequenceNumber, "an earlier batch of this producer is missing".into()),
+            true => Refusal(ErrorCode::OutOfOrderSequenceNumber, "an earlier batch of this producer is missing".into()),
             // All clients retry on this code, and take it that nothing was appended.
-            false => Wrong(ErrorCode::NotEnoughReplicas, "the partition does not know this producer: retry".into()),
+            false => Refusal(ErrorCode::NotEnoughReplicas, "the partition does not know this producer: retry".into()),
         };
     }
-    Wrong(ErrorCode::of(&refused, About::Partition), refused.message)
+    Refusal(ErrorCode::of(&refused, About::Partition), refused.message)
 }

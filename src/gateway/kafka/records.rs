@@ -1,15 +1,11 @@
 //! Validation of records produced to a partition: one intact batch of format 2. All clients can read a batch that passes.
 
-use super::error::ErrorCode;
+use super::error::{ErrorCode, Refusal};
 use crate::{
     batch::{self, Batch, BatchError, Compression, Header, RecordsError},
     limits,
 };
 use bytes::Bytes;
-
-/// A rejection of records: Kafka's error code and a message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Wrong(pub(super) ErrorCode, pub(super) String);
 
 /// The oldest version of Produce whose clients know zstd.
 const KNOWS_ZSTD: i16 = 7;
@@ -17,8 +13,8 @@ const KNOWS_ZSTD: i16 = 7;
 const MAGIC_AT: usize = 16;
 
 /// Validates a partition's batch and sets its largest timestamp from its records: some clients omit it, and searches need it.
-pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Wrong> {
-    let invalid = |why: &str| Wrong(ErrorCode::InvalidRecord, why.to_owned());
+pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Refusal> {
+    let invalid = |why: &str| Refusal(ErrorCode::InvalidRecord, why.to_owned());
     let records = records.unwrap_or_default();
     if records.get(MAGIC_AT).is_some_and(|magic| *magic != 2) {
         return Err(invalid("the records have an old format: use a client of Kafka 0.11 or later"));
@@ -35,7 +31,7 @@ pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Wro
     let header = batch.header();
     if header.is_log_append_time() {
         let said = "a producer does not set the timestamp type to LogAppendTime";
-        return Err(Wrong(ErrorCode::InvalidTimestamp, said.into()));
+        return Err(Refusal(ErrorCode::InvalidTimestamp, said.into()));
     }
     batch.check_produced().map_err(|error| of_batch(&error))?;
     if header.base_offset != 0 {
@@ -43,7 +39,7 @@ pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Wro
     }
     if version < KNOWS_ZSTD && header.compression() == Ok(Compression::Zstd) {
         let said = "zstd needs a client that knows it: this request is older";
-        return Err(Wrong(ErrorCode::UnsupportedCompressionType, said.into()));
+        return Err(Refusal(ErrorCode::UnsupportedCompressionType, said.into()));
     }
     let newest = batch.check_records().map_err(|error| of_records(&error))?;
     Ok(if newest == header.max_timestamp { batch } else { batch.with_max_timestamp(newest) })
@@ -54,22 +50,22 @@ pub(super) fn is_compressed(records: &[u8]) -> bool {
     Header::read(records).is_ok_and(|header| header.compression() != Ok(Compression::None))
 }
 
-fn of_batch(error: &BatchError) -> Wrong {
+fn of_batch(error: &BatchError) -> Refusal {
     let code = match error {
         BatchError::Checksum { .. } => ErrorCode::CorruptMessage,
         BatchError::TooLarge { .. } => ErrorCode::MessageTooLarge,
         BatchError::Codec { .. } => ErrorCode::UnsupportedCompressionType,
         _ => ErrorCode::InvalidRecord,
     };
-    Wrong(code, error.to_string())
+    Refusal(code, error.to_string())
 }
 
-fn of_records(error: &RecordsError) -> Wrong {
+fn of_records(error: &RecordsError) -> Refusal {
     let code = match error {
         RecordsError::TooLarge { .. } => ErrorCode::MessageTooLarge,
         _ => ErrorCode::InvalidRecord,
     };
-    Wrong(code, error.to_string())
+    Refusal(code, error.to_string())
 }
 
 const _: () = assert!(MAGIC_AT < batch::HEADER_LEN && limits::BATCH_BYTES_MAX as usize > batch::HEADER_LEN);
@@ -97,7 +93,7 @@ mod tests {
     }
 
     fn code(records: impl Into<Bytes>, version: i16) -> ErrorCode {
-        checked(Some(records.into()), version).map_or_else(|Wrong(code, _)| code, |_| ErrorCode::None)
+        checked(Some(records.into()), version).map_or_else(|Refusal(code, _)| code, |_| ErrorCode::None)
     }
 
     #[test]

@@ -43,7 +43,7 @@ const RUN_MAX: Duration = Duration::from_secs(60);
 pub struct Args {
     /// Only these
     pub only: Vec<String>,
-    /// From seed 1 on, at most so many; default: 40
+    /// From seed 1 on, at most so many; default: 100
     #[arg(long, value_name = "RUNS", num_args = 0..=1, require_equals = true, default_missing_value = SEARCH)]
     pub search: Option<u64>,
     /// Without the bugs: from seed 1 on, so many, of which each must be clean

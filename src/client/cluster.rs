@@ -108,6 +108,10 @@ impl Known {
 
     /// Bans a leader that refused a request: for longer each time, and longest when it shuts down.
     fn refuse(&mut self, by: Route, code: Code) {
+        // It still leads, and a ban would hold up this client's other requests for the partition.
+        if matches!(code, Code::Overloaded | Code::DiskFull) {
+            return;
+        }
         let now = clock::now();
         let before = self.fence(by);
         if before.is_some_and(|fence| now < fence.until || by.epoch < fence.banned.epoch) {
@@ -625,5 +629,15 @@ mod tests {
         assert_eq!(known.route(), Some(first));
         known.learn(Some(NodeId(2)), 2);
         assert!(known.is_retried(first));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_without_room_is_not_banned() {
+        let (mut known, leader) = (Known::default(), Route { node: NodeId(1), epoch: 1 });
+        known.learn(Some(leader.node), leader.epoch);
+        for code in [Code::Overloaded, Code::DiskFull] {
+            known.refuse(leader, code);
+            assert_eq!(known.route(), Some(leader), "{code:?}");
+        }
     }
 }

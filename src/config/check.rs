@@ -214,7 +214,7 @@ fn sizes(config: &Config, report: &mut Report<'_>) {
     range("pools.connections", pools.connections.into(), 20, 1_000_000, why);
     let why = "each partition is a Raft group of its own";
     range("topics.partitions", topics.partitions.into(), 1, limits::PARTITIONS_PER_TOPIC_MAX.into(), why);
-    let why = "five replicas survive two failures, more only add latency";
+    let why = "seven replicas survive three failures, more only add latency";
     range("topics.replication_factor", topics.replication_factor.into(), 1, limits::REPLICATION_FACTOR_MAX.into(), why);
     let forever = i64::MAX.unsigned_abs();
     let ms = config.retention.ms.0.unwrap_or(forever);

@@ -199,8 +199,8 @@ fn config(id: u16, ports: &[[u16; 4]]) -> Config {
 
 /// Finds unused ports for each node: native, peer and control (UDP), HTTP (TCP).
 fn free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
-    // The UDP sockets stay bound until the last port is chosen, so that none is chosen twice.
-    let mut held = Vec::new();
+    // The sockets stay bound until the last port is chosen, so that none is chosen twice.
+    let (mut held, mut listeners) = (Vec::new(), Vec::new());
     let mut ports = Vec::new();
     for _ in 0..nodes {
         let udp = [(); 3].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)));
@@ -211,6 +211,7 @@ fn free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
             *port = socket.local_addr()?.port();
             held.push(socket);
         }
+        listeners.push(tcp);
         ports.push(of_node);
     }
     Ok(ports)

@@ -553,6 +553,8 @@ async fn overload_is_refused_and_over_when_it_is_over() {
         let (code, said) = client.refused(world.produce(0), Some(large)).await;
         assert_eq!(code, Code::Overloaded);
         assert!(said.contains("produce pool"), "{said}");
+        let overloaded = crate::metrics::Reason { reason: code.name() };
+        assert_eq!(world.gateway.0.broker.metrics().produce_refused.get_or_create(&overloaded).get(), 1);
         client.ask(api::Metadata::default(), None).await;
         assert_eq!(world.gateway.pools().produce.taken(), 0);
     })

@@ -321,7 +321,7 @@ impl Startup {
 
     /// Measures free space even while nothing is written, so that produce requests are accepted again once there is space.
     async fn watch_space(self) {
-        let mut low = false;
+        let mut low = self.controller.replica_health().is_full(self.controller.node());
         loop {
             self.directory.measure();
             if low != self.directory.is_low() {

@@ -1,12 +1,12 @@
 //! The limit on a node's replicas, derived from its memory.
 
 use crate::{config::Config, limits};
-use std::fs;
+use std::{fs, path::Path};
 
 /// Returns the most replicas that this node may host: the configured number, or else as many as fit into the cgroup's or machine's memory.
 pub fn replicas_max(config: &Config) -> u32 {
     match config.topics.replicas_max {
-        0 => by_memory(config, memory_bytes()),
+        0 => by_memory(config, memory_bytes(Path::new("/"))),
         said => said,
     }
 }
@@ -19,14 +19,17 @@ fn by_memory(config: &Config, memory: Option<u64>) -> u32 {
     replicas.clamp(limits::REPLICAS_PER_NODE_MIN, limits::REPLICAS_PER_NODE_MAX)
 }
 
-/// Returns the smaller of the cgroup's memory limit and the machine's total memory, in bytes.
-fn memory_bytes() -> Option<u64> {
-    let group = fs::read_to_string("/sys/fs/cgroup/memory.max").ok().and_then(|text| text.trim().parse().ok());
-    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
+/// Returns the least of the machine's memory and the limits of this process's control group (version 2) and its parents.
+fn memory_bytes(root: &Path) -> Option<u64> {
+    let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let own = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default());
+    let limit = |group: &Path| fs::read_to_string(root.join("sys/fs/cgroup").join(group).join("memory.max"));
+    let limits = own.ancestors().filter_map(|group| limit(group).ok()?.trim().parse().ok());
+    let machine = fs::read_to_string(root.join("proc/meminfo")).ok().and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
     });
-    group.into_iter().chain(machine).min()
+    limits.chain(machine).min()
 }
 
 #[cfg(test)]
@@ -40,8 +43,26 @@ mod tests {
         assert_eq!((of(1), of(2), of(1_000)), (425, 1_192, limits::REPLICAS_PER_NODE_MAX));
         assert_eq!(by_memory(&config, Some(0)), limits::REPLICAS_PER_NODE_MIN);
         assert_eq!(by_memory(&config, None), limits::REPLICAS_PER_NODE_MAX);
-        assert!(memory_bytes().is_none_or(|bytes| bytes > 1 << 26));
+        assert!(memory_bytes(Path::new("/")).is_none_or(|bytes| bytes > 1 << 26));
         config.topics.replicas_max = 7;
         assert_eq!(replicas_max(&config), 7);
+    }
+
+    #[test]
+    fn the_lowest_limit_of_a_control_group_and_its_parents_counts() {
+        let memory = |files: &[(&str, &str)]| {
+            let root = tempfile::tempdir().unwrap();
+            for (file, text) in files.iter().chain([&("proc/meminfo", "MemTotal:   8 kB\n")]) {
+                fs::create_dir_all(root.path().join(file).parent().unwrap()).unwrap();
+                fs::write(root.path().join(file), text).unwrap();
+            }
+            memory_bytes(root.path())
+        };
+        let unit = ("proc/self/cgroup", "0::/system.slice/highwater.service\n");
+        let own = |limit| ("sys/fs/cgroup/system.slice/highwater.service/memory.max", limit);
+        assert_eq!(memory(&[unit, own("max\n")]), Some(8_192));
+        assert_eq!(memory(&[unit, own("500\n")]), Some(500));
+        assert_eq!(memory(&[unit, own("500\n"), ("sys/fs/cgroup/system.slice/memory.max", "400\n")]), Some(400));
+        assert_eq!(memory(&[("proc/self/cgroup", "0::/\n"), ("sys/fs/cgroup/memory.max", "300\n")]), Some(300));
     }
 }

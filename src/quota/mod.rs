@@ -2,7 +2,8 @@
 //!
 //! **Invariants**
 //! - Overload of produce or of answers never blocks control requests: they have a pool of their own.
-//! - A request holds only the bytes that have arrived, not all it announces, so slow connections hold little.
+//! - A native request holds only the bytes that have arrived, not all it announces, so slow connections hold little. A request of
+//!   Kafka's protocol holds at most one batch more.
 //! - Once half of a pool is taken no connection has more than its share of it ([`Pools::of_connection`]).
 //!
 //! Not supported: rates per principal and per topic, and throttle times for them in answers.

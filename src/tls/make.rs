@@ -254,8 +254,12 @@ impl Authority {
         }
         let files = fs::read_dir(&kept).map_err(|error| cannot_read(&kept, &error))?;
         let mut texts = Vec::new();
-        for file in files.filter_map(|file| Some(file.ok()?.path())) {
-            texts.push(fs::read_to_string(&file).map_err(|error| cannot_read(&file, &error))?);
+        for file in files {
+            let file = file.map_err(|error| cannot_read(&kept, &error))?.path();
+            // A crash may leave half a file under another name.
+            if file.extension().is_some_and(|extension| extension == "pem") {
+                texts.push(fs::read_to_string(&file).map_err(|error| cannot_read(&file, &error))?);
+            }
         }
         let list = self.revoke(&texts.iter().map(String::as_str).collect::<Vec<_>>())?;
         let path = directory.join("revoked.pem");

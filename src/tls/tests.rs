@@ -229,6 +229,16 @@ fn a_listener_lets_in_the_clients_of_its_own_cluster() {
 }
 
 #[test]
+fn a_file_that_a_crash_left_does_not_stop_revocations() {
+    let (ca, folder) = (authority("a"), tempfile::tempdir().unwrap());
+    let file = folder.path().join("sold.pem");
+    std::fs::write(&file, ca.issue_node(NodeId(1), &[], 5).unwrap().certificate_pem).unwrap();
+    std::fs::create_dir(folder.path().join("revoked")).unwrap();
+    std::fs::write(folder.path().join("revoked/0123.pem.new"), "-----BEGIN CERT").unwrap();
+    Revoked::read(&ca.write_revoked(folder.path(), &[file]).unwrap()).unwrap();
+}
+
+#[test]
 fn who_is_revoked_is_shut_out() {
     let folder = tempfile::tempdir().unwrap();
     let (ca, other_ca) = (authority("a"), authority("b"));

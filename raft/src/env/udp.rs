@@ -74,10 +74,13 @@ fn registered(socket: std::net::UdpSocket, interest: Interest) -> io::Result<Asy
 }
 
 impl Socket {
-    async fn room(self: Arc<Self>) -> io::Result<()> {
-        // A duplicate descriptor is registered, so that the main one never reports writability.
-        let socket = registered(self.io.get_ref().try_clone()?, Interest::WRITABLE)?;
-        let _ = socket.writable().await?;
+    /// Waits for room in the send buffer. A `duplicate` of the descriptor is registered, so that the main one never reports writability.
+    async fn room(self: Arc<Self>, duplicate: io::Result<std::net::UdpSocket>) -> io::Result<()> {
+        match duplicate.and_then(|socket| registered(socket, Interest::WRITABLE)) {
+            Ok(socket) => drop(socket.writable().await?),
+            // Descriptors are short. On an error quinn would stop driving the connection without closing it.
+            Err(_) => tokio::time::sleep(TRY_AGAIN).await,
+        }
         self.full.store(false, Relaxed);
         Ok(())
     }
@@ -192,7 +195,7 @@ impl UdpPoller for Room {
             if !self.socket.full.load(Relaxed) {
                 return Poll::Ready(Ok(()));
             }
-            self.wait = Some(Box::pin(self.socket.clone().room()));
+            self.wait = Some(Box::pin(self.socket.clone().room(self.socket.io.get_ref().try_clone())));
         }
         let room = self.wait.as_mut().map_or(Poll::Ready(Ok(())), |wait| wait.as_mut().poll(cx));
         if room.is_ready() {
@@ -251,6 +254,14 @@ mod tests {
         let read = poll_fn(|cx| socket.poll_recv(cx, &mut slices, &mut metas));
         assert_eq!(tokio::time::timeout(SOON, read).await.expect("it was sent").unwrap(), 1);
         assert_eq!((metas[0].len, socket.failures.count()), (5, 1));
+    }
+
+    #[tokio::test]
+    async fn a_lack_of_descriptors_does_not_end_a_connection_that_waits_for_room() {
+        let socket = socket();
+        socket.full.store(true, Relaxed);
+        socket.clone().room(Err(rustix::io::Errno::MFILE.into())).await.unwrap();
+        assert!(!socket.full.load(Relaxed), "the next send is tried");
     }
 
     /// A loopback interface never fills the send buffer, so the test fakes a full one.

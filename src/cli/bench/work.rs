@@ -100,7 +100,7 @@ pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<
                 output::say(args.bed.beside(&disk))?;
             }
         }
-        Ok(ExitCode::SUCCESS)
+        Ok(super::verdict(&rows.into_iter().map(|row| row.figures).collect::<Vec<_>>()))
     })
     .await;
     client.disconnect().await;

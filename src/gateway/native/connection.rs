@@ -1,7 +1,7 @@
 //! Serving of one native connection: the `Hello` handshake, its links, and its shutdown.
 
 use super::{
-    link::{Judged, read, write},
+    link::{Judged, Reply, read, write},
     requests::Requests,
 };
 use crate::{
@@ -92,7 +92,7 @@ impl Gateway {
                     break;
                 }
                 link = connection.accept() => match link {
-                    Ok(link) => serve_link(judge(link, &pools, usize::MAX)),
+                    Ok(link) => serve_link(judge(link, &self.0.broker, &pools, usize::MAX)),
                     Err(why) => {
                         tracing::debug!(from = caller.address, %why, "connection ended");
                         break;
@@ -115,7 +115,7 @@ impl Gateway {
     ) -> Result<((Link, Judged), u16), LinkClosed> {
         let late = |_| LinkClosed(format!("no Hello within {} s", HELLO_WAIT_MAX.as_secs()));
         let hello = async {
-            let (mut link, judged) = judge(connection.accept().await?, pools, HELLO_BYTES_MAX);
+            let (mut link, judged) = judge(connection.accept().await?, &self.0.broker, pools, HELLO_BYTES_MAX);
             let frame = link.receiver.receive().await?;
             Ok((link, frame, judged))
         };
@@ -135,7 +135,7 @@ impl Gateway {
             Ok(welcome) => {
                 let version = welcome.version;
                 link.sender.send(vec![Frame::new(frame.correlation, welcome)]).await?;
-                Ok((judge(link, pools, usize::MAX), version))
+                Ok((judge(link, &self.0.broker, pools, usize::MAX), version))
             }
             Err(refused) => {
                 let why = LinkClosed(refused.message.clone());
@@ -203,7 +203,7 @@ impl Gateway {
             async move {
                 let take = move |frame: Frame, judged| match judged {
                     Ok(permit) => dispatch.take(frame, permit),
-                    Err(refused) => Some(dispatch.refuse(&frame, refused)),
+                    Err(refused) => Some(Reply::from(refused).into()),
                 };
                 read(link.receiver, judged, requests, pending, over, take).await;
                 ended.link_ended(number);
@@ -225,8 +225,8 @@ impl Gateway {
 }
 
 /// Installs a link's admission check: bytes are taken from a pool before they are kept. Frames over `longest` are refused.
-fn judge(mut link: Link, pools: &Pools, longest: usize) -> (Link, Judged) {
-    let (judged, pools) = (Judged::default(), pools.clone());
+fn judge(mut link: Link, broker: &Broker, pools: &Pools, longest: usize) -> (Link, Judged) {
+    let (judged, broker, pools) = (Judged::default(), broker.clone(), pools.clone());
     let of_gate = judged.clone();
     link.receiver.set_gate(Box::new(move |header, bytes| {
         let (kind, len) = (header.kind, header.rest_len());
@@ -241,6 +241,10 @@ fn judge(mut link: Link, pools: &Pools, longest: usize) -> (Link, Judged) {
             Some(why) => Err(Refused::new(Code::BadRequest, why)),
             None => pools.admit(kind, bytes.len(), len),
         };
+        // Counted here, since a refused frame arrives without its message.
+        if let (Kind::Produce, Err(refused)) = (kind, &admitted) {
+            broker.produce_refused(refused);
+        }
         let ok = admitted.is_ok();
         if bytes.start == 0 {
             of_gate.push(admitted)

@@ -37,14 +37,6 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Answers a frame that was not admitted.
-    pub(super) fn refuse(&self, frame: &Frame, refused: Refused) -> PendingAnswer {
-        if matches!(frame.message, Message::Produce(_)) {
-            self.broker.produce_refused(&refused);
-        }
-        Reply::from(refused).into()
-    }
-
     /// Starts the request in a frame; returns `None` for kinds that have no answer.
     pub(super) fn take(&mut self, frame: Frame, permit: BytePermit) -> Option<PendingAnswer> {
         let correlation = frame.correlation;

@@ -97,8 +97,12 @@ fn request(data: &[u8]) {
         Some(Service::Marks) => assert!(decoded::<Vec<Option<Span>>>(&answer).is_some()),
         Some(Service::Leaders) => assert!(decoded::<Led>(&answer).is_some()),
         Some(Service::Execute) => {
-            let nobody = Err(ExecuteError::NotLeader { leader: None });
-            assert_eq!(decoded::<Result<Executed, ExecuteError>>(&answer), Some(nobody), "no replica is here");
+            match decoded::<Result<Executed, ExecuteError>>(&answer) {
+                Some(Err(ExecuteError::NotLeader { leader: None })) => {}
+                // The command speaks for another node than its sender.
+                Some(Err(ExecuteError::Refused(refused))) if refused.code == crate::api::Code::Denied => {}
+                other => panic!("no replica is here: {other:?}"),
+            }
             let Some((kind, body)) = body.split_first() else { return };
             let raw = Raw { kind: *kind, body: Bytes::copy_from_slice(body) };
             if let Some(Ok(command)) = Command::decode(&raw) {

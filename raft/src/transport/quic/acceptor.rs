@@ -147,7 +147,9 @@ async fn greet(shared: &Arc<Shared>, connection: &Connection, control: bool) -> 
         return Err(Close::Double { node: said.node, one, other });
     }
     if let Some(directory) = said.directory {
-        shared.check_start(said.node, said.boot, directory, said.boots, &said.lineages)?;
+        shared
+            .check_start(said.node, said.boot, directory, said.boots, &said.lineages)
+            .inspect_err(|_| shared.forget_guest(&link))?;
     }
     link.end_other_lives(said.boot);
     let lane_link = link.lane(lane);

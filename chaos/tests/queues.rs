@@ -17,13 +17,18 @@ fn storm(seed: u64, mode: QueueMode) {
 }
 
 /// `HIGHWATER_SEEDS=100..120` looks at others.
-#[test]
-fn jobs_are_done_or_dead_once_whatever_happens_to_nodes() {
+fn storms(mode: QueueMode) {
     let seeds = std::env::var("HIGHWATER_SEEDS").unwrap_or_else(|_| "1..2".into());
     let (first, end) = seeds.split_once("..").unwrap();
-    for seed in first.parse().unwrap()..end.parse().unwrap() {
-        for mode in [QueueMode::Keyed, QueueMode::Any] {
-            storm(seed, mode);
-        }
-    }
+    (first.parse().unwrap()..end.parse().unwrap()).for_each(|seed| storm(seed, mode));
+}
+
+#[test]
+fn keyed_jobs_are_done_or_dead_once_whatever_happens_to_nodes() {
+    storms(QueueMode::Keyed);
+}
+
+#[test]
+fn jobs_in_any_order_are_done_or_dead_once_whatever_happens_to_nodes() {
+    storms(QueueMode::Any);
 }

@@ -1,4 +1,7 @@
 //! Aliases of renamed items, for programs written against earlier releases.
+//!
+//! Promised is what clients, embedded nodes and the test kit are used with. The parts that a node is built from (actors, handles of
+//! replicas, gateways) are hidden from the documentation, and change freely.
 
 #[cfg(feature = "node")]
 pub use crate::consumer_group as group;

@@ -65,3 +65,8 @@ fn an_unknown_topic_has_one_code_whatever_is_asked() {
         assert_eq!(errors.map(|error| error.code()), [Some(client::Code::UnknownTopic); 4]);
     });
 }
+
+/// Programs match on a listener's kind without a wildcard, so a new variant would break them.
+const _: fn(config::ListenerKind) = |kind| match kind {
+    config::ListenerKind::Native | config::ListenerKind::Http | config::ListenerKind::Kafka => {}
+};

@@ -36,7 +36,7 @@ const TRIES: u64 = 40;
 const SECONDS_MAX: u64 = 30;
 
 /// Wall-time limit of one run, since no poll budget catches an endless loop within one poll. The longest runs take a few seconds.
-const RUN_MAX: Duration = Duration::from_secs(60);
+const RUN_MAX: Duration = Duration::from_secs(600);
 
 /// Arguments of the `controls` command.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -371,7 +371,7 @@ mod tests {
         let found = Found { runs: 2, seconds: 1.5, ..Found::default() };
         let word = |found: &Found| serde_json::to_string(found).unwrap();
         let begun = |planted| word(&Found { run: Some(Run { seed: 7, planted }), ..found.clone() });
-        let why = "livelock: no end within the wall limit of 60 s, killed";
+        let why = "livelock: no end within the wall limit of 600 s, killed";
         for (planted, run) in [(true, "with"), (false, "without")] {
             let wrong = vec![format!("{run} the bug, seed 7: {why}")];
             assert_eq!(

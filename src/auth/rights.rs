@@ -3,7 +3,9 @@
 use crate::{
     api::{Code, Kind, Message, Refused},
     limits::RESERVED_PREFIX,
+    types::{QUEUE_SETTING, QueueSpec},
 };
+use std::net::SocketAddr;
 
 /// A right that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,14 +49,21 @@ pub struct Caller {
     pub client: String,
     /// The name in the client's certificate, if it presented one.
     pub certificate: Option<String>,
-    /// Whether the listener that the client connected to accepts administrative requests.
+    /// The address of the listener that the client connected to; `None` for a client in this process.
+    pub listener: Option<SocketAddr>,
+    /// Whether that listener accepts administrative requests.
     pub manages: bool,
 }
 
 impl Caller {
     /// Returns the caller for a client in this process, which has all rights.
     pub fn in_process() -> Self {
-        Self { address: "this process".into(), client: String::new(), certificate: None, manages: true }
+        Self { address: "this process".into(), client: String::new(), certificate: None, listener: None, manages: true }
+    }
+
+    /// Returns the caller for a listener's clients, before their address and names are known.
+    pub fn at(listener: SocketAddr, manages: bool) -> Self {
+        Self { address: String::new(), listener: Some(listener), manages, ..Self::in_process() }
     }
 
     /// Whether the client has a right. Admitted clients have all but [`Right::Manage`], which depends on their listener.
@@ -76,7 +85,15 @@ impl Caller {
     pub fn log(&self, request: &Message) {
         let what = describe(request);
         let certificate = self.certificate.as_deref().unwrap_or("none");
-        tracing::info!(what, address = self.address, client = self.client, certificate, "administrative request");
+        let listener = self.listener.map(tracing::field::display);
+        tracing::info!(
+            what,
+            address = self.address,
+            client = self.client,
+            certificate,
+            listener,
+            "administrative request"
+        );
     }
 
     /// Logs the refusal of an administrative request.
@@ -89,12 +106,24 @@ impl Caller {
 /// Checks that the caller is authorised to make this request.
 pub fn allow(caller: &Caller, request: &Message) -> Result<(), Refused> {
     caller.may(request.kind())?;
-    match request {
-        Message::CreateTopic(create) if create.name.as_str().starts_with(RESERVED_PREFIX) => {
-            Err(Refused::reserved("topic", create.name.as_str()))
+    // A work queue creates its dead-letter topic.
+    let dead_letter = |name: &str, value: Option<&str>| {
+        name.strip_prefix(QUEUE_SETTING).and(value)?.parse::<QueueSpec>().ok()?.dead_letter
+    };
+    let created: Vec<_> = match request {
+        Message::CreateTopic(it) => it
+            .settings
+            .iter()
+            .filter_map(|(name, value)| dead_letter(name, Some(value)))
+            .chain([it.name.clone()])
+            .collect(),
+        Message::AlterTopic(it) => {
+            it.settings.iter().filter_map(|(name, value)| dead_letter(name, value.as_deref())).collect()
         }
-        _ => Ok(()),
-    }
+        _ => return Ok(()),
+    };
+    let reserved = created.iter().find(|topic| topic.as_str().starts_with(RESERVED_PREFIX));
+    reserved.map_or(Ok(()), |topic| Err(Refused::reserved("topic", topic.as_str())))
 }
 
 fn describe(request: &Message) -> String {
@@ -135,5 +164,20 @@ mod tests {
         assert_eq!(allow(&caller(false), &delete).unwrap_err().code, Code::Denied);
         assert_eq!(allow(&caller(false), &api::Metadata::default().into()), Ok(()));
         assert_eq!(allow(&caller(false), &api::ClusterStatus {}.into()), Ok(()));
+    }
+
+    #[test]
+    fn a_queue_gets_no_dead_letter_topic_of_a_reserved_name() {
+        let name: crate::types::TopicName = "orders".parse().unwrap();
+        for (queue, is_allowed) in [("dead=audit", true), ("dead=__audit", false)] {
+            let settings = vec![("queue.billing".into(), Some(queue.into()))];
+            let alter = api::AlterTopic { name: name.clone(), settings, partitions: 0 };
+            let settings = vec![("queue.billing".into(), queue.into())];
+            let create =
+                api::CreateTopic { name: name.clone(), id: None, partitions: 1, replication_factor: 1, settings };
+            for request in [Message::from(alter), create.into()] {
+                assert_eq!(allow(&caller(true), &request).is_ok(), is_allowed, "{request:?}");
+            }
+        }
     }
 }

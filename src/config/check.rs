@@ -127,10 +127,6 @@ fn node(config: &Config, report: &mut Report<'_>) {
 
 fn check_listener(path: &str, listener: &Listener, report: &mut Report<'_>) {
     let key = |name: &str| format!("{path}.{name}");
-    if listener.kind == ListenerKind::Console {
-        return report
-            .about(&key("kind"), r#"this release has no console; health and metrics are served by kind = "http""#);
-    }
     let bind = listener.bind;
     let open = !bind.ip().is_loopback();
     if listener.client_certificates && listener.anonymous {
@@ -175,7 +171,7 @@ fn ports(config: &Config, report: &mut Report<'_>) {
         let bound = (format!("listener.{i}.bind"), listener.bind);
         match listener.kind {
             ListenerKind::Native => udp.push(bound),
-            ListenerKind::Http | ListenerKind::Kafka | ListenerKind::Console => tcp.push(bound),
+            ListenerKind::Http | ListenerKind::Kafka => tcp.push(bound),
         }
     }
     for (transport, bound) in [("UDP", udp), ("TCP", tcp)] {

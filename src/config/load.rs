@@ -145,6 +145,9 @@ fn text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
 fn in_words(error: &toml::de::Error) -> String {
     let said = error.message();
     if let Some((kind, _)) = said.strip_prefix("unknown variant `").and_then(|rest| rest.split_once('`')) {
+        if kind == "console" {
+            return r#"this release has no console; health and metrics are served by kind = "http""#.into();
+        }
         let meant = ["native", "kafka", "http"]
             .into_iter()
             .find(|known| strsim::damerau_levenshtein(&kind.to_lowercase(), known) <= 2);

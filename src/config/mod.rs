@@ -155,12 +155,10 @@ pub enum ListenerKind {
     /// Highwater's native protocol, over QUIC (UDP).
     Native,
     /// Health and metrics only, for monitors (TCP, without TLS). It is often open to anybody, so nothing that shows records or changes the
-    /// cluster is ever served on this kind.
+    /// cluster is ever served on this kind: the name `console` is reserved for that.
     Http,
     /// Apache Kafka's protocol, for its clients (TCP; with TLS for clients that begin with it).
     Kafka,
-    /// Reserved for a web console, so that no listener of another kind ever opens one. A config that names it is refused.
-    Console,
 }
 
 /// `[tls]`: certificates and key, in files as `highwater cert` writes them.

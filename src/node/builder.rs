@@ -430,7 +430,6 @@ async fn open_listeners(
                 kafka.push(listener.advertised.as_ref().map_or_else(|| address.to_string(), ToString::to_string));
                 address
             }
-            ListenerKind::Console => return Err(failed("this release has no console".into())),
         };
         opened.push(address);
     }

@@ -84,7 +84,7 @@ async fn alter(client: &Client, kind: i8, name: &str, edits: Vec<Edit<'_>>, only
         configs::check(&client.broker, name, value.as_deref()).map_err(bad)?;
     }
     if only_checks || settings.is_empty() {
-        return Ok(());
+        return client.may(api::Kind::AlterTopic);
     }
     let altered = client.ask(api::AlterTopic { name: topic, settings, partitions: 0 }).await;
     altered.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))

@@ -1,7 +1,7 @@
 //! State shared by the requests of one Kafka connection.
 
 use super::{
-    error::{About, ErrorCode},
+    error::{About, ErrorCode, Refusal},
     group_id,
     produce::sequences::Sequences,
     wire::StrBytes,
@@ -72,6 +72,11 @@ impl Client {
     pub(super) async fn ask(&self, message: impl Into<Message>) -> Result<Message, Refused> {
         let answer = tokio::time::timeout(ANSWER_WAIT_MAX, self.broker.clone().ask(message.into())).await;
         answer.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "no answer in time: try again")))
+    }
+
+    /// Checks the right to an administrative request, for a dry run, which does not pass [`ask`](Self::ask).
+    pub(super) fn may(&self, kind: api::Kind) -> Result<(), Refusal> {
+        self.broker.caller().may(kind).map_err(|refused| Refusal::of(refused, About::Cluster))
     }
 
     /// Generates a random UUID.

@@ -48,9 +48,9 @@ async fn create(client: &Client, topic: &CreatePartitionsTopic, only_checks: boo
         let said = format!("{} partitions are added, and {} are assigned", partitions as usize - there, assigned.len());
         return Err(Refusal(ErrorCode::InvalidReplicaAssignment, said));
     }
-    if !only_checks {
-        let alter = api::AlterTopic { name, settings: Vec::new(), partitions };
-        client.ask(alter).await.map_err(|refused| Refusal::of(refused, About::Cluster))?;
+    if only_checks {
+        return client.may(api::Kind::AlterTopic);
     }
-    Ok(())
+    let altered = client.ask(api::AlterTopic { name, settings: Vec::new(), partitions }).await;
+    altered.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))
 }

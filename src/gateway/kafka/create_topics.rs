@@ -114,6 +114,7 @@ async fn create(
     }
     let settings = settings(client, topic).map_err(|said| Refusal(ErrorCode::InvalidConfig, said))?;
     if only_checks {
+        client.may(api::Kind::CreateTopic)?;
         let defaults = client.broker.new_topics();
         let or = |asked, default| if asked == 0 { default } else { asked };
         let partitions = or(partitions, defaults.0);

@@ -30,7 +30,7 @@ struct Shared {
     /// The listener's TLS config; absent on a node without certificates.
     tls: Arc<ArcSwapOption<ServerConfig>>,
     needs_tls: bool,
-    manages: bool,
+    caller: Caller,
     /// The index among the node's Kafka listeners.
     listener: usize,
 }
@@ -68,7 +68,7 @@ impl Gateway {
         let admits = if needs_tls { "who shows a certificate for this cluster" } else { "everybody who reaches it" };
         tracing::info!(listener = %address, admits, manage = listener.manage, "listening for clients of Kafka");
         self.0.broker.announce_rack();
-        let shared = Shared { tls, needs_tls, manages: listener.manage, listener: place };
+        let shared = Shared { tls, needs_tls, caller: Caller::at(address, listener.manage), listener: place };
         self.0.env.spawn(vital(self.0.env.clone(), "the Kafka listener", self.clone().accept_kafka(socket, shared)));
         Ok(address)
     }
@@ -108,7 +108,7 @@ impl Gateway {
         let _ = stream.set_nodelay(true);
         let mut first = [0];
         let Ok(Ok(1)) = timeout(HANDSHAKE_WAIT_MAX, stream.peek(&mut first)).await else { return };
-        let caller = Caller { address, client: String::new(), certificate: None, manages: shared.manages };
+        let caller = Caller { address, ..shared.caller };
         match (shared.tls.load_full(), first[0] == HANDSHAKE) {
             (Some(tls), true) => match timeout(HANDSHAKE_WAIT_MAX, TlsAcceptor::from(tls).accept(stream)).await {
                 Ok(Ok(stream)) => {

@@ -62,13 +62,13 @@ impl Gateway {
         let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
         env.spawn(vital(env.clone(), "the renewal of a listener's certificate", renewal));
         tracing::info!(listener = %listener.bind, admits, manage = listener.manage, "listening for clients");
-        let (gateway, listening, manages) = (self.clone(), endpoint.clone(), listener.manage);
+        let (gateway, listening, caller) = (self.clone(), endpoint.clone(), Caller::at(listener.bind, listener.manage));
         let env = env.clone();
-        self.start(move || vital(env, "the native listener", gateway.accept(listening, loopback, manages)));
+        self.start(move || vital(env, "the native listener", gateway.accept(listening, loopback, caller)));
         Ok(Native { endpoint })
     }
 
-    async fn accept(self, endpoint: Endpoint, loopback: Arc<ArcSwap<ServerConfig>>, manages: bool) {
+    async fn accept(self, endpoint: Endpoint, loopback: Arc<ArcSwap<ServerConfig>>, caller: Caller) {
         let mut draining = std::pin::pin!(self.0.phases.reached(Phase::Draining));
         loop {
             tokio::select! {
@@ -77,7 +77,7 @@ impl Gateway {
                 incoming = endpoint.accept() => match incoming {
                     Some(incoming) => {
                         let from_here = Way::to(incoming.remote_address()) == Way::Loopback;
-                        self.admit(incoming, from_here.then(|| loopback.load_full()), manages);
+                        self.admit(incoming, from_here.then(|| loopback.load_full()), caller.clone());
                     }
                     // The node would go on leading partitions that no client reaches.
                     None => return self.0.env.fail("the native listener ended: its socket has failed".into()),
@@ -87,7 +87,7 @@ impl Gateway {
     }
 
     /// Admits or refuses an incoming connection. `config` overrides the endpoint's.
-    fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, manages: bool) {
+    fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, caller: Caller) {
         let clients = &self.0.clients;
         if clients.are_many() && !incoming.remote_address_validated() {
             // An error means that it was validated meanwhile.
@@ -104,10 +104,10 @@ impl Gateway {
         };
         let gateway = self.clone();
         // Accepted on the connection's arbiter, so that its packets are built on that thread too.
-        self.start(move || gateway.greet(incoming, config, seat, manages));
+        self.start(move || gateway.greet(incoming, config, seat, caller));
     }
 
-    async fn greet(self, incoming: Incoming, config: Option<Arc<ServerConfig>>, seat: Seat, manages: bool) {
+    async fn greet(self, incoming: Incoming, config: Option<Arc<ServerConfig>>, seat: Seat, caller: Caller) {
         let address = incoming.remote_address().to_string();
         match handshake(incoming, config).await {
             Ok(connection) => {
@@ -115,7 +115,7 @@ impl Gateway {
                 connection.set_send_window(window.into());
                 connection.set_receive_window(VarInt::from_u32(window));
                 let certificate = certificate_of(&connection);
-                let caller = Caller { address, client: String::new(), certificate, manages };
+                let caller = Caller { address, certificate, ..caller };
                 self.serve(Arc::new(QuicConnection::new(connection)), seat, caller).await;
             }
             Err(NoHandshake::Refused(why)) => self.0.clients.refused("handshake", &address, &why),

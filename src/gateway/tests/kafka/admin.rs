@@ -151,6 +151,11 @@ async fn features_that_are_not_served_are_not_advertised_and_have_a_final_code()
 
 #[tokio::test(start_paused = true)]
 async fn each_administrative_request_is_denied_by_a_listener_that_does_not_manage() {
+    administration_is_denied(false).await;
+    administration_is_denied(true).await;
+}
+
+async fn administration_is_denied(validate_only: bool) {
     local(async {
         use wire::{
             alter_configs_request::*, create_partitions_request::*, create_topics_request::*,
@@ -166,15 +171,15 @@ async fn each_administrative_request_is_denied_by_a_listener_that_does_not_manag
             };
         }
         let topics = vec![message!(CreatableTopic { name: "new".into(), num_partitions: 1, replication_factor: 1 })];
-        ask!(CreateTopicsRequest { topics }.topics[0]);
+        ask!(CreateTopicsRequest { topics, validate_only }.topics[0]);
         ask!(DeleteTopicsRequest { topic_names: vec!["orders".into()] }.responses[0]);
         let partitions = vec![message!(DeleteRecordsPartition { offset: -1 })];
         let topics = vec![message!(DeleteRecordsTopic { name: "orders".into(), partitions })];
         ask!(DeleteRecordsRequest { topics }.topics[0].partitions[0]);
         let resources = vec![message!(AlterConfigsResource { resource_type: 2, resource_name: "orders".into() })];
-        ask!(AlterConfigsRequest { resources }.responses[0]);
+        ask!(AlterConfigsRequest { resources, validate_only }.responses[0]);
         let topics = vec![message!(CreatePartitionsTopic { name: "orders".into(), count: 9 })];
-        ask!(CreatePartitionsRequest { topics }.results[0]);
+        ask!(CreatePartitionsRequest { topics, validate_only }.results[0]);
         ask!(DeleteGroupsRequest { groups_names: vec!["billing".into()] }.results[0]);
         let topics =
             vec![message!(OffsetDeleteRequestTopic { name: "orders".into(), partitions: vec![Default::default()] })];

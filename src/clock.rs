@@ -3,7 +3,7 @@
 #[cfg(feature = "node")]
 pub(crate) use highwater_raft::clock::now;
 
-/// The monotonic clock's time.
+/// Returns the current time of the monotonic clock.
 #[cfg(not(feature = "node"))]
 pub(crate) fn now() -> tokio::time::Instant {
     tokio::time::Instant::now()

@@ -1,9 +1,11 @@
 //! A node's metrics, in Prometheus' text format (`/metrics`).
 //!
-//! The node owns the metrics and passes clones to its parts; each field's doc names its only writer. Counters and gauges without labels
-//! are single atomics, so hot paths take no lock, except a read lock for per-topic counters. Labels have few values, so that a scrape
-//! stays small whatever users do: no label names a client, and at most [`limits::NAMED_IN_METRICS_MAX`] topics, or pairs of group and
-//! topic, are named ([`Metrics::topic`]).
+//! The node owns the metrics and passes clones to its parts; each field's doc names its only writer. Among them are the *broker* (the
+//! request handlers), *sessions* (the fetches and subscriptions of a connection) and *gateways* (the listeners).
+//!
+//! Counters and gauges without labels are single atomics, so hot paths take no lock, except a read lock for per-topic counters. Labels have
+//! few values, so that a scrape stays small whatever users do: no label names a client, and at most [`limits::NAMED_IN_METRICS_MAX`]
+//! topics, or pairs of group and topic, are named ([`Metrics::topic`]).
 
 use crate::{limits, types::NodeId};
 use prometheus_client::{
@@ -85,9 +87,9 @@ pub struct Families {
     pub topic_produce_bytes: Family<OfTopic, Counter>,
     /// Bytes of batches that were sent to consumers, by topic. Written by the broker.
     pub topic_fetch_bytes: Family<OfTopic, Counter>,
-    /// Records that a group has not committed yet. Written by the node that is the group's coordinator, now and then.
+    /// Records that a group has not committed yet. Written periodically by the node that leads the group's coordinator.
     pub group_lag_records: Family<OfGroup, Gauge>,
-    /// Approximate age of a group's oldest uncommitted record. Written by the node that is the group's coordinator, now and then.
+    /// Approximate age of a group's oldest uncommitted record. Written periodically by the node that leads the group's coordinator.
     pub group_lag_seconds: Family<OfGroup, Gauge>,
     /// Fetches that wait for records. Written by sessions.
     pub fetches_parked: Gauge,
@@ -105,15 +107,15 @@ pub struct Families {
     pub partitions_hosted: Gauge,
     /// Replicas of this node that are damaged, under repair, or failed. Written by the node at each scrape.
     pub replicas_unwell: Gauge,
-    /// Leaderships of partitions that this node won. Written by its leaders.
+    /// Number of times that this node became the leader of a partition. Written by the partitions' leaders.
     pub leaderships_won: Counter,
     /// Consumer groups whose coordinator this node leads. Written by coordinators.
     pub groups: Gauge,
     /// Members of the groups whose coordinator this node leads. Written by coordinators.
     pub group_members: Gauge,
-    /// Bytes taken from a pool. Written by the node at each scrape.
+    /// Bytes in use of each memory pool (see `Pool`). Written by the node at each scrape.
     pub pool_used_bytes: Family<Pool, Gauge>,
-    /// Bytes that a pool has. Written by the node at each scrape.
+    /// Capacity of each memory pool, in bytes. Written by the node at each scrape.
     pub pool_size_bytes: Family<Pool, Gauge>,
     /// Number of peers by liveness, as this node sees them. Written by the node at each scrape.
     pub peers: Family<PeerState, Gauge>,
@@ -127,7 +129,7 @@ pub struct Families {
     pub disk_free_bytes: Gauge,
 }
 
-/// Why a request was refused.
+/// Metric label that says why a request or a connection was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Reason {
     /// A refusal's code ([`Code::name`](crate::api::Code::name)); for a refused connection `too_many`, `handshake` or `hello`.
@@ -148,7 +150,7 @@ pub struct OfTopic {
     pub topic: String,
 }
 
-/// The labels of a group's consumption of a topic.
+/// Metric labels that name a consumer group and a topic that it reads.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct OfGroup {
     /// The group's name.
@@ -160,7 +162,7 @@ pub struct OfGroup {
 /// Label value shared by all topics without a label of their own; it is not a valid topic name.
 pub const OTHERS: &str = "(others)";
 
-/// Metric label that names a byte pool.
+/// Metric label that names a memory pool: a budget of bytes for requests in flight, or a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Pool {
     /// The pool's name. `produce`, `response` and `control` refuse when they are full; `tail` and `cache` evict their oldest entries.
@@ -175,7 +177,7 @@ pub struct PeerState {
 }
 
 impl Metrics {
-    /// The metrics of a node, all zero.
+    /// Creates the metrics of a node, all zero.
     pub fn new(node: NodeId) -> Self {
         let mut registry = Registry::with_prefix("highwater");
         let labels = vec![("version", env!("CARGO_PKG_VERSION").to_owned()), ("node", node.to_string())];
@@ -209,7 +211,7 @@ impl Metrics {
         }
     }
 
-    /// The text that Prometheus scrapes.
+    /// Encodes all metrics as OpenMetrics text, for a scrape.
     pub fn encode(&self) -> String {
         let mut out = String::new();
         text::encode(&mut out, &self.0.registry).expect("writing to a string does not fail");

@@ -1,4 +1,4 @@
-//! Ids and small values that every layer shares, checked where they enter: a value of these types is always valid.
+//! Ids and small value types that every layer shares. Names are validated when parsed or decoded, so a name is always valid.
 
 mod name;
 mod queue;
@@ -15,8 +15,8 @@ use std::{fmt, str::FromStr};
 /// Deepest nesting of maps and lists that is accepted in untrusted input; the project's own messages have a few levels.
 const NESTED_MAX: usize = 32;
 
-/// Decodes untrusted MessagePack with bounded recursion. Each level takes stack, even inside a field that is unknown here: the 1,024
-/// levels that rmp-serde allows take up to 128 KiB, and in a build without optimization more than the 2 MiB of a thread.
+/// Decodes untrusted MessagePack with bounded recursion. Each level of nesting takes stack, even inside an unknown field: the 1,024 levels
+/// that rmp-serde allows take up to 128 KiB, and in an unoptimized build more than a thread's 2 MiB stack.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
     from.set_max_depth(NESTED_MAX);
@@ -64,7 +64,7 @@ impl From<highwater_raft::NodeId> for NodeId {
     }
 }
 
-/// Id of a topic. It stays until the topic is deleted; a topic that is created again under the same name has another.
+/// Id of a topic. It never changes; a topic that is deleted and created again under the same name gets a new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicId(#[serde(with = "serde_bytes_16")] pub [u8; 16]);
@@ -137,19 +137,19 @@ impl fmt::Display for TopicPartition {
 /// Acknowledgement level: how durable a record is when its producer gets the acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum AckLevel {
-    /// Answered when the request is admitted; the record may be lost.
+    /// Acknowledged as soon as the broker admits the request; the record may be lost.
     #[serde(rename = "n")]
     None,
-    /// Answered when the record is on the leader's disk: it has no offset yet, and is lost with the leader.
+    /// Acknowledged when the record is on the leader's disk. The record has no offset yet, and may be lost if the leader fails.
     #[serde(rename = "l")]
     Leader,
-    /// Answered when the record is on the disks of a majority, and applied.
+    /// Acknowledged when the record is on the disks of a majority of replicas and has been applied, which gives it its offset.
     #[default]
     #[serde(rename = "q")]
     Quorum,
 }
 
-/// Position in a partition that its leader resolves to an offset.
+/// Position in a partition; the partition's leader resolves it to an offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Position {
     /// The log start: the first offset that retention left.
@@ -196,7 +196,8 @@ impl fmt::Display for Position {
     }
 }
 
-/// Sentinel for an assigned partition's `delivered` offset: it is unknown which records the previous group member received.
+/// Sentinel for the `delivered` offset in a group member's assignment, which says how far the partition's records were delivered to earlier
+/// members. It means that this is unknown.
 pub const DELIVERED_UNKNOWN: u64 = u64::MAX;
 
 #[cfg(test)]

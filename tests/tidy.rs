@@ -34,7 +34,7 @@ const LAYERS: &[(&str, &str)] = &[
         "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer auth quota \
          broker",
     ),
-    // A gateway reaches the domain only through broker and session.
+    // A gateway reaches partitions, groups and the controller only through broker and session.
     ("gateway", "types clock advice limits batch config metrics tls runtime api wire auth quota broker session"),
     (
         "node",

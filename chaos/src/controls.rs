@@ -1,10 +1,12 @@
-//! Negative controls: each plants one bug in the product and runs the general checker on the histories. A bug that the checker misses
-//! counts as not found, even if something panicked; only a spent budget of polls counts by itself.
+//! Negative controls, which test the checker: each plants (switches on) one deliberate bug in the product and checks the histories of
+//! simulated runs. A bug that the checker misses counts as not found, even if something panicked; without an anomaly, only a livelock (a
+//! run that exceeds its budget of task polls) counts as found.
 //!
-//! A control is a script in `chaos/controls`, named like its bug: a storm that targets the weakness, or an explicit list of faults. Seeds
-//! are tried until a history shows the bug, by the rule that the script names if it names one; that seed must be clean without the bug.
-//! Each control runs in its own process, since a planted bug affects the whole process. The process prints a status line before each
-//! run, so that a run that never ends can be killed, which fails the control.
+//! A control is a script in `chaos/controls`, named like its bug: a storm (a mix of random faults) that targets the weakness, or an
+//! explicit list of faults. Seeds are tried until a history shows the bug, by the checker's rule that the script names if it names one;
+//! that seed must be clean (free of anomalies and failures) without the bug. Each control runs in its own process, since a planted bug
+//! affects the whole process. The process prints a status line before each run, so that a run that never ends can be killed, which fails
+//! the control.
 
 use crate::sim::{self, LIVELOCK, Options, Script};
 use anyhow::Context as _;
@@ -23,61 +25,62 @@ use std::{
     time::Duration,
 };
 
-/// The folder of the scripts.
+/// The default folder of the controls' scripts.
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/controls");
 
-/// Default number of seeds in a search: five times what the hardest control needs.
+/// Default number of seeds for `--search`: five times what the hardest control needs.
 const SEARCH: &str = "100";
 
-/// Most seeds that a control tries.
+/// Maximum number of seeds that a control tries, unless `--search` or `--clean` gives a number.
 const TRIES: u64 = 40;
 
 /// Maximum length of a control's storm in virtual seconds, so that its two runs, with and without the bug, take a few seconds.
 const SECONDS_MAX: u64 = 30;
 
-/// Wall-time limit of one run, since no poll budget catches an endless loop within one poll. The longest runs take a few seconds.
+/// Wall-time limit of one run, for an endless loop within one poll, which no poll budget catches. The longest runs take a few seconds of
+/// CPU; the limit leaves room for a run at the lowest priority on a busy machine.
 const RUN_MAX: Duration = Duration::from_secs(600);
 
 /// Arguments of the `controls` command.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Args {
-    /// Only these
+    /// Names of the controls to run; default: all
     pub only: Vec<String>,
-    /// From seed 1 on, at most so many; default: 100
+    /// Try up to this many seeds, from seed 1 instead of the script's; default: 100
     #[arg(long, value_name = "RUNS", num_args = 0..=1, require_equals = true, default_missing_value = SEARCH)]
     pub search: Option<u64>,
-    /// Without the bugs: from seed 1 on, so many, of which each must be clean
+    /// Plant no bugs: run this many seeds from seed 1, each of which must be clean
     #[arg(long, value_name = "RUNS", conflicts_with = "search")]
     pub clean: Option<u64>,
-    /// At a time
+    /// Number of controls to run in parallel
     #[arg(long, default_value_t = 1)]
     pub jobs: usize,
-    /// Scripts from here
+    /// Folder of the controls' scripts
     #[arg(long, default_value = FOLDER, hide = true)]
     pub folder: PathBuf,
 }
 
-/// One control, in this process.
+/// Arguments of the `control` command, which runs one control in this process.
 #[derive(Clone, Debug, clap::Args)]
 pub struct One {
-    /// Which
+    /// Name of the control
     name: String,
-    /// The first seed instead of the script's
+    /// First seed to try; default: the script's
     #[arg(long)]
     seed: Option<u64>,
-    /// At most so many
+    /// Maximum number of seeds to try
     #[arg(long, default_value_t = 1)]
     runs: u64,
-    /// No bug is planted
+    /// Plant no bug; every seed must be clean
     #[arg(long)]
     clean: bool,
-    /// Where its script is
+    /// Folder of the controls' scripts
     #[arg(long, default_value = FOLDER)]
     folder: PathBuf,
     /// Write the last run's history here
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Write the last run here as a script
+    /// Write the last run's seed and faults to this file, as a script for `replay`
     #[arg(long, value_name = "FILE")]
     keep: Option<PathBuf>,
 }
@@ -93,14 +96,14 @@ struct Found {
     runs: u64,
     /// The anomalies in the history, a line per kind.
     evidence: Vec<String>,
-    /// Number of other failures, which alone prove nothing.
+    /// Number of panics and other failures in runs with the bug; these do not count as finding it.
     beside: usize,
-    /// Problems in runs without the bug.
+    /// Problems that fail the control: anomalies and failures in runs without the bug, and any run that had to be killed.
     wrong: Vec<String>,
     seconds: f64,
 }
 
-/// A run of a control.
+/// A single simulation of a control: its seed, and whether the bug is planted.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Run {
     seed: u64,
@@ -108,7 +111,7 @@ struct Run {
 }
 
 impl Found {
-    /// Builds the result from a process's last line and exit status; no status means that it was killed.
+    /// Builds the result from a control process's last output line and exit status; `None` as status means that the process was killed.
     fn of(word: &str, status: Option<ExitStatus>) -> anyhow::Result<Self> {
         let found: Self = serde_json::from_str(word).with_context(|| match status {
             Some(status) => format!("ended with {status} and said {word:?}"),
@@ -159,7 +162,7 @@ fn find(name: &str) -> anyhow::Result<Bug> {
 /// Prints the result and returns whether the control passed.
 ///
 /// # Errors
-/// When there is no such control, or this build cannot replay.
+/// When there is no such control, or this build cannot run a seed deterministically.
 pub fn one(args: &One, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     optimised(cfg!(debug_assertions))?;
     let bug = find(&args.name)?;
@@ -214,7 +217,7 @@ pub fn one(args: &One, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     Ok(found.wrong.is_empty() && (args.clean || found.seed.is_some()))
 }
 
-/// Rejects builds with debug assertions: a planted bug that an assertion stops shows in no history.
+/// Rejects builds with debug assertions: an assertion would stop a planted bug before the history shows it.
 fn optimised(debug_assertions: bool) -> anyhow::Result<()> {
     anyhow::ensure!(
         !debug_assertions,
@@ -231,7 +234,7 @@ fn read(folder: &Path, bug: Bug) -> anyhow::Result<Script> {
     Ok(script)
 }
 
-/// Runs all controls, or those named, each in its own process. Returns whether each was caught, and was clean without its bug.
+/// Runs all controls, or those named, each in its own process. Returns whether all bugs were found and all runs without a bug were clean.
 ///
 /// # Errors
 /// When a process cannot be started or prints no result.
@@ -286,7 +289,7 @@ pub fn all(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     Ok(good == of)
 }
 
-/// Returns a process's last output line and exit status. Kills it if it prints nothing for `silence`.
+/// Returns a process's last output line and exit status. Kills the process, and returns no status, if it prints nothing for `silence`.
 fn last_word(mut child: Child, silence: Duration) -> io::Result<(String, Option<ExitStatus>)> {
     let (said, lines) = mpsc::channel();
     let stdout = child.stdout.take().map(BufReader::new);

@@ -1,5 +1,8 @@
-//! A work queue beside the run's topic: jobs with keys, some of which are scheduled, take long or always fail, and workers that
-//! come, go and vanish. It runs on simulated and on real nodes.
+//! The work queue workload, which runs beside the main topic's: jobs with keys, some of which are scheduled, take long or always fail, and
+//! workers that join, leave and vanish without notice. It runs on simulated and on real nodes.
+//!
+//! The schedule is the topic that holds delayed jobs until they are due. The history is the list of events that the checker reads; a
+//! process is a client, by its id there.
 
 use crate::history::What;
 use highwater::{
@@ -13,19 +16,19 @@ use std::{rc::Rc, time::Duration};
 const PARTITIONS: u32 = 2;
 /// Number of distinct keys. Jobs of one key wait for each other if the queue's mode requires it.
 const KEYS: u64 = 11;
-/// Every n-th job always fails.
+/// A job whose number is a multiple of this always fails.
 const HOPELESS: u64 = 5;
-/// Every n-th job is scheduled.
+/// A job whose number is a multiple of this is scheduled for delivery up to a second later.
 const SCHEDULED: u64 = 3;
-/// An attempt takes longer than an election with a chance of 1 in this number.
+/// While faults are injected, one attempt in this many, at random, takes longer than a leader election.
 const LONG: u64 = 60;
 /// Maximum number of jobs that a worker holds at a time.
 const CREDIT: usize = 3;
-/// Process that sends jobs.
+/// Id in the history of the client that sends the jobs.
 pub(crate) const PRODUCER: u32 = 71;
-/// Process ids of the workers.
+/// Ids in the history of the workers.
 pub(crate) const WORKERS: std::ops::Range<u32> = 72..75;
-/// Process that records the final outcomes of the jobs.
+/// Id in the history of the client that records the final outcomes of the jobs.
 const AUDITOR: u32 = 98;
 /// Lease time, after which a silent worker loses its jobs.
 const LEASE: Duration = Duration::from_secs(5);
@@ -36,13 +39,13 @@ pub(crate) trait Run: 'static {
     fn note(&self, process: u32, what: What);
     /// Records the condition that the run is waiting for, to be reported if the wait times out.
     fn waits(&self, what: String);
-    /// Wall clock and randomness.
+    /// Returns the run's source of wall-clock time and random numbers.
     fn env(&self) -> &Env;
     /// Connects a new client, however long that takes.
     async fn connect(&self, process: u32) -> Client;
-    /// Whether the faults are over.
+    /// Whether the run has stopped injecting faults.
     fn is_calm(&self) -> bool;
-    /// Whether [`finish`] has ended.
+    /// Whether [`finish`] has ended: the queue is empty and will get no more jobs.
     fn is_drained(&self) -> bool;
 }
 
@@ -101,7 +104,7 @@ pub(crate) async fn create(run: &impl Run, client: &Client, mode: QueueMode) {
     );
 }
 
-/// Sends numbered jobs until the storm is over.
+/// Sends numbered jobs until the run stops injecting faults.
 pub(crate) async fn produce(run: Rc<impl Run>, process: u32) {
     let client = run.connect(process).await;
     let producer = client.producer().build();

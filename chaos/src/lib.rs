@@ -1,4 +1,5 @@
-//! Faults on Highwater clusters, simulated and real; histories of what clients saw; and a checker that judges them.
+//! Chaos testing for Highwater: injects faults into simulated and real clusters, records what clients saw in a history, and checks that
+//! history for violated guarantees (anomalies).
 //!
 //! ```text
 //! sim  ─┐                                 ┌─▶ anomalies, with evidence

@@ -19,7 +19,7 @@ use std::{
     process::ExitCode,
 };
 
-/// Faults on Highwater clusters, and a verdict.
+/// Injects faults into Highwater clusters and checks what clients saw.
 #[derive(Parser)]
 #[command(name = "highwater-chaos", version)]
 struct Args {
@@ -29,37 +29,37 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Do faults to real nodes under load, and count what is lost
+    /// Inject faults into real nodes under load, and count what is lost
     Run(Box<real::Args>),
-    /// One node of a scenario
+    /// Run one node of a scenario
     #[command(hide = true)]
     Serve {
-        /// Its config file
+        /// The node's config file
         #[arg(long)]
         config: PathBuf,
-        /// Where it writes down what clients cannot see
+        /// Write the node's internal events to this file
         #[arg(long)]
         facts: Option<PathBuf>,
     },
-    /// Run whole clusters in virtual time, each from a seed
+    /// Simulate whole clusters in virtual time, one per random seed
     Sim(Sim),
-    /// Run seeds for long, in a process per eight, and say what came of them
+    /// Simulate many seeds, eight per process, and report those that fail
     Soak(soak::Args),
-    /// Run kept scripts: seeds with their faults written out
+    /// Rerun saved simulations: scripts of a seed and its faults
     Replay {
-        /// Files, as `sim --keep` writes them
+        /// Script files, as `sim --keep` writes them
         #[arg(required = true)]
         scripts: Vec<PathBuf>,
     },
-    /// Judge a history that another client wrote down
+    /// Check a recorded history of client operations for anomalies
     Check {
-        /// One event of JSON per line, as `sim --history` writes them
+        /// History file: one JSON event per line, as `sim --history` writes it
         history: PathBuf,
     },
-    /// Plant each known bug and see that histories give it away
+    /// Switch on each deliberate bug in turn, and verify that the checker finds it
     #[cfg(feature = "sabotage")]
     Controls(controls::Args),
-    /// One control, in this process
+    /// Test one deliberate bug, in this process
     #[cfg(feature = "sabotage")]
     #[command(hide = true)]
     Control(controls::One),
@@ -69,38 +69,38 @@ enum Command {
 struct Sim {
     #[command(flatten)]
     which: soak::Seeds,
-    /// So many seeds
+    /// Number of seeds to run
     #[arg(long, default_value_t = 1)]
     runs: u64,
-    /// Go on behind those with as many as begin within so many minutes
+    /// After `--runs` seeds, keep starting more until this many minutes have passed
     #[arg(long, value_name = "M")]
     minutes: Option<f64>,
-    /// Seeds at a time
+    /// Number of seeds to run in parallel
     #[arg(long, default_value_t = 1)]
     jobs: u64,
-    /// Nodes; default: three, every fourth seed five
+    /// Number of nodes; default: three, five for every fourth seed
     #[arg(long)]
     nodes: Option<u32>,
-    /// With a work queue of this mode: any, keyed, exclusive or failover
+    /// Add a work queue of this mode: any, keyed, exclusive or failover
     #[arg(long, value_name = "MODE")]
     queue: Option<highwater::types::QueueMode>,
-    /// Plant a bug, one of those of `controls`
+    /// Switch on a deliberate bug, by its name in `controls`
     #[cfg(feature = "sabotage")]
     #[arg(long, value_name = "BUG")]
     plant: Option<String>,
     /// Stop at the first seed whose history shows an anomaly, and fail if none does
     #[arg(long)]
     until_caught: bool,
-    /// Fail unless the set reached every interesting state
+    /// Fail unless the seeds together reach every coverage point and kind of fault
     #[arg(long)]
     require_sometimes: bool,
-    /// Print at last, in one line of JSON, what came of all seeds
+    /// Print the totals of all seeds at the end, as one line of JSON
     #[arg(long)]
     tally: bool,
     /// Write the last run's history here
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
-    /// Write the last run here as a script
+    /// Write the last run's seed and faults to this file, as a script for `replay`
     #[arg(long, value_name = "FILE")]
     keep: Option<PathBuf>,
 }

@@ -29,7 +29,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-/// A receiver of facts, each with the label of the node's boot that emitted it.
+/// A callback that receives each fact with the label of the emitting task, which identifies the node and the run of its process.
 type Sink = Rc<dyn Fn(u64, Fact)>;
 
 thread_local! {
@@ -52,7 +52,7 @@ pub fn install() {
 }
 
 /// Sends logs to stderr as a node does, and the facts of this process's one node into a new file, one line of JSON each:
-/// `{"at":81234567,"fact":"leads","group":7,"replica":2,"term":3}`, at microseconds of [`machine_us`].
+/// `{"at":81234567,"fact":"leads","group":7,"replica":2,"term":3}`, where `at` is the time by [`machine_us`].
 ///
 /// Each line is handed to the kernel before the node continues: SIGKILL truncates at most the last line, and every action that
 /// others observed is in the node's facts.
@@ -151,7 +151,7 @@ impl<S: Subscriber> Layer<S> for Recorder {
     }
 }
 
-/// Fields as JSON, each preceded by a comma.
+/// An event's fields as JSON object members, each preceded by a comma.
 struct Written(String);
 
 impl Written {

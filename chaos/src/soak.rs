@@ -1,5 +1,5 @@
-//! Long searches: seeds run in blocks of eight, each block in its own process, so that memory use does not accumulate and a block that
-//! crashes is reported like any other failed block.
+//! Long searches for bugs by simulation: seeds run in blocks of eight, each block in its own process, so that memory use does not
+//! accumulate and a block that crashes is reported like any other failed block.
 
 use crate::sim;
 pub use crate::sim::Tally;
@@ -16,36 +16,36 @@ pub const BLOCK: u64 = 8;
 pub struct Args {
     #[command(flatten)]
     which: Seeds,
-    /// So many seeds
+    /// Number of seeds to run
     #[arg(long, value_name = "N")]
     seeds: Option<u64>,
-    /// As many as begin within so many minutes
+    /// Keep starting seeds for this many minutes
     #[arg(long, value_name = "M")]
     minutes: Option<f64>,
-    /// As many as begin within so many hours
+    /// Keep starting seeds for this many hours
     #[arg(long, value_name = "H")]
     hours: Option<f64>,
-    /// Processes at a time
+    /// Number of processes to run in parallel
     #[arg(long, default_value_t = 2)]
     jobs: usize,
 }
 
-/// Seeds from one on, and what they are given.
+/// Arguments that choose the first seed and the kind of simulation.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Seeds {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Virtual seconds of storm per seed; default: 60, with `--brief` 12
+    /// Virtual seconds of faults per seed; default: 60, with `--brief` 12
     #[arg(long)]
     pub seconds: Option<u64>,
-    /// A disk is lost while all is well, then a few faults come close together, instead of a long storm
+    /// Short runs: usually a disk loss in a healthy cluster, then a few faults close together
     #[arg(long)]
     pub brief: bool,
-    /// Time passes while code runs, tasks begin late, clocks are wrong, and some clients have slow lines
+    /// Irregular timing: time passes while code runs, tasks start late, clocks are skewed, some clients have slow links
     #[arg(long)]
     pub uneven: bool,
-    /// Every how many seeds one is in full mode: QUIC and TLS over simulated UDP; 1: all, 0: none
+    /// Run every N-th seed with QUIC and TLS over simulated UDP; 1: all, 0: none
     #[arg(long, default_value_t = sim::FULL_EVERY, value_name = "N")]
     pub full_every: u64,
 }
@@ -59,7 +59,7 @@ impl Seeds {
         if self.uneven { options.uneven() } else { options }
     }
 
-    /// Returns the virtual seconds of storm per seed.
+    /// Returns for how many virtual seconds each seed's simulation injects faults.
     pub(crate) fn seconds(&self) -> u64 {
         self.options(self.seed).seconds
     }
@@ -77,7 +77,7 @@ impl Seeds {
     }
 }
 
-/// A process and its seeds.
+/// A child process that simulates `runs` consecutive seeds, from `seed` on.
 struct Block {
     seed: u64,
     runs: u64,
@@ -105,7 +105,7 @@ impl Block {
     }
 }
 
-/// Runs seeds until the requested count or time is reached. Returns whether all were clean.
+/// Runs seeds until the requested count or time is reached. Returns whether every seed passed.
 ///
 /// # Errors
 /// When a process cannot be started.

@@ -1,4 +1,5 @@
-//! Workload code shared by simulated and real runs: records that carry a value, outcomes of admin operations, and reading a single replica.
+//! Workload code shared by simulated and real runs: test records, each of which carries a unique number (its value), outcomes of admin
+//! operations, and reading a single replica.
 
 use crate::history::{Because, GARBAGE, Operation, Value, What};
 use highwater::{
@@ -11,9 +12,9 @@ use highwater::{
 use highwater_raft::observe::digest;
 use std::ops::Range;
 
-/// Size of a record in bytes: large enough for frames of several records to cross sector boundaries.
+/// Size of a record's payload in bytes: large enough for a log write of several records to cross disk sector boundaries.
 const BYTES: usize = 96;
-/// The padding byte after the value.
+/// The byte that pads a record's payload after its value.
 const FILL: u8 = b'.';
 /// Maximum size of a replica's fetch response, in bytes.
 const ANSWER_BYTES: u32 = 1 << 20;

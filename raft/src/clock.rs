@@ -26,15 +26,15 @@ mod passing {
         time::Duration,
     };
 
-    /// Number of step sizes, each half as long as the one before.
+    /// Number of scales from which a simulated clock step is drawn: up to the maximum step, up to half of it, up to a quarter, and so on.
     const SHARES: u64 = 8;
 
     thread_local! {
         static STEP: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
     }
 
-    /// Simulation: makes each clock reading on this thread advance the paused clock by up to `most`, drawn from `seed`. With `None` the
-    /// clock stands still between timers again.
+    /// Simulation: with `Some((seed, most))`, each clock reading on this thread advances the paused clock by a random time of up to `most`,
+    /// drawn from `seed`. With `None` the clock stands still between timers again.
     pub fn let_time_pass(steps: Option<(u64, Duration)>) {
         STEP.set(steps.map(|(seed, most)| (seed, u64::try_from(most.as_nanos()).unwrap_or(u64::MAX).max(1))));
     }

@@ -22,11 +22,11 @@ pub trait Disk: Send + Sync + 'static {
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>>;
     /// Lists the files and folders in `path` by their bare names, sorted; empty when the folder does not exist.
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>>;
-    /// Makes a folder and those above it.
+    /// Creates a folder and its missing parents.
     fn create_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Makes creations, renames and removals in `path` durable.
     fn sync_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
-    /// Renames within the data directory, replacing what is there.
+    /// Renames a file within the data directory, replacing any file at `to`.
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Removes a file, or a folder with all its content.
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
@@ -34,7 +34,7 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self) -> io::Result<u64>;
 }
 
-/// Block size in bytes: at least the unit in which disks write.
+/// Block size in bytes for aligned writes; at least as large as the unit in which disks write.
 pub const BLOCK: u64 = 4096;
 
 /// An open file.
@@ -46,7 +46,7 @@ pub trait File: Send + Sync + 'static {
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>>;
     /// Makes the file's data durable (`fdatasync`).
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>>;
-    /// Length in bytes.
+    /// Returns the file's length in bytes.
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>>;
     /// Truncates the file to `len` bytes, or extends it with zeros.
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>>;

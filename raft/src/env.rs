@@ -36,7 +36,7 @@ pub type LocalFuture = Pin<Box<dyn Future<Output = ()>>>;
 #[derive(Clone)]
 pub struct Env(Arc<Kind>, Failure);
 
-/// The reason for the node's fatal failure, once there is one.
+/// Watch channel with the reason for the node's fatal failure; `None` until the node fails.
 type Failure = Arc<tokio::sync::watch::Sender<Option<String>>>;
 
 enum Kind {
@@ -53,7 +53,7 @@ enum Kind {
 }
 
 impl Env {
-    /// The operating system's clock, threads and entropy.
+    /// Creates an `Env` that uses the operating system's clock, threads and entropy.
     pub fn real() -> Self {
         use std::hash::{BuildHasher, Hasher};
         let entropy = std::collections::hash_map::RandomState::new().build_hasher().finish();
@@ -61,7 +61,7 @@ impl Env {
         Self(Arc::new(kind), Failure::default())
     }
 
-    /// Virtual time and seeded randomness; tasks belong to `tasks`. Wall-clock time starts at `epoch_ms`.
+    /// Creates an `Env` with virtual time and seeded randomness, whose tasks join `tasks`. Its wall clock starts at `epoch_ms`.
     pub fn simulated(seed: u64, epoch_ms: u64, tasks: TaskSet) -> Self {
         let kind = Kind::Simulated {
             rng: Mutex::new(seed),
@@ -91,7 +91,7 @@ impl Env {
         }
     }
 
-    /// Simulation: moves the wall clock by `ms` from now on.
+    /// Simulation: shifts the wall clock by `ms` milliseconds from now on; a negative value sets it back.
     pub fn jump_clock(&self, ms: i64) {
         if let Kind::Simulated { skew_ms, .. } = &*self.0 {
             skew_ms.fetch_add(ms, Relaxed);
@@ -109,7 +109,7 @@ impl Env {
         if limit == 0 { 0 } else { self.random_u64() % limit }
     }
 
-    /// Simulation: makes [`Env::dawdle`] return occasional delays.
+    /// Simulation: enables the occasional short delays that [`Env::dawdle`] returns to imitate thread interleaving.
     pub fn let_dawdle(&self) {
         if let Kind::Simulated { dawdles, .. } = &*self.0 {
             dawdles.store(true, Relaxed);
@@ -142,7 +142,7 @@ impl Env {
         }
     }
 
-    /// Runs a task on the current thread (an arbiter's, or one with a `LocalSet`).
+    /// Runs a task that need not be `Send` on the current thread, which must have a local runtime or a `LocalSet`.
     pub fn spawn_local(&self, future: impl Future<Output = ()> + 'static) {
         let future = future.boxed_local();
         match &*self.0 {
@@ -175,7 +175,7 @@ impl Env {
         self.spawn_on(name, Builder::enable_time, start)
     }
 
-    /// As [`spawn_thread`](Self::spawn_thread), with sockets.
+    /// Starts a thread as [`spawn_thread`](Self::spawn_thread) does, but its runtime has an I/O driver and so can use sockets.
     pub fn spawn_socket_thread(
         &self,
         name: &str,
@@ -214,7 +214,7 @@ const POLLS_PER_LOOK: u32 = 128;
 /// Task polls between two checks for tasks woken by another thread (after a flush, say). An empty check costs next to nothing.
 const POLLS_PER_NEWS: u32 = 8;
 
-/// Splitmix64: one step.
+/// Advances the splitmix64 generator `state` and returns its next random number.
 pub(crate) fn splitmix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
@@ -241,7 +241,7 @@ thread_local! {
     static CURRENT: RefCell<Option<TaskSet>> = const { RefCell::new(None) };
 }
 
-/// All tasks of one boot of a simulated node.
+/// All tasks of one run of a simulated node's process, so that they can be paused or aborted together.
 #[derive(Clone, Default)]
 pub struct TaskSet(Arc<Shared>);
 
@@ -284,7 +284,7 @@ impl TaskSet {
         self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Suspends all tasks of the set, as in a stopped process: input waits, and time goes on.
+    /// Suspends all tasks of the set, as in a stopped process: their input queues up, and virtual time goes on.
     pub fn pause(&self) {
         self.0.paused.store(true, Relaxed);
     }
@@ -296,8 +296,8 @@ impl TaskSet {
         waiting.iter().for_each(Waker::wake_by_ref);
     }
 
-    /// Delays one in `one_in` polls by up to `most`, drawn from `seed`, as on a busy thread; 0 disables this. The event that woke a task,
-    /// even a timer, may be long past when the task runs.
+    /// Delays one in `one_in` task polls by up to `most`, drawn from `seed`, as on a busy thread; `one_in == 0` disables the delays. The
+    /// event that woke a task, even a timer, may be long past when the task runs.
     pub fn be_late(&self, seed: u64, one_in: u64, most: Duration) {
         *self.late() = (one_in > 0 && !most.is_zero()).then_some(Late { seed, one_in, most });
     }
@@ -319,12 +319,12 @@ impl TaskSet {
         CURRENT.with_borrow(Clone::clone)
     }
 
-    /// Spawns into this set.
+    /// Spawns a task that belongs to this set.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         self.keep(tokio::spawn(Tagged { set: self.clone(), future: Box::pin(future), late: None }).abort_handle());
     }
 
-    /// Spawns into this set, on the thread's `LocalSet`.
+    /// Spawns a task that belongs to this set on the thread's `LocalSet`.
     pub fn spawn_local(&self, future: impl Future<Output = ()> + 'static) {
         self.keep(
             tokio::task::spawn_local(Tagged { set: self.clone(), future: Box::pin(future), late: None }).abort_handle(),
@@ -336,7 +336,7 @@ impl TaskSet {
         Tagged { set: self.clone(), future: Box::pin(future), late: None }
     }
 
-    /// Registers a task that was spawned elsewhere.
+    /// Adds a task that was spawned elsewhere to those that `crash` aborts. If the set has already crashed, aborts the task at once.
     pub fn keep(&self, handle: AbortHandle) {
         let mut tasks = self.tasks();
         if tasks.dead {
@@ -392,7 +392,7 @@ pub fn limit_polls(per_second: Option<u64>) -> bool {
     BUDGET.replace(budget).is_some_and(|before| before.spent)
 }
 
-/// Whether a task may be polled.
+/// Charges one poll to this thread's budget and returns whether the task may be polled.
 fn spend() -> bool {
     let Some(mut budget) = BUDGET.get() else { return true };
     if budget.left == 0 {

@@ -23,18 +23,18 @@ id!(
     NodeId(u32), "{}"
 );
 id!(
-    /// A Raft group: 0 the controller, 1–16 the coordinators of consumer groups, 1,024 and above partitions.
+    /// A Raft group's id: 0 is the controller, 1–16 are the coordinators of consumer groups, 1,024 and above are partitions.
     GroupId(u64), "{}"
 );
 id!(
-    /// An incarnation of a group's member (openraft's NodeId). Assigned by the controller, never reused.
+    /// A replica's id within its Raft group (openraft's `NodeId`). The controller assigns it; a replica that is made anew gets a new id.
     ReplicaId(u64), "{}"
 );
 id!(
-    /// A data directory's id: random at first start, stored. A changed one means that all its replicas are dead.
+    /// A data directory's id, drawn at random at the first start and stored. If a node's id changes, all replicas that it had are lost.
     DirectoryId(u64), "{:016x}"
 );
 id!(
-    /// A process's id: random per start. A new one means that the old process is dead.
+    /// The id of one run of a node's process, drawn at random at each start. A new id tells peers that the previous process is dead.
     BootId(u64), "{:016x}"
 );

@@ -1,4 +1,4 @@
-//! The contract of a replicated machine, and the envelope in which its commands travel.
+//! The contract of a replicated state machine, and the envelope: the format in which an entry's payload holds its commands.
 //!
 //! A machine is a pure function of its log: no clock, no randomness, no I/O. Leaders execute its effects, followers
 //! drop them, and [`Machine::on_promoted`] recomputes the effects that an earlier leader may not have executed.
@@ -7,8 +7,8 @@
 //! payload of an entry:  head_len u32 | head (see Head) | command 0 | command 1 | …
 //! ```
 //!
-//! Every entry carries `(term, n)`. The machine side accepts `n = last + 1` of the entry's own term and skips anything
-//! else, because openraft may refuse proposals in the middle of a pipeline within one term.
+//! Every entry carries `(term, n)`: the term in which it was proposed and its number within that term. Apply accepts only `n = last + 1` of
+//! the entry's own term and skips any other entry, because openraft may refuse proposals in the middle of a pipeline within one term.
 
 use crate::Payload;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -44,15 +44,15 @@ pub trait Machine: Send + 'static {
 
     /// Applies one command.
     fn apply(&mut self, at: At, command: &Command, effects: &mut Vec<Self::Effect>) -> Self::Reply;
-    /// The whole state as bytes.
+    /// Serialises the whole state.
     fn checkpoint(&self) -> Bytes;
-    /// Replaces the state. Errors name what is wrong with the bytes.
+    /// Replaces the state by that of a checkpoint. Errors name what is wrong with the bytes.
     fn restore(&mut self, checkpoint: &Bytes) -> Result<(), Damaged>;
-    /// Effects that a new leader has to execute, derived from state.
+    /// Returns the effects that a new leader has to execute because its predecessor may not have; they are derived from the state.
     fn on_promoted(&self) -> Vec<Self::Effect>;
 }
 
-/// Bytes that do not decode.
+/// Error for bytes that cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}: {why}")]
 pub struct Damaged {
@@ -69,9 +69,9 @@ pub struct Head {
     pub term: u64,
     /// The proposal's number within its term, from 1.
     pub n: u64,
-    /// The leader's wall clock, milliseconds.
+    /// The leader's wall clock at the proposal, in milliseconds since 1970.
     pub stamp_ms: u64,
-    /// Kind and length of each command.
+    /// Kind and body length in bytes of each command.
     pub commands: Vec<(u8, u32)>,
 }
 
@@ -104,7 +104,7 @@ pub fn stamp_ms(payload: &Payload) -> Option<u64> {
     (version == ENVELOPE_VERSION).then(|| head.get_u64())
 }
 
-/// Takes a payload apart; bodies are slices of it.
+/// Decodes a payload into its header and commands. Command bodies are slices of the payload.
 pub fn decode(payload: &Payload) -> Result<(Head, Vec<Command>), Damaged> {
     let damaged = |why: &str| Damaged { what: "entry", why: why.into() };
     let mut rest = payload.reader();

@@ -6,16 +6,16 @@
 
 use crate::{GroupId, ReplicaId};
 
-/// The target of these events.
+/// The `tracing` target of the events that this module emits.
 pub const TARGET: &str = "highwater::observe";
 
-/// Whether these events have a subscriber.
+/// Whether a subscriber listens to the events of this module.
 #[inline]
 pub fn is_on() -> bool {
     tracing::enabled!(target: TARGET, tracing::Level::TRACE)
 }
 
-/// Reports a coverage point: a state that a set of runs must reach to be meaningful.
+/// Reports a coverage point: the code reached the state `what`, which a batch of simulation runs must reach to be meaningful.
 #[inline]
 pub fn reached(what: &'static str) {
     tracing::trace!(target: TARGET, fact = "reached", what);
@@ -27,13 +27,13 @@ pub(crate) fn leads(group: GroupId, replica: ReplicaId, term: u64) {
     tracing::trace!(target: TARGET, fact = "leads", group = group.0, replica = replica.0, term);
 }
 
-/// Reports that a replica's entries below `end` are on disk.
+/// Reports that a replica's entries below index `end` are on disk.
 #[inline]
 pub(crate) fn kept(group: GroupId, replica: ReplicaId, end: u64) {
     tracing::trace!(target: TARGET, fact = "kept", group = group.0, replica = replica.0, end);
 }
 
-/// Reports that a replica truncates its log from `end` on.
+/// Reports that a replica truncates its log from index `end` on.
 #[inline]
 pub(crate) fn cut(group: GroupId, replica: ReplicaId, end: u64) {
     tracing::trace!(target: TARGET, fact = "cut", group = group.0, replica = replica.0, end);

@@ -11,7 +11,7 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// The concatenation of `parts`.
+    /// Creates a payload that is the concatenation of `parts`, without copying them.
     pub fn new(parts: impl IntoIterator<Item = Bytes>) -> Self {
         let parts: Arc<[Bytes]> = parts.into_iter().collect();
         let len = parts.iter().map(Bytes::len).sum();
@@ -23,7 +23,7 @@ impl Payload {
         self.len
     }
 
-    /// Whether there is no byte.
+    /// Whether the payload has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -53,7 +53,7 @@ impl Payload {
     }
 }
 
-/// A sequential reader of a payload. Linear in its parts, whereas each [`Payload::slice`] counts from the first one.
+/// A sequential reader of a payload. It walks the parts once, whereas each [`Payload::slice`] call searches from the first part.
 pub struct Reader<'p> {
     parts: &'p [Bytes],
     /// Bytes consumed of the first part.
@@ -62,12 +62,12 @@ pub struct Reader<'p> {
 }
 
 impl Reader<'_> {
-    /// Bytes that are left.
+    /// Returns the number of unread bytes.
     pub fn remaining(&self) -> usize {
         self.left
     }
 
-    /// The next `want` bytes: shared when they lie in one part, else copied. `None`, and nothing taken, when fewer are left.
+    /// Takes the next `want` bytes: shared when they lie in one part, else copied. If fewer are left, takes nothing and returns `None`.
     pub fn take(&mut self, want: usize) -> Option<Bytes> {
         self.left = self.left.checked_sub(want)?;
         let mut joined = BytesMut::new();

@@ -1,4 +1,5 @@
-//! Old type names, kept so that programs written for earlier releases compile. Each module here is re-exported by its namesake.
+//! Old type names, kept so that programs written for earlier releases compile. Each module here is re-exported by the public module of the
+//! same name.
 
 pub(crate) mod group {
     pub use crate::group::RaftHost as Host;

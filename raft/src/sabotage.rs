@@ -1,5 +1,5 @@
-//! Planted bugs, one switch each, which show that checks of test histories detect them. The list covers this crate and the broker. Without
-//! the feature `sabotage` every switch is off at compile time, and so is the code behind it.
+//! Bugs that a test can switch on ("plant") one by one, to show that the checkers of test histories detect them. The list covers this crate
+//! and the broker. Without the feature `sabotage` every switch is off at compile time, and so is the code behind it.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
@@ -10,7 +10,7 @@ macro_rules! bugs {
         }
 
         impl Bug {
-            /// All bugs.
+            /// All bugs that can be planted.
             pub const ALL: &[Bug] = &[$(Bug::$bug,)*];
 
             /// Returns the bug's name on the command line.
@@ -24,40 +24,40 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// An append is reported flushed before it is.
+    /// An append is reported as flushed before it has been synced to disk.
     AckBeforeSync = "ack-before-fsync",
     /// A vote is given before it is on disk.
     VoteNotSynced = "vote-not-synced",
-    /// A leader resumes its term after a restart.
+    /// A restarted leader goes on leading in its old term, without a new election.
     LeaderRestore = "leader-restore",
-    /// A batch's offset is what the leader guessed when it proposed it.
+    /// A batch gets the offset that the leader guessed at the proposal, instead of one assigned when the batch is applied.
     OffsetsAtPropose = "offsets-at-propose",
-    /// Apply accepts proposals whatever their number within the term. The proposal queue also keeps proposing after a refusal, since its
-    /// usual pause would hide the bug.
+    /// Apply accepts proposals without checking that their numbers within the term are consecutive. The proposal queue also keeps proposing
+    /// after Raft refused a proposal, since its usual pause would hide the bug.
     Unfenced = "unfenced-proposal",
     /// A partition forgets its producers' sequence numbers at each new term.
     ProducersDropped = "producers-dropped",
-    /// A waiter is parked without checking whether its watermark is already reached.
+    /// A fetch starts to wait for records without checking whether the offset or byte count that it waits for is already reached.
     ParkBlind = "park-without-compare",
     /// A leader serves records that it has proposed but that are not committed.
     ReadAboveMark = "read-above-watermark",
-    /// A leader answers without confirming its leadership.
+    /// A leader answers requests without confirming with a quorum that it still leads.
     StaleLeader = "stale-leader",
     /// Checksums of data on disk are not verified.
     CrcIgnored = "crc-ignored",
     /// A node with an empty disk keeps the replica ids that it had.
     WipedKeepsId = "wiped-keeps-id",
-    /// A restart checkpoint is written before the entries that it covers are durable.
+    /// The checkpoint from which a state machine restarts is written before the entries that it covers are durable.
     CheckpointAhead = "checkpoint-ahead",
     /// A write-ahead log file is recycled before its live data is stored elsewhere.
     RecycledEarly = "recycled-early",
-    /// Commits and reports of group members are accepted from any generation.
+    /// Offset commits and reports of a consumer group's members are accepted whatever group generation they carry.
     GenerationUnchecked = "generation-unchecked",
-    /// Deliveries to a subscription are not charged to its credit.
+    /// Deliveries to a subscription are not charged to its credit (the records and bytes that the consumer has allowed the broker to send).
     CreditOvershot = "credit-overshot",
     /// Retention goes by the node's wall clock, whatever the other nodes' clocks say.
     ClockBelieved = "clock-believed",
-    /// Peers accept a node whose disk was replaced by an older copy.
+    /// Peers accept a node whose disk was replaced by an older copy of that disk.
     OldDiskVotes = "old-disk-votes",
     /// A lack of file descriptors counts as a failed disk.
     NoFilesFatal = "no-files-fatal",
@@ -67,33 +67,33 @@ bugs! {
     FetchCutShort = "fetch-cut-short",
     /// A consumer discards deliveries that begin before its fetch position.
     OverlapDropped = "overlap-dropped",
-    /// A leader that is cut off from its peers keeps acting as leader, and clients stay with it.
+    /// A leader that is cut off from its peers keeps acting as leader, and clients keep sending to that leader.
     CutLeaderKept = "cut-leader-kept",
-    /// A client that was refused once avoids a new leader for seconds.
+    /// A client that a node refused once avoids that node for seconds, even if it is the new leader.
     FencedTooLong = "fenced-too-long",
-    /// A consumer with little buffer space fetches from the first node only.
+    /// A consumer with little buffer space always fetches from the first node, instead of from each node in turn.
     FirstNodeOnly = "first-node-only",
-    /// A replica whose restart back-off ends while another one is being opened is forgotten.
+    /// A failed replica is not restarted on time if its back-off ends while another replica is being opened.
     PauseForgotten = "pause-forgotten",
     /// Calls whose answers were sent over a lost connection wait until their deadline.
     AnswersIntoNothing = "answers-into-nothing",
-    /// A leader that is itself delayed concludes that its followers are silent.
+    /// A leader whose own task runs late concludes that its followers have stopped answering.
     LateLeaderGivesUp = "late-leader-gives-up",
-    /// Replication stays in back-off after a suspicion that began and ended unnoticed.
+    /// Replication to a peer stays in back-off if the failure detector suspected the peer and cleared it again between two checks.
     SuspicionUnseen = "suspicion-unseen",
-    /// Leases of an ordered queue are not written to the log, so they are lost with the leader.
+    /// Leases (which worker holds which job) of an ordered queue are not written to the log, so they are lost with the leader.
     LeasesNotLogged = "leases-not-logged",
-    /// A worker's request to settle a job is answered when it is proposed, before it is committed.
+    /// A worker's request to settle (accept, reject or release) a job is answered when it is proposed, before it is committed.
     SettleNotAwaited = "settle-not-awaited",
-    /// A job that its worker releases with an explicit delay is not charged an attempt.
+    /// A job that its worker releases with an explicit delay does not have that delivery attempt counted.
     AttemptNotCounted = "attempt-not-counted",
-    /// A record counts as dead-lettered though its copy failed.
+    /// A record counts as dead-lettered although copying it to the dead-letter topic failed.
     BuriedWithoutCopy = "buried-without-copy",
-    /// Dead letters are appended without a sequence.
+    /// Dead letters are appended without a producer sequence number, so a retry duplicates them.
     BurialNotIdempotent = "burial-not-idempotent",
-    /// Scheduled records are appended without a sequence.
+    /// Scheduled records that fall due are appended to their topic without a producer sequence number, so a retry duplicates them.
     ReleaseNotIdempotent = "release-not-idempotent",
-    /// A job that is handed out takes none of its worker's credit.
+    /// A job that is handed to a worker is not charged to the worker's credit (the amount of work that it has asked for).
     JobsTakeNoCredit = "jobs-take-no-credit",
 }
 
@@ -104,12 +104,12 @@ mod switches {
 
     static PLANTED: AtomicU64 = AtomicU64::new(0);
 
-    /// Removes a planted bug.
+    /// Switches a planted bug off again.
     pub fn remove(bug: Bug) {
         PLANTED.fetch_and(!(1 << bug as u32), Relaxed);
     }
 
-    /// Plants a bug in the whole process.
+    /// Switches a bug on for the whole process.
     pub fn plant(bug: Bug) {
         PLANTED.fetch_or(1 << bug as u32, Relaxed);
     }

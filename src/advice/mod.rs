@@ -1,8 +1,7 @@
 //! Advice on errors, for the person who reads them.
 //!
-//! Every public error enum of the workspace implements [`Advice`] by a `match` that names each variant, so that a new
-//! variant does not compile without its advice. Those of `highwater-raft`,
-//! which stands below the trait, do so in `raft.rs`.
+//! Every public error enum of the workspace implements [`Advice`] by a `match` that names each variant, so that a new variant does not
+//! compile without its advice. The errors of `highwater-raft` implement it in `raft.rs`, because that crate cannot depend on this one.
 
 #[cfg(feature = "node")]
 mod raft;
@@ -33,7 +32,7 @@ impl Reaction {
     }
 }
 
-/// Implemented by every error: `Display` says what happened, with facts; this says what to do.
+/// Advice on what to do about an error. Every error type implements it; the error's `Display` says what happened.
 pub trait Advice {
     /// Returns the next step for the program that got the error.
     #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! Messages of connections, nodes and the cluster.
+//! Messages of connections, nodes and the cluster. The controller is the Raft group that keeps the cluster's metadata.
 
 use super::TopicMetadata;
 use crate::types::{NodeId, TopicName};
@@ -13,7 +13,7 @@ pub struct Hello {
     /// Newest protocol version that the client speaks.
     #[serde(rename = "b", default)]
     pub version_max: u16,
-    /// Name of the client, for logs.
+    /// Name that the client gives itself, for logs.
     #[serde(rename = "n", default)]
     pub client: String,
 }
@@ -27,7 +27,7 @@ pub struct Welcome {
     /// Id of the answering node.
     #[serde(rename = "n", default)]
     pub node: NodeId,
-    /// Id of the cluster, minted when it was founded.
+    /// Id of the cluster, generated when the cluster was first started.
     #[serde(rename = "c", default)]
     pub cluster_id: u64,
     /// Largest batch that the node accepts, in bytes.
@@ -38,10 +38,10 @@ pub struct Welcome {
 /// Asks for nodes, topics and leaders.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Metadata {
-    /// Names of the topics; all when absent.
+    /// Names of the topics to describe; all topics when absent.
     #[serde(rename = "t", default)]
     pub topics: Option<Vec<TopicName>>,
-    /// Time that the node may hold back its answer until the metadata or a leader changes, in milliseconds.
+    /// Longest time for which the node may delay its answer while it waits for the metadata or a leader to change, in milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
     /// Value of `news` in this node's last answer to the client; if it has changed since, the node answers at once.
@@ -55,13 +55,13 @@ pub struct MetadataAnswer {
     /// Version of the metadata; rises with each change.
     #[serde(rename = "v", default)]
     pub version: u64,
-    /// All nodes.
+    /// Ids and client addresses of all nodes of the cluster.
     #[serde(rename = "n", default)]
     pub nodes: Vec<NodeAddress>,
     /// Topics that were asked for and exist.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicMetadata>,
-    /// Number that changes with each change of the metadata or of a leader that this node hears of.
+    /// Counter of the changes of metadata and of leaders that this node has heard of; the client sends it back as `after`.
     #[serde(rename = "c", default)]
     pub news: u64,
 }
@@ -91,13 +91,13 @@ pub struct ClusterStatusAnswer {
     /// Name of the cluster.
     #[serde(rename = "n", default)]
     pub name: String,
-    /// Id of the cluster, minted when it was founded.
+    /// Id of the cluster, generated when the cluster was first started.
     #[serde(rename = "c", default)]
     pub cluster_id: u64,
-    /// Leader of the controller group.
+    /// Node that leads the controller's Raft group; absent if no reachable leader is known.
     #[serde(rename = "l", default)]
     pub controller: Option<NodeId>,
-    /// Registered nodes.
+    /// State of each node that is registered in the cluster.
     #[serde(rename = "m", default)]
     pub nodes: Vec<NodeStatus>,
     /// Number of topics.
@@ -109,7 +109,7 @@ pub struct ClusterStatusAnswer {
     /// Number of partitions without a known leader.
     #[serde(rename = "u", default)]
     pub leaderless: u32,
-    /// Number of partitions whose replicas are damaged on a majority.
+    /// Number of partitions that are offline because a majority of their replicas is damaged.
     #[serde(rename = "o", default)]
     pub offline: u32,
     /// Replicas that are not healthy voters of their Raft group: damaged, failed, under repair or still catching up.
@@ -120,7 +120,7 @@ pub struct ClusterStatusAnswer {
 /// State of a replica that is not a healthy voter of its Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReplicaStatus {
-    /// Raft group of the replica.
+    /// Id of the replica's Raft group.
     #[serde(rename = "g", default)]
     pub group: u64,
     /// Topic of the replica's partition; absent for a coordinator of consumer groups and for the controller.
@@ -135,7 +135,7 @@ pub struct ReplicaStatus {
     /// Id of the replica; 0 where it is unknown.
     #[serde(rename = "r", default)]
     pub replica: u64,
-    /// State of the replica.
+    /// Reason why the replica is not a healthy voter.
     #[serde(rename = "s", default)]
     pub state: ReplicaState,
 }
@@ -146,7 +146,7 @@ pub enum ReplicaState {
     /// The replica copies the log of its peers, to replace a faulty one.
     #[serde(rename = "l")]
     Learner,
-    /// The replica has the log, and is about to become a voter.
+    /// The replica has caught up with the log, and is about to become a voter.
     #[serde(rename = "r")]
     Ready,
     /// The replica's data are lost or damaged: it never votes or serves again.
@@ -173,7 +173,7 @@ pub struct NodeStatus {
     /// Address of the node's native listener, `host:port`; empty when it has none.
     #[serde(rename = "a", default)]
     pub address: String,
-    /// Whether the answering node hears from the described node.
+    /// Whether the answering node can reach the described node.
     #[serde(rename = "u", default)]
     pub alive: bool,
     /// Number of partitions that the node leads.

@@ -1,10 +1,13 @@
 //! Messages about records: produce, fetch, push subscriptions and offsets.
+//!
+//! A link is one ordered stream of frames within a connection. Credit is the number of records and bytes that a subscriber allows the node
+//! to push to it. A leader's epoch is its Raft term.
 
 use super::Refused;
 use crate::types::{AckLevel, Position, ProducerId, TopicId};
 use serde::{Deserialize, Serialize};
 
-/// Appends batches to a partition; the frame's body holds them one behind the other.
+/// Appends record batches to a partition; the frame's body holds the batches back to back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Produce {
     /// Id of the topic.
@@ -24,7 +27,7 @@ pub struct Produce {
 /// Answer to [`Produce`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Produced {
-    /// Offset of the first record; absent below level `quorum`.
+    /// Offset of the first record; absent if the acknowledgement level is weaker than `quorum`.
     #[serde(rename = "o", default)]
     pub base_offset: Option<u64>,
     /// Epoch of the partition's leader.
@@ -33,13 +36,13 @@ pub struct Produced {
     /// Acknowledgement level that the records have reached.
     #[serde(rename = "a", default)]
     pub level: AckLevel,
-    /// Number of disks that the records are on: with level `quorum` a majority of the voters.
+    /// Number of replicas that have the records on disk: at acknowledgement level `quorum`, a majority of the voters.
     #[serde(rename = "q", default)]
     pub quorum: u32,
     /// Number of voters of the partition.
     #[serde(rename = "r", default)]
     pub voters: u32,
-    /// Whether the log had the batch already; `base_offset` is then the original one.
+    /// Whether the batch was already in the log; `base_offset` is then the offset of the first copy.
     #[serde(rename = "d", default)]
     pub duplicate: bool,
 }
@@ -50,13 +53,13 @@ pub struct Fetch {
     /// Longest wait for `bytes_min` and `records_min`, in milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms_max: u32,
-    /// Bytes at which the answer is sent before the wait is over; 0 and 1 mean any.
+    /// Bytes that must be available for an answer before the wait is over; 0 and 1 both mean any amount.
     #[serde(rename = "b", default)]
     pub bytes_min: u32,
     /// Records that must be available, in addition to `bytes_min`, for an answer before the wait is over; 0 and 1 mean any.
     #[serde(rename = "r", default)]
     pub records_min: u32,
-    /// Largest answer, in bytes; the first whole batch is returned even above it.
+    /// Size limit of the answer, in bytes; the first batch is returned whole even if it exceeds the limit.
     #[serde(rename = "m", default)]
     pub bytes_max: u32,
     /// Partitions with the offsets to begin at.
@@ -73,10 +76,10 @@ pub struct FetchPartition {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// First offset wanted. The first batch may begin below it.
+    /// First offset to read. The first batch of the answer may begin at a lower offset.
     #[serde(rename = "o", default)]
     pub offset: u64,
-    /// Largest part of the answer for this partition, in bytes; 0: no limit of its own.
+    /// Size limit of this partition's batches in the answer, in bytes; 0 means no limit per partition.
     #[serde(rename = "m", default)]
     pub bytes_max: u32,
     /// Whether a follower may answer, with records up to its own high watermark.
@@ -101,13 +104,13 @@ pub struct FetchedPartition {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Refusal; the partition has no records then.
+    /// Reason why the partition could not be read; the answer then has no records of it.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
-    /// Log start: first offset that is still there.
+    /// Log start: the first offset that the partition still retains.
     #[serde(rename = "s", default)]
     pub log_start: u64,
-    /// High watermark: next offset that is not there yet.
+    /// High watermark: the offset after the last committed record.
     #[serde(rename = "h", default)]
     pub high_watermark: u64,
     /// Length of the partition's batches in the body, in bytes.
@@ -115,15 +118,16 @@ pub struct FetchedPartition {
     pub bytes: u32,
 }
 
-/// Asks for the offsets at positions; leaders answer after they confirmed that they still lead.
+/// Asks to resolve positions (earliest, latest, a time or an offset) to offsets. Each partition's leader first confirms that it still
+/// leads.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListOffsets {
-    /// Partitions, each with a position.
+    /// Partitions to look up, each with a position.
     #[serde(rename = "p", default)]
     pub partitions: Vec<OffsetQuery>,
 }
 
-/// Position in one partition.
+/// Query for the offset at a position in one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OffsetQuery {
     /// Id of the topic.
@@ -132,7 +136,7 @@ pub struct OffsetQuery {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Position to look up.
+    /// Position to resolve: earliest, latest, a time or an offset.
     #[serde(rename = "a")]
     pub at: Position,
 }
@@ -148,10 +152,11 @@ pub struct ListedOffsets {
 /// Offset at the position that an [`OffsetQuery`] asks for.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OffsetAnswer {
-    /// Refusal; there is no offset then.
+    /// Reason why the position could not be resolved.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
-    /// Offset at the position; the high watermark when no record is that late, the nearest valid offset when the position is out of range.
+    /// Offset at the position. For a time after the last record it is the high watermark; for an offset out of range, the nearest valid
+    /// offset.
     #[serde(rename = "o", default)]
     pub offset: u64,
     /// Epoch of the partition's leader.
@@ -159,7 +164,7 @@ pub struct OffsetAnswer {
     pub leader_epoch: u64,
 }
 
-/// Asks for a new producer id.
+/// Asks for a new id for an idempotent producer.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct InitProducer {}
 
@@ -192,10 +197,11 @@ pub struct Subscribe {
 /// Records for a subscription; the body holds their batches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// Partition with its log start and high watermark, or a refusal. A refused partition is no longer part of the subscription.
+    /// Partition that the records come from, with its log start and high watermark, or with a refusal. A refused partition is no longer
+    /// part of the subscription.
     #[serde(rename = "p")]
     pub partition: FetchedPartition,
-    /// Credit that this delivery used, in records, counted from the offset that was asked for.
+    /// Number of records in this delivery that count against the credit; records of the first batch below the requested offset do not.
     #[serde(rename = "r", default)]
     pub records: u32,
 }
@@ -211,10 +217,10 @@ pub struct Grant {
     pub bytes: u32,
 }
 
-/// Ends the link's subscription, or takes partitions out of it.
+/// Ends the link's subscription, or removes partitions from it.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Unsubscribe {
-    /// Partitions to take out, as topic id and number; all when empty.
+    /// Partitions to remove, as topic id and partition number; an empty list ends the whole subscription.
     #[serde(rename = "p", default)]
     pub partitions: Vec<(TopicId, u32)>,
 }

@@ -1,4 +1,6 @@
 //! Messages of consumer groups, to and from their coordinators.
+//!
+//! A coordinator is a Raft group that keeps the members and offsets of consumer groups. A group's generation counts its assignments.
 
 use super::Refused;
 use crate::types::{Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName};
@@ -15,7 +17,7 @@ pub struct FindGroup {
 /// Answer to [`FindGroup`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GroupFound {
-    /// Node of the coordinator; absent while it elects a leader: try again.
+    /// Node that leads the coordinator; absent while the coordinator elects a leader, in which case the client asks again.
     #[serde(rename = "n", default)]
     pub node: Option<NodeId>,
     /// Address of the coordinator's node for clients, `host:port`.
@@ -23,14 +25,14 @@ pub struct GroupFound {
     pub address: String,
 }
 
-/// Kind of a group. Work queues are settings of topics and have no members: a join with kind `Lease` is refused.
+/// Way in which a group shares out its work. Work queues are settings of topics and have no members: a join with kind `Lease` is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum GroupKind {
     /// Partitions are shared out among members, which commit offsets.
     #[default]
     #[serde(rename = "o")]
     Offset,
-    /// Records are shared out among workers.
+    /// Single records are leased to workers, as in a work queue.
     #[serde(rename = "l")]
     Lease,
 }
@@ -41,17 +43,17 @@ pub struct Join {
     /// Name of the group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Id that this process had in the group before; the coordinator gives a new one when absent.
+    /// Member id that the client had in the group before; when absent, the coordinator assigns a new one.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
     /// Topics to subscribe to.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicName>,
-    /// Session timeout, in milliseconds: after this long a silence the member's partitions go to others. 0: the node's default (`[groups]
-    /// session_grace_ms`).
+    /// Session timeout, in milliseconds: if the member is silent for this long, its partitions go to other members. 0 selects the node's
+    /// default (`[groups] session_grace_ms`).
     #[serde(rename = "w", default)]
     pub session_ms: u32,
-    /// Kind of the group; fixed when it is created.
+    /// Way in which the group shares out its work; fixed when the group is created.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
     /// Position at which partitions without a committed offset start; fixed when the group is created.
@@ -62,7 +64,7 @@ pub struct Join {
 /// Answer to [`Join`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// Id of the member from now on.
+    /// Member id that the client uses in its later requests.
     #[serde(rename = "m")]
     pub member: MemberId,
     /// Session timeout in effect, in milliseconds: the requested value, or the node's default.
@@ -92,7 +94,7 @@ pub struct Heartbeat {
     /// Partitions that the member consumes now, each with the offset up to which its records were delivered.
     #[serde(rename = "o", default)]
     pub owned: Vec<OwnedPartition>,
-    /// Longest wait for the answer, in milliseconds; below the session time.
+    /// Longest time for which the coordinator may delay its answer, in milliseconds; capped at half the session timeout.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
 }
@@ -106,8 +108,8 @@ pub struct OwnedPartition {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// End of the delivered records: the next offset that neither this member nor, as far as it knows, an earlier one was given; 0 while it
-    /// is unknown.
+    /// Offset after the last record that was delivered to this member or, as far as it knows, to an earlier owner of the partition; 0 while
+    /// that offset is unknown.
     #[serde(rename = "d", default)]
     pub delivered: u64,
 }
@@ -136,10 +138,10 @@ pub struct AssignedPartition {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Committed offset; absent when there is none and the group's start applies.
+    /// Committed offset; absent when there is none, in which case the group's start position applies.
     #[serde(rename = "o", default)]
     pub committed: Option<u64>,
-    /// End of the records that earlier members were given: those below it come again, and count as redelivered. It is
+    /// Offset after the last record that earlier members were given: records below it are delivered again, and count as redelivered. It is
     /// [`DELIVERED_UNKNOWN`](crate::types::DELIVERED_UNKNOWN) after a member whose session expired: any record below the present high
     /// watermark may have been delivered then.
     #[serde(rename = "d", default)]
@@ -147,13 +149,13 @@ pub struct AssignedPartition {
     /// Number of times that the records from `committed` to `delivered` were given to members before.
     #[serde(rename = "x", default)]
     pub attempts: u32,
-    /// Generation in which the member was given the partition. If it is unchanged, no other member has had the partition, and the member
-    /// keeps its position. If it has changed, the member restarts at `committed`.
+    /// Generation in which the member was given the partition. If this generation is the same as in the previous assignment, no other
+    /// member has had the partition, and the member keeps its position. Otherwise the member restarts at `committed`.
     #[serde(rename = "e", default)]
     pub granted: Generation,
 }
 
-/// Leaves a group.
+/// Removes a member from its group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leave {
     /// Name of the group.
@@ -176,8 +178,8 @@ pub struct Commit {
     /// Newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// Number of the commit, counted by the member from 1. A commit that arrives after a later one is refused, so that a late repeat
-    /// moves no offset back. 0: not counted.
+    /// Sequence number of the commit, counted by the member from 1. A commit that arrives after a later one is refused, so that a late
+    /// retry moves no offset back. 0 turns this check off.
     #[serde(rename = "n", default)]
     pub n: u64,
     /// Offsets to commit.
@@ -208,13 +210,13 @@ pub struct CommitOffset {
 /// Answer to [`Commit`]: the offsets that were refused; all others are committed.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Committed {
-    /// Refusals, each with the place of its offset in the request, from 0.
+    /// Refusals, each with the index of the refused offset in the request's list.
     #[serde(rename = "x", default)]
     pub refused: Vec<(u32, Refused)>,
 }
 
-/// Fixes the start of partitions without a committed offset. A member sends it once it has resolved the group's start position to offsets,
-/// and delivers nothing of these partitions before the answer: later members start at the same offsets.
+/// Sets the start offsets of partitions without a committed offset. A member sends this request once it has resolved the group's start
+/// position to offsets, and delivers nothing of these partitions before the answer: later members start at the same offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
     /// Name of the group.
@@ -226,7 +228,7 @@ pub struct Start {
     /// Newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// Offsets at which the member would start.
+    /// Start offsets that the member proposes.
     #[serde(rename = "o", default)]
     pub offsets: Vec<StartOffset>,
 }
@@ -260,11 +262,11 @@ pub struct ListGroups {}
 /// Answer to [`ListGroups`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GroupList {
-    /// The groups.
+    /// Summaries of the groups that the answering node coordinates.
     #[serde(rename = "g", default)]
     pub groups: Vec<GroupSummary>,
-    /// Coordinators, numbered from 1, that have a replica at the answering node and no leader that answers: their groups are not in the
-    /// list.
+    /// Numbers (from 1) of the coordinators that have a replica on the answering node but no reachable leader; their groups are missing
+    /// from `groups`.
     #[serde(rename = "m", default)]
     pub missing: Vec<u64>,
 }
@@ -275,7 +277,7 @@ pub struct GroupSummary {
     /// Name of the group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Kind of the group.
+    /// Way in which the group shares out its work.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
     /// Current number of members of the group.
@@ -297,7 +299,7 @@ pub struct DescribeGroup {
 /// Answer to [`DescribeGroup`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupDescription {
-    /// Kind of the group.
+    /// Way in which the group shares out its work.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
     /// Position at which the group starts in partitions without a committed offset.
@@ -309,7 +311,7 @@ pub struct GroupDescription {
     /// Members with the topics that they subscribe to.
     #[serde(rename = "m", default)]
     pub members: Vec<(MemberId, Vec<TopicName>)>,
-    /// Partitions with the group's offsets.
+    /// Committed offset and assigned member of each of the group's partitions.
     #[serde(rename = "p", default)]
     pub partitions: Vec<GroupPartition>,
 }
@@ -340,7 +342,7 @@ pub struct ResetGroup {
     /// Name of the group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// New offsets.
+    /// Offsets that replace the committed ones.
     #[serde(rename = "o", default)]
     pub offsets: Vec<CommitOffset>,
 }
@@ -353,13 +355,13 @@ pub struct DeleteGroup {
     pub group: GroupName,
 }
 
-/// Deletes committed offsets of a group without members: in these partitions it begins as if it had never read them.
+/// Deletes committed offsets of a group without members: in these partitions the group starts as if it had never read them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteOffsets {
     /// Name of the group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Partitions, as topic id and number.
+    /// Partitions whose offsets are deleted, as topic id and partition number.
     #[serde(rename = "p", default)]
     pub partitions: Vec<(TopicId, u32)>,
 }

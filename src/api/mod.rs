@@ -1,5 +1,8 @@
 //! Requests and answers of a broker, whatever protocol carries them, and their encoding in native frames. Fields have one-letter names on
 //! the wire; the announced length of a list is never trusted for allocation.
+//!
+//! A frame's head is its encoded message, without the record batches. A link is one ordered stream of frames within a connection. Credit is
+//! the number of records and bytes that a subscriber allows the node to push to it. A work queue leases single records to workers.
 
 mod cluster;
 mod data;
@@ -26,7 +29,7 @@ macro_rules! messages {
         pub enum Kind { $($(#[$doc])* $kind = $n),* }
 
         impl Kind {
-            /// All kinds.
+            /// All kinds of message, in the order of their numbers.
             pub const ALL: &[Kind] = &[$(Kind::$kind),*];
             /// Finds the kind with this number.
             pub fn from_u8(n: u8) -> Option<Self> {
@@ -39,7 +42,7 @@ macro_rules! messages {
         pub enum Message { $($(#[$doc])* $kind($kind)),* }
 
         impl Message {
-            /// Kind of this message.
+            /// Returns the `Kind` that identifies this message in a frame's header.
             pub fn kind(&self) -> Kind {
                 match self { $(Self::$kind(_) => Kind::$kind),* }
             }
@@ -93,7 +96,7 @@ messages! {
     Fetch = 8,
     /// Answer to `Fetch`.
     Fetched = 9,
-    /// Asks for the offsets at positions.
+    /// Asks to resolve positions (earliest, latest, a time or an offset) to offsets.
     ListOffsets = 10,
     /// Answer to `ListOffsets`.
     ListedOffsets = 11,
@@ -103,7 +106,7 @@ messages! {
     ProducerReady = 13,
     /// Starts a push subscription on this link.
     Subscribe = 14,
-    /// Records for a subscription, sent as far as its credit goes.
+    /// Records pushed to a subscriber, within the credit that it granted.
     Delivery = 15,
     /// Adds credit to a subscription.
     Grant = 16,
@@ -131,13 +134,13 @@ messages! {
     Heartbeat = 27,
     /// Answer to `Heartbeat`.
     HeartbeatAnswer = 28,
-    /// Leaves a group.
+    /// Removes a member from its consumer group.
     Leave = 29,
-    /// Commits offsets.
+    /// Commits offsets of a consumer group.
     Commit = 30,
     /// Answer to `Commit`.
     Committed = 31,
-    /// Asks for groups.
+    /// Asks for the list of consumer groups.
     ListGroups = 32,
     /// Answer to `ListGroups`.
     GroupList = 33,
@@ -155,7 +158,7 @@ messages! {
     ClusterStatusAnswer = 39,
     /// Asks a partition's leader to hand over leadership to another node.
     TransferLeader = 40,
-    /// Fixes the offsets at which partitions of a group start.
+    /// Sets the offsets at which a consumer group starts in partitions without a committed offset.
     Start = 41,
     /// Answer to `Start`.
     Started = 42,
@@ -163,7 +166,7 @@ messages! {
     Acquire = 43,
     /// Answer to `Acquire`.
     Acquired = 44,
-    /// Reports a worker's verdicts on records of a work queue.
+    /// Reports a worker's verdicts (such as processed, failed or rejected) on records of a work queue.
     Settle = 45,
     /// Answer to `Settle` and `Renew`.
     Settled = 46,
@@ -173,7 +176,7 @@ messages! {
     DescribeQueue = 48,
     /// Answer to `DescribeQueue`.
     QueueDescription = 49,
-    /// Removes records from a work queue by hand.
+    /// Removes records from a work queue at an operator's request.
     PurgeQueue = 50,
     /// Answer to `PurgeQueue`.
     Purged = 51,

@@ -1,4 +1,8 @@
 //! Messages of work queues, which lease individual records to workers.
+//!
+//! A queue is a setting of a topic, and is named like a consumer group. A lease gives a record to one worker for a limited time; the
+//! worker's verdict reports how processing went. A record is settled once it has left the queue: accepted, expired, purged, or dead (given
+//! up and copied to the dead-letter topic).
 
 use super::Refused;
 use crate::{
@@ -7,13 +11,13 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Header with a record's expiry time, in milliseconds since 1970: from then on, queues give the record to no worker.
+/// Name of the record header that holds an expiry time, in milliseconds since 1970: from then on, queues give the record to no worker.
 pub const EXPIRY_HEADER: &str = "expires-at-ms";
 
-/// Asks for records of a queue, in partitions that the asked node leads.
+/// Asks to lease records of a queue, from partitions that the receiving node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
-    /// The group that owns the queue.
+    /// Name of the queue, which is also the name of its group of workers.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Partitions that records may come from, in the order in which they are tried.
@@ -22,10 +26,10 @@ pub struct Acquire {
     /// Maximum number of records, over all partitions; 0 only asks whether any are available.
     #[serde(rename = "r", default)]
     pub records_max: u32,
-    /// Limit on the records' uncompressed size, in bytes; a single record may exceed it. 0: the node's limit.
+    /// Limit on the records' total uncompressed size, in bytes; a single record may exceed it. 0 selects the node's limit.
     #[serde(rename = "m", default)]
     pub bytes_max: u32,
-    /// How long to wait for the first record, milliseconds.
+    /// Longest wait for the first record, in milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
 }
@@ -39,7 +43,7 @@ pub struct Acquired {
     pub partitions: Vec<AcquiredPartition>,
 }
 
-/// A partition of an [`Acquired`].
+/// Leased records, or the refusal, of one partition in an [`Acquired`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AcquiredPartition {
     /// The topic's id.
@@ -48,13 +52,13 @@ pub struct AcquiredPartition {
     /// The partition's number.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Refusal, in place of records.
+    /// Reason why no records could be leased from this partition.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
     /// Length of the leases, in milliseconds: without a renewal or verdict the records then go to other workers.
     #[serde(rename = "w", default)]
     pub lease_ms: u64,
-    /// Whether the queue keeps an order, so that the worker must end a job whose lease it could not renew.
+    /// Whether the queue delivers records in order; a worker must then stop processing a record whose lease it could not renew.
     #[serde(rename = "o", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ordered: bool,
     /// Leases on the acquired records.
@@ -85,7 +89,7 @@ pub struct Lease {
 /// Reports a worker's verdicts on leased records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settle {
-    /// The group that owns the queue.
+    /// Name of the queue, which is also the name of its group of workers.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Verdicts by partition.
@@ -93,7 +97,7 @@ pub struct Settle {
     pub partitions: Vec<SettlePartition>,
 }
 
-/// A partition of a [`Settle`].
+/// Verdicts on the records of one partition in a [`Settle`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettlePartition {
     /// The topic's id.
@@ -110,20 +114,20 @@ pub struct SettlePartition {
 /// A worker's verdict on a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The record was processed.
+    /// The record was processed successfully.
     #[serde(rename = "a")]
     Accept,
     /// The attempt failed, and the record is to be delivered again.
     #[serde(rename = "r")]
     Release {
-        /// Delay of the next delivery, in milliseconds; absent: the queue's back-off.
+        /// Delay before the next delivery, in milliseconds; when absent, the queue's back-off applies.
         #[serde(rename = "d", default)]
         delay_ms: Option<u64>,
         /// Reason for the failure.
         #[serde(rename = "r", default)]
         reason: String,
     },
-    /// The record can never succeed, and goes to the dead letters.
+    /// The record can never be processed, and goes to the dead-letter topic.
     #[serde(rename = "x")]
     Reject {
         /// Reason for the rejection.
@@ -139,7 +143,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Cuts the reason to the length that queues keep.
+    /// Truncates the reason of a `Release` or `Reject` to the most bytes that a queue stores.
     pub fn brief(mut self) -> Self {
         if let Self::Release { reason, .. } | Self::Reject { reason } = &mut self {
             let mut end = reason.len().min(limits::QUEUE_REASON_BYTES_MAX);
@@ -158,7 +162,7 @@ pub enum Standing {
     /// The verdict or renewal took effect.
     #[serde(rename = "d")]
     Done,
-    /// The record was settled before: a repeated verdict counts once.
+    /// The record was already settled: a repeated verdict has no further effect.
     #[serde(rename = "b")]
     Before,
     /// The lease is over: another worker has the record, or will have it.
@@ -167,7 +171,7 @@ pub enum Standing {
     Lost,
 }
 
-/// Answer to [`Settle`] and [`Renew`], in their order.
+/// Answer to [`Settle`] and [`Renew`], with the partitions in the order of the request.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Settled {
     /// Results by partition.
@@ -175,13 +179,13 @@ pub struct Settled {
     pub partitions: Vec<SettledPartition>,
 }
 
-/// A partition of a [`Settled`].
+/// Results for one partition in a [`Settled`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SettledPartition {
-    /// Refusal of all entries for this partition.
+    /// Refusal that applies to all verdicts or renewals for this partition.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
-    /// Result of each entry, in the order of the request.
+    /// Result of each verdict or renewal, in the order of the request.
     #[serde(rename = "s", default)]
     pub standing: Vec<Standing>,
 }
@@ -189,7 +193,7 @@ pub struct SettledPartition {
 /// Renews the leases on records that a worker is still processing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renew {
-    /// The group that owns the queue.
+    /// Name of the queue, which is also the name of its group of workers.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Leases by partition.
@@ -197,7 +201,7 @@ pub struct Renew {
     pub partitions: Vec<RenewPartition>,
 }
 
-/// A partition of a [`Renew`].
+/// Leases to renew in one partition of a [`Renew`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenewPartition {
     /// The topic's id.
@@ -214,7 +218,7 @@ pub struct RenewPartition {
 /// Asks for the state of a work queue in partitions that the receiving node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeQueue {
-    /// The group that owns the queue.
+    /// Name of the queue, which is also the name of its group of workers.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// The partitions to describe.
@@ -231,7 +235,7 @@ pub struct DescribeQueue {
 /// Removes records from a queue at an operator's request, so that they are not delivered any more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeQueue {
-    /// The group that owns the queue.
+    /// Name of the queue, which is also the name of its group of workers.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// The topic's id.
@@ -243,7 +247,7 @@ pub struct PurgeQueue {
     /// Offset ranges of the records to remove, each `first .. end`.
     #[serde(rename = "r", default)]
     pub records: Vec<(u64, u64)>,
-    /// Whether to skip records that the queue has already given up on, which are on their way to the dead-letter topic.
+    /// Whether to leave in the queue those records that it has already given up on, which are on their way to the dead-letter topic.
     #[serde(rename = "c", default)]
     pub cancel: bool,
 }
@@ -256,18 +260,18 @@ pub struct Purged {
     pub records: u64,
 }
 
-/// Answer to [`DescribeQueue`], in its order.
+/// Answer to [`DescribeQueue`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QueueDescription {
-    /// The partitions.
+    /// State of the queue in each partition, in the order of the request.
     #[serde(rename = "p", default)]
     pub partitions: Vec<QueuePartition>,
 }
 
-/// A partition of a [`QueueDescription`].
+/// State of a queue in one partition of a [`QueueDescription`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QueuePartition {
-    /// Refusal, in place of all other fields.
+    /// Reason why the partition could not be described; the other fields are then empty.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
     /// Offset of the oldest unsettled record; if there is none, of the next record to be produced.
@@ -276,19 +280,19 @@ pub struct QueuePartition {
     /// Offset of the next record to be produced.
     #[serde(rename = "e", default)]
     pub end: u64,
-    /// Records that are not settled.
+    /// Number of records that are not settled yet.
     #[serde(rename = "u", default)]
     pub unsettled: u64,
-    /// Unsettled records that workers hold.
+    /// Number of unsettled records that are leased to workers.
     #[serde(rename = "l", default)]
     pub leased: u64,
-    /// Unsettled records that failed and will be delivered again.
+    /// Number of unsettled records that failed and will be delivered again.
     #[serde(rename = "w", default)]
     pub failed: u64,
-    /// Unsettled records that were given up and are not in the dead-letter topic yet.
+    /// Number of unsettled records that the queue has given up on and that are not in the dead-letter topic yet.
     #[serde(rename = "y", default)]
     pub dying: u64,
-    /// Highest number of failures of an unsettled record.
+    /// Highest number of failed attempts among the unsettled records.
     #[serde(rename = "a", default)]
     pub attempts: u32,
     /// Number of records that workers have accepted so far.
@@ -306,7 +310,7 @@ pub struct QueuePartition {
     /// Keys whose oldest record has failed and blocks their later records; absent if there are none.
     #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Blocked>,
-    /// Reason why dead records are not in the dead-letter topic yet.
+    /// Reason why records that were given up have not reached the dead-letter topic yet; empty if nothing holds them up.
     #[serde(rename = "z", default)]
     pub stuck: String,
     /// State of the record that the request named.
@@ -320,13 +324,13 @@ pub struct QueuePartition {
 /// Summary of a partition's keys that are blocked by a failed record, among the records that its leader has read ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Blocked {
-    /// Number of keys.
+    /// Number of record keys that are blocked.
     #[serde(rename = "k", default)]
     pub keys: u64,
     /// Number of records that wait behind the failed ones.
     #[serde(rename = "r", default)]
     pub records: u64,
-    /// Offset of the failed record that blocks the most records.
+    /// Offset of the failed record that blocks the most later records.
     #[serde(rename = "w", default)]
     pub worst: u64,
 }
@@ -334,10 +338,10 @@ pub struct Blocked {
 /// The state and history of one record in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecordState {
-    /// The record's stage.
+    /// Stage that the record has reached in the queue.
     #[serde(rename = "s", default)]
     pub stage: Stage,
-    /// Attempts that failed.
+    /// Number of failed attempts to process the record.
     #[serde(rename = "a", default)]
     pub attempts: u32,
     /// Time of the first failure, in milliseconds since 1970.
@@ -349,7 +353,7 @@ pub struct RecordState {
     /// The reason for the last failure.
     #[serde(rename = "r", default)]
     pub reason: String,
-    /// Earliest time of the next delivery.
+    /// Earliest time of the next delivery, in milliseconds since 1970.
     #[serde(rename = "n", default)]
     pub not_before_ms: u64,
     /// Offset of the earlier record with the same key that this record waits for.
@@ -372,10 +376,10 @@ pub enum Stage {
     /// The record failed, and will be delivered again.
     #[serde(rename = "w")]
     Failed,
-    /// The record was given up, and is on its way to the dead letters.
+    /// The queue has given up on the record, which is on its way to the dead-letter topic.
     #[serde(rename = "y")]
     Dying,
-    /// The record left the queue: done, dead or removed.
+    /// The record has left the queue: accepted, copied to the dead-letter topic, expired or purged.
     #[default]
     #[serde(rename = "s", other)]
     Settled,

@@ -3,7 +3,7 @@
 use crate::{limits::RESERVED_PREFIX, types::NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Reason of a refusal. A number is never used again for another reason.
+/// Error code of a refusal. A code's number is never reused for another reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "u16", into = "u16")]
 #[repr(u16)]
@@ -12,9 +12,9 @@ pub enum Code {
     BadRequest = 1,
     /// Client and broker have no protocol version in common.
     UnsupportedVersion = 2,
-    /// This node does not lead the partition: look for the leader.
+    /// This node does not lead the partition: the client must find the leader.
     NotLeader = 3,
-    /// The leader was just elected and is not sure of its log yet, or the group's coordinator has just moved: try again.
+    /// The leader was just elected and does not serve yet, or the consumer group's coordinator has just moved: try again.
     NotReady = 4,
     /// The topic does not exist.
     UnknownTopic = 5,
@@ -24,7 +24,7 @@ pub enum Code {
     TopicExists = 7,
     /// A name has characters or a length that are not allowed.
     BadName = 8,
-    /// The offset is below the log start or above the end.
+    /// The offset is below the log start or above the high watermark.
     OffsetOutOfRange = 9,
     /// A batch is larger than allowed.
     BatchTooLarge = 10,
@@ -34,39 +34,39 @@ pub enum Code {
     OutOfOrderSequence = 12,
     /// The producer has a newer epoch than the request.
     ProducerFenced = 13,
-    /// The partition does not know the producer any more: take a new id.
+    /// The partition has forgotten the idempotent producer, which must ask for a new producer id.
     UnknownProducer = 14,
     /// Too many bytes of requests are in flight: try again later.
     Overloaded = 15,
-    /// Too few replicas answer to commit.
+    /// Too few replicas are reachable to commit a write.
     NoQuorum = 16,
     /// The request's time ran out before an answer; the outcome is unknown.
     TimedOut = 17,
-    /// The group does not exist.
+    /// The consumer group or work queue does not exist.
     UnknownGroup = 18,
     /// The group does not have this member: join again.
     UnknownMember = 19,
     /// The member's generation is not the newest: join or heartbeat again.
     StaleGeneration = 20,
-    /// The group has members.
+    /// The request needs a consumer group without members, and this group has some.
     GroupNotEmpty = 21,
-    /// This release does not support the request; the text says what.
+    /// This release does not support the request; the refusal's message names what is unsupported.
     Unsupported = 22,
     /// A setting is invalid or cannot be served, as with more replicas than nodes.
     BadSetting = 23,
     /// The node is shutting down.
     ShuttingDown = 24,
-    /// The partition's replicas are damaged on a majority.
+    /// The partition is offline: a majority of its replicas is damaged.
     Offline = 25,
-    /// Free disk space is below the low-water mark.
+    /// The node's free disk space is below the configured minimum.
     DiskFull = 26,
-    /// A bug, or a failed replica; the text says more.
+    /// The broker hit a bug, or a replica failed; the refusal's message has the details.
     Internal = 27,
-    /// The client is not allowed to do this.
+    /// The client lacks the right for this request.
     Denied = 28,
     /// This node is not the group's coordinator.
     NotCoordinator = 29,
-    /// The leader lost its leadership before the batches were committed: they may be in the log, or get there.
+    /// The leader lost its leadership before the batches were committed: they may or may not end up in the log.
     OutcomeUnknown = 30,
 }
 
@@ -84,7 +84,7 @@ impl From<u16> for Code {
 }
 
 impl Code {
-    /// All codes.
+    /// All error codes, in the order of their numbers.
     pub const ALL: &[Code] = &[
         Self::BadRequest,
         Self::UnsupportedVersion,
@@ -118,7 +118,7 @@ impl Code {
         Self::OutcomeUnknown,
     ];
 
-    /// Name in snake case, for metrics.
+    /// Returns the code's name in snake case, for labels of metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::BadRequest => "bad_request",
@@ -178,13 +178,13 @@ pub struct Refused {
     /// Reason of the refusal.
     #[serde(rename = "c")]
     pub code: Code,
-    /// Explanation for people, with what to do.
+    /// Human-readable explanation, with advice on what to do.
     #[serde(rename = "m", default)]
     pub message: String,
     /// Leader to ask instead, where it is known.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<NodeId>,
-    /// Epoch of the node in `leader`; 0 where it is unknown.
+    /// Leader epoch (Raft term) of the node in `leader`; 0 where it is unknown.
     #[serde(rename = "e", default)]
     pub leader_epoch: u64,
 }
@@ -195,7 +195,7 @@ impl Refused {
         Self { code, message: message.into(), leader: None, leader_epoch: 0 }
     }
 
-    /// Refuses a name that begins with [`RESERVED_PREFIX`]; `what` is `topic` or `group`.
+    /// Builds the refusal of a name that begins with [`RESERVED_PREFIX`]; `what` is the kind of name, `topic` or `group`.
     pub fn reserved(what: &str, name: &str) -> Self {
         let said = format!(
             "names that begin with {RESERVED_PREFIX} are the broker's own: call the {what} something else than {name}"

@@ -18,7 +18,7 @@ pub struct TopicMetadata {
     /// Settings that differ from the defaults, by name.
     #[serde(rename = "s", default)]
     pub settings: Vec<(String, String)>,
-    /// Partitions, in order from 0.
+    /// Descriptions of the topic's partitions, indexed by partition number.
     #[serde(rename = "p", default)]
     pub partitions: Vec<PartitionMetadata>,
 }
@@ -26,10 +26,10 @@ pub struct TopicMetadata {
 /// Description of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PartitionMetadata {
-    /// Leader, as far as the answering node knows.
+    /// Node that leads the partition, as far as the answering node knows.
     #[serde(rename = "l", default)]
     pub leader: Option<NodeId>,
-    /// Epoch of the leader.
+    /// Epoch (Raft term) of the leader.
     #[serde(rename = "e", default)]
     pub leader_epoch: u64,
     /// Nodes with a replica; the first is the preferred leader.
@@ -49,7 +49,7 @@ pub struct CreateTopic {
     /// Name of the topic.
     #[serde(rename = "n")]
     pub name: TopicName,
-    /// Id of the topic, drawn by the client, so that a request whose answer got lost can be repeated; drawn by the node when absent.
+    /// Random id for the topic, chosen by the client so that it can repeat a request whose answer got lost; chosen by the node when absent.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub id: Option<TopicId>,
     /// Number of partitions; 0: the cluster's default.
@@ -94,7 +94,7 @@ pub struct AlterTopic {
     /// Name of the topic.
     #[serde(rename = "n")]
     pub name: TopicName,
-    /// Settings by name; `None`: back to the default.
+    /// Settings to change, by name; a value of `None` restores the default.
     #[serde(rename = "s", default)]
     pub settings: Vec<(String, Option<String>)>,
     /// New number of partitions, which can only rise; 0: unchanged.
@@ -111,7 +111,7 @@ pub struct TransferLeader {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Node that is to lead; it must have a replica.
+    /// Node that is to become leader; it must have a replica of the partition.
     #[serde(rename = "n")]
     pub to: NodeId,
 }

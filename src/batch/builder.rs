@@ -8,10 +8,10 @@ use super::{
 use crate::limits;
 use bytes::Bytes;
 
-/// Collects records and makes a batch of them.
+/// Builder that collects records and encodes them as one batch.
 ///
-/// Sizes are checked when a record is pushed, so that a producer learns at once that a record never fits and can
-/// close the batch before one that does not fit any more ([`bytes_with_record`](Self::bytes_with_record)).
+/// Sizes are checked when a record is pushed, so that a producer learns at once of a record that fits into no batch. It can also close the
+/// batch before a record that would overfill it ([`bytes_with_record`](Self::bytes_with_record)).
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
     compression: Compression,
@@ -75,14 +75,13 @@ impl Builder {
         Ok(())
     }
 
-    /// Size of the batch, before compression, if a record with this key and value were pushed too (an upper bound
-    /// without headers).
+    /// Returns an upper bound of the batch's uncompressed size in bytes, if a record with this key and value and no headers were added.
     pub fn bytes_with(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> usize {
         const VARINTS_MAX: usize = 5 + 1 + 10 + 5 + 5 + 5 + 1;
         self.bytes_len() + VARINTS_MAX + key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len)
     }
 
-    /// Size of the batch, before compression, if this record were pushed too.
+    /// Returns the batch's uncompressed size in bytes, if this record were added.
     pub fn bytes_with_record(
         &self,
         timestamp: i64,
@@ -95,7 +94,7 @@ impl Builder {
         self.bytes_len() + varint::len(signed(body)) + body
     }
 
-    /// Size of the batch, before compression.
+    /// Returns the batch's uncompressed size in bytes.
     pub fn bytes_len(&self) -> usize {
         HEADER_LEN + self.records.len()
     }

@@ -9,15 +9,16 @@ use std::{
     str::FromStr,
 };
 
-/// Codecs that native producers write. Batches of Kafka's clients may also have gzip or snappy, which are read too.
+/// Codecs that producers of Highwater's own (native) client write. Batches of Kafka's clients may also have gzip or snappy, which are read
+/// too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Compression {
     /// Uncompressed.
     #[default]
     None,
-    /// LZ4 frames: cheapest.
+    /// LZ4 frames: takes the least CPU time.
     Lz4,
-    /// Zstandard: smallest.
+    /// Zstandard: gives the smallest batches.
     Zstd,
 }
 
@@ -25,7 +26,7 @@ impl Compression {
     /// The codecs that can be chosen for writing.
     pub const ALL: [Self; 3] = [Self::None, Self::Lz4, Self::Zstd];
 
-    /// The number in the lowest three attribute bits.
+    /// Returns the codec's id, which is stored in the lowest three bits of a batch's attributes.
     pub const fn id(self) -> u8 {
         match self {
             Self::None => 0,
@@ -34,7 +35,7 @@ impl Compression {
         }
     }
 
-    /// Returns the codec with this number, if native producers can write it.
+    /// Returns the codec with this id, if native producers can write it.
     pub const fn from_id(id: u8) -> Option<Self> {
         match id {
             0 => Some(Self::None),
@@ -44,7 +45,7 @@ impl Compression {
         }
     }
 
-    /// The name in configs and on the command line.
+    /// Returns the codec's name in configs and on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -116,13 +117,13 @@ pub(super) fn compress(codec: Compression, records: &[u8]) -> Option<Vec<u8>> {
 
 fn lz4(records: &[u8]) -> io::Result<Vec<u8>> {
     use std::io::Write;
-    // Without the content size and with independent blocks: what every Kafka client reads.
+    // The frame has no content size and has independent blocks, because every Kafka client can read that form.
     let mut encoder = lz4_flex::frame::FrameEncoder::new(Vec::with_capacity(records.len() / 2));
     encoder.write_all(records)?;
     Ok(encoder.finish()?)
 }
 
-/// Decompresses records; zero-copy for `None`.
+/// Decompresses records. Uncompressed records are returned without a copy.
 pub(super) fn decompress(codec: Compression, records: &Bytes) -> Result<Bytes, RecordsError> {
     match codec {
         Compression::None => Ok(records.clone()),
@@ -148,9 +149,10 @@ fn zstd_stream(records: &Bytes) -> Result<Bytes, RecordsError> {
     read_all(decoder, corrupt)
 }
 
-/// The magic of Java clients' snappy framing, followed by two versions and length-prefixed blocks. Others write one raw block.
+/// Magic bytes that begin the snappy framing of Java clients; two version numbers and length-prefixed blocks follow. Other clients write
+/// one raw block without framing.
 const SNAPPY_BLOCKS: &[u8] = b"\x82SNAPPY\0";
-/// A bound on snappy's expansion factor: three bytes copy up to 64.
+/// Upper bound of the factor by which snappy data grows when decompressed: three bytes of input give at most 64 of output.
 const SNAPPY_LARGER_MAX: usize = 32;
 
 fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {

@@ -11,9 +11,9 @@ pub enum BatchError {
     /// The bytes end before the batch does.
     #[error("the record batch ends after {actual} bytes, {needed} were announced")]
     Truncated {
-        /// Bytes that the header (or its length field) asks for.
+        /// Number of bytes needed: the size of a header, or the batch's size according to its length field.
         needed: u64,
-        /// Bytes that are there.
+        /// Number of bytes in the input.
         actual: u64,
     },
     /// The input goes on after the end of the batch.
@@ -22,7 +22,7 @@ pub enum BatchError {
         /// Number of bytes after the end of the batch.
         extra: u64,
     },
-    /// A length field that no batch can have.
+    /// The header's length field is negative, or too small for a header.
     #[error("the record batch announces a length of {length}")]
     Length {
         /// The length field's value: the number of bytes said to follow the field.
@@ -50,10 +50,10 @@ pub enum BatchError {
         /// CRC-32C of the bytes.
         actual: u32,
     },
-    /// Count and last offset delta disagree, or there is no record.
+    /// The header's record count does not match its last offset delta, or is below one.
     #[error("the record batch counts {count} records but its last offset delta is {last_offset_delta}")]
     Count {
-        /// Records, as the header says.
+        /// Number of records according to the header.
         count: i32,
         /// Offset of the last record, relative to the first.
         last_offset_delta: i32,
@@ -61,9 +61,9 @@ pub enum BatchError {
     /// The header claims more records than the batch's bytes can hold.
     #[error("the record batch counts {count} records, its bytes hold {most} at most")]
     Records {
-        /// Records, as the header says.
+        /// Number of records according to the header.
         count: u32,
-        /// The most records that fit, at minimum size.
+        /// Largest number of records that the batch's bytes can hold, if each has the minimum size.
         most: u32,
     },
     /// The batch is compressed with an unsupported codec.
@@ -71,16 +71,16 @@ pub enum BatchError {
         "the record batch is compressed with codec {id}, served are none (0), gzip (1), snappy (2), lz4 (3) and zstd (4)"
     )]
     Codec {
-        /// The lowest three attribute bits.
+        /// The codec id: the lowest three bits of the batch's attributes.
         id: u8,
     },
     /// The batch has attribute bits that only the broker may set.
     #[error("the record batch has attributes {attributes:#06x}, which no producer may set")]
     Attributes {
-        /// All attribute bits.
+        /// The header's whole attributes field.
         attributes: u16,
     },
-    /// Producer id, epoch and sequence do not fit together.
+    /// Producer id, epoch and sequence are neither all valid nor all absent (−1).
     #[error(
         "the record batch has producer id {id}, epoch {epoch} and sequence {sequence}: either all or none are given"
     )]
@@ -97,7 +97,7 @@ pub enum BatchError {
 impl Advice for BatchError {
     fn reaction(&self) -> Reaction {
         match self {
-            // Damaged in flight or in the sender's memory: sent again it may be whole.
+            // The batch was damaged in transit or in the sender's memory, so a second attempt may arrive intact.
             Self::Checksum { .. } => Reaction::Retry { after_ms: 0 },
             _ => Reaction::Reject,
         }
@@ -140,7 +140,7 @@ pub enum RecordsError {
         /// The codec's error message.
         why: String,
     },
-    /// More bytes than a batch may decompress to.
+    /// The records decompress to more bytes than the limit allows.
     #[error("the records decompress to more than {bytes_max} bytes")]
     TooLarge {
         /// Limit on the decompressed size, in bytes.
@@ -156,7 +156,7 @@ pub enum RecordsError {
         /// A description of the defect.
         what: &'static str,
     },
-    /// Bytes behind the last record.
+    /// Extra bytes follow the last record.
     #[error("{extra} bytes follow the last record")]
     Trailing {
         /// The number of extra bytes.
@@ -177,14 +177,14 @@ impl Advice for RecordsError {
     }
 }
 
-/// Why records do not make a batch.
+/// Why a batch cannot be built from the given records.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum BuildError {
     /// The batch is empty; it needs at least one record.
     #[error("a batch without records cannot be built")]
     Empty,
-    /// Compressed or not, the batch is above the limit.
+    /// The batch, after any compression, exceeds the size limit.
     #[error("the batch would have {bytes} bytes, at most {bytes_max} are accepted")]
     TooLarge {
         /// Size of the batch, in bytes.

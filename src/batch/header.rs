@@ -1,4 +1,4 @@
-//! The 61 bytes in front of the records.
+//! The header of a record batch: the 61 bytes in front of the records.
 //!
 //! ```text
 //!  0            8         12        16  17   21    23      27       35       43   51    53      57     61
@@ -9,9 +9,9 @@
 use super::{BatchError, Compression, compression::Codec};
 use crate::types::ProducerId;
 
-/// Length of a batch's header.
+/// Length of a batch's header, in bytes.
 pub const HEADER_LEN: usize = 61;
-/// Length of the header's first fields, which are set when a batch is served: base offset, batch length, leader epoch.
+/// Length in bytes of the header's first fields, which are rewritten when a batch is served: base offset, batch length, leader epoch.
 pub const PREFIX_LEN: usize = 16;
 /// Bytes of base offset and batch length, which the length field does not count.
 pub(super) const LENGTH_BASE: usize = 12;
@@ -30,7 +30,7 @@ pub struct Producer {
     pub id: ProducerId,
     /// The producer's epoch: a higher epoch fences a lower one.
     pub epoch: u16,
-    /// Number of the batch's first record in this partition; wraps from `i32::MAX` to 0.
+    /// Sequence number of the batch's first record, counted per producer and partition; wraps from `i32::MAX` to 0.
     pub sequence: u32,
 }
 
@@ -39,21 +39,21 @@ pub struct Producer {
 pub struct Header {
     /// Offset of the first record; 0 as produced, set when served.
     pub base_offset: i64,
-    /// Bytes behind this field.
+    /// Number of the batch's bytes that follow this field.
     pub batch_length: i32,
     /// The leader's epoch; −1 as produced, set when served.
     pub partition_leader_epoch: i32,
-    /// The format: 2.
+    /// Version of the batch format; only 2 is supported.
     pub magic: i8,
     /// CRC-32C of all bytes after this field.
     pub crc: u32,
-    /// Codec in bits 0–2, 3 log append time, 4 transactional, 5 control.
+    /// Flags: the codec in bits 0–2, log append time in bit 3, transactional in bit 4, control batch in bit 5.
     pub attributes: u16,
     /// Offset of the last record, relative to the first.
     pub last_offset_delta: i32,
     /// Base of the records' timestamp deltas, in milliseconds since 1970.
     pub base_timestamp: i64,
-    /// Largest timestamp of a record, in milliseconds since 1970; as the producer says.
+    /// Largest timestamp of the batch's records as stated by the producer, in milliseconds since 1970.
     pub max_timestamp: i64,
     /// Producer id; −1 without idempotence.
     pub producer_id: i64,
@@ -128,7 +128,7 @@ impl Header {
         Codec::from_id(id).ok_or(BatchError::Codec { id })
     }
 
-    /// How the records are compressed. Fails for gzip and snappy, which only Kafka's clients write; their records can be read all the same.
+    /// Returns the records' compression. Fails for gzip and snappy, which only Kafka's clients write; such records can still be read.
     pub fn compression(&self) -> Result<Compression, BatchError> {
         let id = (self.attributes & CODEC_MASK) as u8;
         Compression::from_id(id).ok_or(BatchError::Codec { id })
@@ -144,7 +144,7 @@ impl Header {
         self.attributes & TRANSACTIONAL != 0
     }
 
-    /// Whether the batch is the broker's own marker, not data.
+    /// Whether this is a control batch: a marker that a broker wrote, not a producer's data.
     pub const fn is_control(&self) -> bool {
         self.attributes & CONTROL != 0
     }

@@ -9,7 +9,7 @@
 //!   bytes can hold, at most [`limits::BATCH_BYTES_MAX`] bytes, a codec that is served.
 //! - Reading records never yields more than [`limits::RECORDS_BYTES_MAX`] bytes and never panics, whatever a producer sent.
 //!
-//! Not here: sequences and offsets (the partition's machine decides).
+//! Sequence checks and the assignment of offsets are not here: the partition's state machine does them.
 
 mod builder;
 mod compression;
@@ -74,8 +74,8 @@ impl Batch {
         }
     }
 
-    /// Checks what the log asks of a batch beyond [`parse`](Self::parse): no attributes but codec and timestamp type, and producer
-    /// id, epoch and sequence all given or all absent.
+    /// Checks the rules for produced batches that [`parse`](Self::parse) leaves out: no attributes but codec and timestamp type, and
+    /// producer id, epoch and sequence all given or all absent.
     pub fn check_produced(&self) -> Result<(), BatchError> {
         let header = &self.header;
         if header.foreign_attributes() != 0 {
@@ -144,7 +144,8 @@ impl Batch {
         self.with_header(Header { max_timestamp, ..self.header })
     }
 
-    /// Gives all records the time at which the broker took them. Only header and checksum change.
+    /// Returns the batch with `time` (the broker's append time, in milliseconds since 1970) as the timestamp of all records. Only header
+    /// and checksum change.
     pub fn with_log_append_time(&self, time: i64) -> Self {
         let attributes = self.header.attributes | header::LOG_APPEND_TIME;
         self.with_header(Header { attributes, max_timestamp: time, ..self.header })
@@ -155,7 +156,7 @@ impl Batch {
         self.with_header(Header { producer_id: -1, producer_epoch: -1, base_sequence: -1, ..self.header })
     }
 
-    /// The records, decompressed when the first one is asked for. Offsets count from the header's base offset.
+    /// Iterates over the records, which are decompressed when the first one is read. Offsets count from the header's base offset.
     pub fn records(&self) -> Records {
         Records::new(self.clone())
     }
@@ -167,7 +168,7 @@ impl std::fmt::Debug for Batch {
     }
 }
 
-/// Header and length of the batch at the front of `bytes`, if it is all there and within the limit.
+/// Returns the header and the size in bytes of the first batch in `bytes`, if that batch is complete and within the size limit.
 fn measure(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
     let header = Header::read(bytes)?;
     if header.magic != 2 {
@@ -188,7 +189,7 @@ pub fn split(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
     pieces(bytes).map(|piece| piece.and_then(Batch::parse))
 }
 
-/// Like [`split`], checked by [`Batch::trusted`].
+/// Iterates like [`split`], but checks each batch only by [`Batch::trusted`].
 pub fn split_trusted(bytes: Bytes) -> impl Iterator<Item = Result<Batch, BatchError>> {
     pieces(bytes).map(|piece| piece.and_then(Batch::trusted))
 }
@@ -206,7 +207,7 @@ fn pieces(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
     })
 }
 
-/// Stamps a stored batch with its offset and leader epoch: the first 16 bytes are new, the rest is shared.
+/// Sets a stored batch's base offset and leader epoch for a reader. Returns the rewritten first 16 bytes, and the rest without a copy.
 ///
 /// # Panics
 /// When `batch` is shorter than a header, or offset or epoch are beyond Kafka's signed types: programming errors.

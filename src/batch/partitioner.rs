@@ -1,7 +1,7 @@
-//! The mapping of keys to partitions: the same as Kafka's default partitioner, so that producers of both kinds
-//! can share a topic and keep the order of their keys.
+//! The mapping of keys to partitions. It equals Kafka's default partitioner, so that Highwater's and Kafka's producers can share a topic
+//! and keep the order of each key's records.
 
-/// The partition, of `partitions`, that records with this key go to.
+/// Returns the partition for records with this key, in a topic that has `partitions` partitions.
 ///
 /// # Panics
 /// When there are no partitions: a topic has at least one.

@@ -4,14 +4,14 @@ use super::{Batch, RecordsError, compression::Codec, header::HEADER_LEN, varint}
 use crate::limits;
 use bytes::Bytes;
 
-/// A record, sharing the batch's (or its decompressed) bytes.
+/// A decoded record. Its key and values are slices of the batch's bytes, or of their decompressed copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The record's offset in the partition.
     pub offset: u64,
     /// The record's timestamp, in milliseconds since 1970.
     pub timestamp: i64,
-    /// The key, which decides the partition and the order.
+    /// The key. Records with the same key go to the same partition, and so keep their order.
     pub key: Option<Bytes>,
     /// The content; `None` deletes the key in a compacted topic.
     pub value: Option<Bytes>,
@@ -103,7 +103,7 @@ impl Iterator for Records {
 struct Cursor<'a> {
     bytes: &'a Bytes,
     position: usize,
-    /// End of the current record once its length is read.
+    /// Position in `bytes` at which the current record ends; the end of `bytes` until the record's length is read.
     end: usize,
     index: u32,
 }

@@ -10,7 +10,7 @@ macro_rules! golden {
 
 type Fields = (i64, Option<Vec<u8>>, Option<Vec<u8>>, Vec<RecordHeader>);
 
-/// Returns the records of each golden batch. They were written by kafka-python 3.0.12.
+/// Returns the records that each fixture in `tests/golden/batch` holds. The fixtures were written by kafka-python 3.0.12.
 fn golden_records() -> Vec<Fields> {
     let key = |text: &str| Some(text.as_bytes().to_vec());
     let headers = vec![RecordHeader::new("trace", &b"\x01\x02"[..]), RecordHeader::new("empty", &b""[..])];

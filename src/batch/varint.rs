@@ -9,7 +9,7 @@ pub(super) enum Malformed {
     TooLong,
 }
 
-/// Appends a signed 64-bit varint; a 32-bit one has the same bytes.
+/// Appends a signed 64-bit varint. A 32-bit value has the same encoding.
 pub(super) fn put(into: &mut Vec<u8>, value: i64) {
     let mut rest = ((value << 1) ^ (value >> 63)).cast_unsigned();
     while rest >= 0x80 {
@@ -25,13 +25,13 @@ pub(super) fn len(value: i64) -> usize {
     bits.max(1).div_ceil(7) as usize
 }
 
-/// Reads a 64-bit varint at `*position` and moves behind it.
+/// Reads a 64-bit varint at `*position`, and advances the position past it.
 pub(super) fn read_i64(from: &[u8], position: &mut usize) -> Result<i64, Malformed> {
     let raw = read(from, position, 64)?;
     Ok((raw >> 1).cast_signed() ^ -((raw & 1).cast_signed()))
 }
 
-/// Reads a 32-bit varint at `*position` and moves behind it.
+/// Reads a 32-bit varint at `*position`, and advances the position past it.
 pub(super) fn read_i32(from: &[u8], position: &mut usize) -> Result<i32, Malformed> {
     let raw = read(from, position, 32)?;
     let raw = u32::try_from(raw).map_err(|_| Malformed::TooLong)?;

@@ -1,4 +1,4 @@
-//! Requests about consumer groups that need more than their coordinator.
+//! Requests about consumer groups that need the cluster's metadata or the caller's identity, in addition to the group's coordinator.
 //!
 //! **Invariant:** the id of a Kafka member that joined with a client certificate ends in a digest of the certificate's name, and only
 //! callers with that name can use the id. Ids of native members must stay valid through an upgrade, so they have no such suffix: their
@@ -17,26 +17,26 @@ use std::time::Duration;
 /// Longest time that listing groups waits for coordinators to elect a leader, and the pause between two checks.
 const COORDINATORS_WAIT: Duration = Duration::from_secs(3);
 const COORDINATORS_AGAIN: Duration = Duration::from_millis(100);
-/// Longest wait for the controller to raise the feature level.
+/// Longest wait for the controller to raise the cluster's feature level, which decides what kinds of log entry may be written.
 const RAISE_WAIT: Duration = Duration::from_secs(2);
-/// Separator between a member's id and the digest of its owner, and the bytes of that digest.
+/// Separator between a member's id and the digest of its owner's certificate name; `OWNER_BYTES` is the length of that digest.
 const OWNER_MARK: &str = ".of-";
 const OWNER_BYTES: usize = 12;
 
-/// Whether a member's id ends in an owner's suffix.
+/// Whether a member's id ends in the digest of a certificate's name, which makes that certificate its owner.
 fn has_owner(member: &str) -> bool {
     member.rsplit_once(OWNER_MARK).is_some_and(|(_, digest)| digest.len() == 2 * OWNER_BYTES)
 }
 
 impl Broker {
-    /// Suffix of the ids of the caller's members; `None` for a caller without a certificate.
+    /// Returns the suffix that marks member ids as owned by the caller's certificate; `None` for a caller without a certificate.
     pub fn owner_suffix(&self) -> Option<String> {
         let digest = ring::digest::digest(&ring::digest::SHA256, self.caller.certificate.as_ref()?.as_bytes());
         let hex: String = digest.as_ref()[..OWNER_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
         Some(format!("{OWNER_MARK}{hex}"))
     }
 
-    /// Whether a member's id is the caller's, or has no owner.
+    /// Whether the caller may use a member id: the id is owned by the caller's certificate, or by none.
     pub fn may_act_as(&self, member: &str) -> bool {
         !has_owner(member) || self.owner_suffix().is_some_and(|suffix| member.ends_with(suffix.as_str()))
     }
@@ -49,7 +49,8 @@ impl Broker {
         join
     }
 
-    /// Returns a refusal if the group is a work queue of one of the join's topics: the member would read all records and settle none.
+    /// Returns a refusal if the group's name is that of a work queue of one of the join's topics. As an ordinary consumer, the member would
+    /// read all records and take none out of the queue.
     pub(super) fn is_queue(&self, join: &api::Join) -> Option<Refused> {
         let has_queue = |topic: &&TopicName| {
             self.topic_named(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group))
@@ -82,8 +83,9 @@ impl Broker {
         self.groups.uncommit_classic(who, partitions).await
     }
 
-    /// Raises the cluster to the feature level of [`limits::KAFKA_COMMANDS_SINCE`]. Ordinary requests call it too and ignore a refusal,
-    /// so that the level is in the log before a node goes away.
+    /// Raises the cluster to the feature level of [`limits::KAFKA_COMMANDS_SINCE`], which permits the log entries that only Kafka's clients
+    /// need. A raise needs a report from every node, so ordinary requests call this too and ignore a refusal: the level is then raised
+    /// before a node goes down.
     pub async fn enable_kafka_commands(&self) -> Result<(), Refused> {
         self.controller.require_level(limits::KAFKA_COMMANDS_SINCE, RAISE_WAIT).await
     }

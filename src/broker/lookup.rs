@@ -1,5 +1,5 @@
-//! Look-ups for gateways: topics by name, watermarks of partitions that are led here, addresses for Kafka's clients, defaults of the
-//! config.
+//! Look-ups for gateways: topics by name, watermarks of partitions that this node leads, addresses for Kafka's clients, and defaults from
+//! the node's config.
 
 use super::Broker;
 use crate::{
@@ -42,8 +42,8 @@ impl Broker {
         }
     }
 
-    /// Returns a partition's watermarks, if this node leads it or follows a leader that it hears. A follower that is cut off would leave
-    /// its readers waiting for records that others have.
+    /// Returns a partition's watermarks, if this node is its leader, or a follower that can reach the leader. A follower that is cut off
+    /// would leave its readers waiting for records that other replicas have.
     pub fn replicated(&self, partition: TopicPartition) -> Result<Marks, Refused> {
         let marks = self.find(partition)?.marks();
         let follows =
@@ -51,7 +51,7 @@ impl Broker {
         if follows { Ok(marks) } else { self.led(partition) }
     }
 
-    /// Finds a healthy voter of a partition in a rack, unless this node is in that rack itself.
+    /// Finds a node in `rack` with a healthy voter of a partition. Returns `None` if this node is in that rack itself.
     pub fn replica_in_rack(&self, partition: TopicPartition, rack: &str) -> Option<NodeId> {
         let is_in_rack = |node| self.rack_of(node).as_deref() == Some(rack);
         if is_in_rack(self.node()) {
@@ -70,7 +70,7 @@ impl Broker {
         voters.map(|replica| replica.node).find(|node| is_in_rack(*node) && is_well(*node))
     }
 
-    /// Rack of a node that serves Kafka's clients.
+    /// Returns the rack that a node has announced; only nodes with a Kafka listener announce one.
     pub fn rack_of(&self, node: NodeId) -> Option<String> {
         self.controller.replica_health().rack_of(node)
     }
@@ -87,7 +87,7 @@ impl Broker {
         metadata.topic(topic)?.settings.iter().find(|(set, _)| *set == name).map(|(_, value)| value.to_owned())
     }
 
-    /// Finds the newest epoch at or below `epoch` that wrote to a partition, and the offset at which it ended.
+    /// Finds the newest leader epoch at or below `epoch` that wrote to a partition, and the offset at which that epoch ended.
     pub async fn end_of_epoch(&self, partition: TopicPartition, epoch: u64) -> Result<Option<(u64, u64)>, Refused> {
         self.find(partition)?.end_of_epoch(epoch).await.map_err(|error| error.refused())
     }
@@ -98,7 +98,7 @@ impl Broker {
         self.find(partition)?.producers().await.map_err(|error| error.refused())
     }
 
-    /// Sizes of this node's replicas of partitions on its disk, in bytes.
+    /// Returns the size on disk of each partition replica on this node, in bytes.
     pub async fn sizes(&self) -> Vec<(TopicPartition, u64)> {
         let mut sizes = Vec::new();
         for (partition, handle) in self.partitions.all().iter() {
@@ -112,13 +112,13 @@ impl Broker {
         self.config.node.data_dir.display().to_string()
     }
 
-    /// All nodes of the cluster, living or not.
+    /// Returns the ids of all nodes of the cluster, reachable or not.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.controller.metadata().nodes.keys().copied().collect()
     }
 
-    /// Addresses at which Kafka's clients reach the living nodes. `listener` chooses among several Kafka listeners, by its place among them
-    /// in each node's config, from 0.
+    /// Returns the addresses at which Kafka's clients reach the live nodes. `listener` is an index into the Kafka listeners of each node's
+    /// config.
     pub fn kafka_nodes(&self, listener: usize) -> BTreeMap<NodeId, String> {
         let address = |node| {
             let addresses = self.controller.replica_health().kafka_of(node);
@@ -127,17 +127,17 @@ impl Broker {
         self.alive().into_iter().filter_map(address).collect()
     }
 
-    /// Retention of topics that set none: age in milliseconds, and bytes per partition; −1 is no limit.
+    /// Returns the default retention of topics: age in milliseconds, and bytes per partition; −1 is no limit.
     pub fn retention(&self) -> (i64, i64) {
         (self.config.retention.ms.into(), self.config.retention.bytes.into())
     }
 
-    /// Number of partitions and of replicas of a topic that is created without them.
+    /// Returns the default number of partitions and the default replication factor of new topics.
     pub fn new_topics(&self) -> (u32, u32) {
         (self.config.topics.partitions, self.config.topics.replication_factor)
     }
 
-    /// Checks a topic's setting, and says what is wrong with it.
+    /// Validates a value for a topic setting; the error says what is wrong with the value.
     pub fn check_setting(&self, name: &str, value: Option<&str>) -> Result<(), String> {
         let checked = Settings::default().set(name, value);
         checked.map_err(|error| format!("{error}; {}", error.advice()))

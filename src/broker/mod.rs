@@ -2,6 +2,7 @@
 //! cluster.
 //!
 //! [`Broker`] is a handle that all gateways share. A gateway translates its protocol to `api`, and back. Fetches wait in a `session`.
+//! The controller is the Raft group that keeps the cluster's metadata.
 
 mod groups;
 mod lookup;
@@ -43,12 +44,12 @@ const COMMAND_WAIT: Duration = Duration::from_secs(8);
 #[cfg(test)]
 const _: () = assert!(COMMAND_WAIT.as_secs() + 1 < crate::client::REQUEST_TIMEOUT.as_secs());
 
-/// Handle for all that clients ask of a node. Clones share everything; each connection has one that names its [`Caller`].
+/// Handle through which clients' requests reach a node. Clones share all state; each connection has a clone that names its [`Caller`].
 #[derive(Clone)]
 pub struct Broker {
     /// Client on whose behalf all calls of this handle are made.
     caller: Arc<Caller>,
-    /// Clock, randomness and tasks.
+    /// Source of time and randomness, and spawner of tasks.
     pub(super) env: Env,
     /// Configuration of the node: the cluster's name, and defaults for requests.
     pub(super) config: Arc<Config>,
@@ -59,16 +60,16 @@ pub struct Broker {
     pub(super) groups: Groups,
     /// Client for requests to other nodes; also tells which nodes are alive.
     pub(super) peer_client: Arc<dyn PeerClient>,
-    /// Byte pool for answers.
+    /// Pool that bounds the memory held by answers.
     pub(super) responses: BytePool,
-    /// Node-wide counter for unique ids: of leaseholders, of waits for queue records, of sessions and of parked waiters.
+    /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of waiting fetches.
     pub(super) tokens: Arc<AtomicU64>,
     /// Number of clients that are long-polling for a metadata change.
     pub(super) waiting: Arc<AtomicU32>,
 }
 
 impl Broker {
-    /// Creates the handle from this node's components. Its caller is the in-process one.
+    /// Creates the handle from this node's components. Until `for_caller` is used, its calls count as those of a client in this process.
     pub fn new(
         env: Env,
         config: &Config,
@@ -119,12 +120,12 @@ impl Broker {
         &self.metrics
     }
 
-    /// Id of the cluster, minted when it was founded; 0 before.
+    /// Returns the id that was generated when the cluster was first started; 0 while this node does not know it.
     pub fn cluster_id(&self) -> u64 {
         self.controller.metadata().cluster_id.unwrap_or(0)
     }
 
-    /// Whether a node lives, as far as this one knows.
+    /// Whether `node` is this node, or one that this node can reach.
     pub(super) fn is_alive(&self, node: NodeId) -> bool {
         node == self.node() || self.peer_client.others().contains(&node)
     }
@@ -137,7 +138,7 @@ impl Broker {
         }
     }
 
-    /// Explains why a partition is not served here, with its leader where that is known.
+    /// Builds the refusal that explains why this node does not serve a partition; it names the leader where that is known.
     pub(super) fn elsewhere(&self, partition: TopicPartition) -> Refused {
         let metadata = self.controller.metadata();
         if metadata.version == 0 {
@@ -171,8 +172,8 @@ impl Broker {
 }
 
 impl Broker {
-    /// Refusal for a partition that no node serves because most of its replicas are damaged: no leader can be elected, and waiting does not
-    /// help. `None` while another living node is known to lead it.
+    /// Returns the `Offline` refusal if most of the partition's replicas are damaged: no leader can be elected, and waiting does not help.
+    /// Returns `None` otherwise, and also while `leader` is another node that is reachable.
     pub(super) fn offline(&self, partition: TopicPartition, leader: Option<NodeId>) -> Option<Refused> {
         if leader.is_some_and(|leader| leader != self.node() && self.is_alive(leader)) {
             return None;
@@ -182,7 +183,7 @@ impl Broker {
         Some(Refused::offline(&placement.damaged(), placement.founders.len()))
     }
 
-    /// Replaces a replica's refusal by "offline" where that is the true reason.
+    /// Replaces a `NotLeader` or `NoQuorum` refusal by `Offline` if most of the partition's replicas are damaged.
     pub(super) fn or_offline(&self, partition: TopicPartition, refused: Refused) -> Refused {
         match refused.code {
             Code::NotLeader | Code::NoQuorum => self.offline(partition, refused.leader).unwrap_or(refused),
@@ -254,7 +255,7 @@ impl Broker {
     }
 }
 
-/// Refuses a message that is no request, or is out of place.
+/// Builds the refusal of a message that is not a request, or of a second `Hello`.
 fn misplaced(message: &Message) -> Refused {
     let said = match message {
         Message::Hello(_) => "a connection begins with one Hello: this is another one".into(),

@@ -19,10 +19,10 @@ use tokio::time::{Instant, timeout_at};
 const PRODUCE_WAIT_DEFAULT: Duration = Duration::from_secs(30);
 /// Longest timeout that a produce request may specify.
 const PRODUCE_WAIT_MAX: Duration = Duration::from_secs(300);
-/// Interval at which a produce without an answer checks whether its partition is offline.
+/// Interval at which a produce that waits for its acknowledgement checks whether the partition is offline (most replicas damaged).
 const STRANDED_LOOK: Duration = Duration::from_secs(1);
 
-/// Size of a produce request, for metrics.
+/// Start time and size of a produce request, for metrics.
 struct Load {
     begun: Instant,
     batches: u64,
@@ -59,8 +59,8 @@ impl Load {
 }
 
 impl Broker {
-    /// Hands batches to the partition's leader before returning, so that calls keep their order. The future resolves to the answer; the
-    /// permit is held until then.
+    /// Hands batches to the partition's leader before returning, so that calls keep their order. The future resolves to the answer;
+    /// `permit`, which reserves the batches' memory, is held until then.
     pub fn produce(
         &self,
         produce: &api::Produce,
@@ -101,8 +101,8 @@ impl Broker {
         .boxed()
     }
 
-    /// Like [`produce_at`](Self::produce_at), but takes any sequence if the partition does not know the batch's producer.
-    /// [`enable_kafka_commands`](Self::enable_kafka_commands) must have succeeded.
+    /// Like [`produce_at`](Self::produce_at), but accepts any sequence number if the partition does not know the batch's idempotent
+    /// producer. [`enable_kafka_commands`](Self::enable_kafka_commands) must have succeeded.
     pub fn resume(
         &self,
         produce: &api::Produce,
@@ -134,7 +134,7 @@ impl Broker {
         }
     }
 
-    /// Counts bytes that were sent to a consumer.
+    /// Adds the bytes that were sent to a consumer to the fetch metrics.
     pub(crate) fn count_fetched<'a>(&self, partitions: impl IntoIterator<Item = &'a api::FetchedPartition>) {
         for fetched in partitions.into_iter().filter(|fetched| fetched.bytes > 0) {
             self.metrics.fetch_bytes.inc_by(fetched.bytes.into());
@@ -145,12 +145,13 @@ impl Broker {
         }
     }
 
-    /// Counts a produce that was refused before it reached its partition.
+    /// Counts, in the metrics, a produce that was refused before it reached its partition.
     pub fn produce_refused(&self, refused: &Refused) {
         self.metrics.produce_refused.get_or_create(&Reason { reason: refused.code.name() }).inc();
     }
 
-    /// Refuses a timestamp that is too far ahead of this node's clock: it comes from a wrong clock, and would keep the record for too long.
+    /// Refuses a record's timestamp that is further ahead of this node's clock than the topic allows. Such a timestamp comes from a wrong
+    /// clock, and would make retention keep the record for too long.
     pub fn check_timestamp(&self, topic: TopicId, timestamp: i64) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let most = metadata.topic(topic).and_then(|topic| topic.settings.timestamp_after_max_ms());

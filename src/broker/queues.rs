@@ -1,4 +1,7 @@
 //! Work queue requests: leasing records to a connection's workers, and settling them.
+//!
+//! A lease gives a record to one worker for a limited time. Settling applies a verdict, such as processed, failed or rejected, to the
+//! record.
 
 use super::Broker;
 use crate::{
@@ -23,10 +26,12 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Maximum rounds of reading keys or skipping expired records in one partition, before a request moves on to other partitions.
+/// Maximum attempts of one request to lease from one partition before it moves on to the next. An attempt is repeated when it only read the
+/// records' keys, or found only expired records.
 const ROUNDS_MAX: usize = 32;
 
-/// Owner of a connection's leases. Its unsettled records go to other workers when the connection ends. Clones share.
+/// Owner of a connection's leases. Records that are still leased when the connection ends go to other workers. Clones share the same
+/// leases.
 #[derive(Clone)]
 pub struct Leaseholder(Arc<Holds>);
 
@@ -55,21 +60,21 @@ impl Drop for Holds {
     }
 }
 
-/// A queue in one partition that is led here.
+/// A work queue in one partition that this node leads.
 #[derive(Clone)]
 struct Queue {
     id: u64,
     handle: Handle,
 }
 
-/// An answer to an [`api::Acquire`] with its body.
+/// An answer to an [`api::Acquire`], with the record batches that go with it.
 #[derive(Default)]
 pub struct Acquired {
     /// The result for each partition.
     pub acquired: api::Acquired,
-    /// Batches with the records.
+    /// Record batches that contain the leased records.
     pub body: Vec<Bytes>,
-    /// Permit for the body's bytes in the response pool.
+    /// Reservation of the body's bytes in the node's memory pool for answers.
     pub permit: Option<BytePermit>,
 }
 
@@ -140,7 +145,8 @@ impl Broker {
         }
     }
 
-    /// Waits for a notification from one of the queues, and returns all that have arrived by then.
+    /// Waits until a queue reports available records or an error, or until the deadline. Returns all reports that have arrived by then,
+    /// each with its index in `queues`.
     async fn heard(
         &self,
         holder: &Leaseholder,
@@ -264,7 +270,7 @@ impl Broker {
         Ok(None)
     }
 
-    /// Submits verdicts on records. They are sent to the partitions before this returns, so that calls keep their order.
+    /// Submits a worker's verdicts on records. The verdicts are sent to the partitions before this returns, so that calls keep their order.
     pub fn settle(
         &self,
         holder: &Leaseholder,
@@ -294,7 +300,7 @@ impl Broker {
         async move { Ok(api::Settled { partitions: told?.await }) }
     }
 
-    /// Renews leases.
+    /// Extends the leases on records that the connection's workers are still processing.
     pub async fn renew(self, holder: Leaseholder, renew: api::Renew) -> Result<api::Settled, Refused> {
         check_count(renew.partitions.len())?;
         check_leases(renew.partitions.iter().flat_map(|it| &it.leases))?;
@@ -328,7 +334,7 @@ impl Broker {
         Ok(api::QueueDescription { partitions: told.collect() })
     }
 
-    /// Refuses scheduled records that would never be delivered: those that cannot be read, and those with an invalid delivery time.
+    /// Refuses records that a queue in `Schedule` mode would never deliver: unreadable records, and those with an invalid delivery time.
     pub(super) fn check_schedule(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let mut queues = metadata.topic(topic).into_iter().flat_map(|topic| topic.settings.queues());

@@ -21,14 +21,14 @@ use std::{
 
 /// Longest time that a metadata request waits for a change.
 const NEWS_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Delay between a metadata change and the answer to a long poll, so that one answer covers several changes. It grows with the number of
-/// clients that wait, as each answer is made anew.
+/// Delay between a metadata change and the answer to a long poll, so that one answer covers several changes. Each answer is built
+/// separately, so the delay grows by `NEWS_GATHER_EACH` for each other waiting client, up to `NEWS_GATHER_MAX`.
 const NEWS_GATHER: Duration = Duration::from_millis(3);
 const NEWS_GATHER_EACH: Duration = Duration::from_micros(20);
 const NEWS_GATHER_MAX: Duration = Duration::from_millis(100);
 
 impl Broker {
-    /// Counter that rises with each change of the metadata or of a leader that this node hears of.
+    /// Returns a counter that rises with each change of the metadata or of a leader that this node hears of.
     pub(super) fn news(&self) -> u64 {
         *self.controller.leaders().changed().borrow() + *self.controller.changed().borrow()
     }

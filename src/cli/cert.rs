@@ -1,4 +1,4 @@
-//! `highwater cert`: the cluster's authority, and certificates for its nodes and clients.
+//! `highwater cert`: creates the cluster's certificate authority (CA), and certificates for its nodes and clients.
 
 use super::output::{self, Output};
 use crate::{
@@ -12,10 +12,10 @@ use std::{
     process::ExitCode,
 };
 
-/// `highwater cert …`
+/// Subcommands of `highwater cert`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Make the authority that signs everything else; keep its key off the nodes
+    /// Make the certificate authority that signs all other certificates; keep its key off the nodes
     Ca {
         #[command(flatten)]
         place: Place,
@@ -24,7 +24,7 @@ pub(super) enum Command {
     Node {
         #[command(flatten)]
         place: Place,
-        /// For which node; may be given many times
+        /// A node's id; may be given many times
         #[arg(long = "node", value_name = "ID", required = true, value_parser = clap::value_parser!(u32).range(1..NODE_ID_END))]
         nodes: Vec<u32>,
         /// A host name or IP address by which clients reach the node (localhost and 127.0.0.1 always work); may be given many times
@@ -39,11 +39,11 @@ pub(super) enum Command {
         #[arg(long, value_name = "NAME")]
         name: String,
     },
-    /// Shut out certificates that were lost, or whose owner left: writes revoked.pem, which `revoked` in [tls] of the nodes names
+    /// Revoke certificates: writes revoked.pem, for `revoked` in [tls] of the nodes' configs
     Revoke {
         #[command(flatten)]
         place: Place,
-        /// Their files; those that were shut out before stay so
+        /// The certificates to revoke; earlier revocations stay
         #[arg(value_name = "FILE.pem", required = true)]
         certificates: Vec<PathBuf>,
     },
@@ -52,7 +52,7 @@ pub(super) enum Command {
 /// The cluster name in the config files that come with the program.
 const CLUSTER_NAME: &str = "highwater";
 
-/// Where certificates are, and for which cluster.
+/// Options of all `cert` subcommands: the folder, the cluster's name and the validity.
 #[derive(clap::Args)]
 pub(super) struct Place {
     /// The cluster's name, as in [cluster] of its config files
@@ -61,7 +61,7 @@ pub(super) struct Place {
     /// The folder of the certificates
     #[arg(long, default_value = "highwater-certs", value_name = "DIR")]
     out: PathBuf,
-    /// How long they are good for [default: ten years, for clients one]
+    /// Days for which the certificates are valid [default: ten years; one year for clients]
     #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
     days: Option<u32>,
 }
@@ -153,7 +153,7 @@ pub fn make_certificates(
     Ok(())
 }
 
-/// Files that were written.
+/// Paths of a written certificate and its key, or of a revocation list.
 #[derive(serde::Serialize)]
 struct Made {
     certificate: PathBuf,

@@ -1,4 +1,4 @@
-//! `highwater cluster`.
+//! `highwater cluster`: shows the state of the nodes, and the replicas under repair.
 
 use super::{
     Context,
@@ -11,10 +11,10 @@ use crate::{
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// `highwater cluster …`
+/// Subcommands of `highwater cluster`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Nodes, leaders, what is missing and what is being repaired; exit code 1 when anything is
+    /// Show nodes, leaders, and replicas that are missing or under repair; exit code 1 when anything is wrong
     Status,
 }
 

@@ -16,12 +16,12 @@ use std::{
     process::ExitCode,
 };
 
-/// `highwater config …`
+/// Subcommands of `highwater config`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Say what is wrong with config files, by line; exit code 1 when anything is
+    /// Report the problems of config files, by line; exit code 1 when there are any
     Check {
-        /// The files
+        /// The config files to check
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
@@ -113,7 +113,7 @@ pub(super) fn load(path: &Path) -> anyhow::Result<Config> {
     Config::load(path).map_err(|problems: Problems| anyhow::anyhow!("{problems}"))
 }
 
-/// Derives a client's cluster file from one node's config; the other nodes are discovered from that one.
+/// Derives a `ClusterFile` (addresses and CA for a client) from one node's config; the client discovers the other nodes from that node.
 pub(super) fn cluster_of(path: &Path) -> anyhow::Result<ClusterFile> {
     let config = load(path)?;
     let node = cluster_node(&config, path.to_owned());
@@ -138,7 +138,7 @@ fn cluster_node(config: &Config, path: PathBuf) -> ClusterNode {
     }
 }
 
-/// A node of a `dev` cluster, as its clients see it.
+/// Returns the entry of a `highwater dev` node in the cluster file: its id, listener addresses and config path.
 pub(super) fn dev_node(config: &Config) -> ClusterNode {
     cluster_node(config, format!("node-{}.toml", config.node.id).into())
 }

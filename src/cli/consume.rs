@@ -1,5 +1,5 @@
-//! `highwater consume`: records to stdout, alone or as a member of a group. Ends at the watermark that it found, after `--count`
-//! records, or never (`--follow`).
+//! `highwater consume`: prints records to stdout, with or without a consumer group. Ends at the high watermarks that it found at its start,
+//! after `--count` records, or never (`--follow`).
 
 mod member;
 mod print;
@@ -38,24 +38,24 @@ use unseen::Unseen;
 pub(super) struct Args {
     /// The topic
     topic: TopicName,
-    /// As a member of this group: its members share the partitions, and it goes on where it stopped. A line counts as
-    /// consumed once it is printed, unless the next program ends and leaves it in the pipe; `highwater work` confirms each record
+    /// Read as a member of this group: members share the partitions and resume at its committed offsets. A record counts as consumed once
+    /// printed, unless the next program exits and leaves it in the pipe; `highwater work` confirms each record
     #[arg(short, long, value_name = "GROUP")]
     group: Option<GroupName>,
-    /// Where to begin: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC if it names no offset; @SECONDS since 1970) or an age (2h, 7d). A group
-    /// goes on where it stopped
+    /// Where to begin: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970) or an age (2h, 7d). An
+    /// existing group resumes where it stopped
     #[arg(long, value_name = "POSITION", value_parser = super::time::position, allow_hyphen_values = true)]
     from: Option<Position>,
     /// Only this partition (not with a group)
     #[arg(long, conflicts_with = "group")]
     partition: Option<u32>,
-    /// End after so many records; waits for them
+    /// End after this many records, waiting for them if needed
     #[arg(long)]
     count: Option<u64>,
-    /// Wait for more instead of ending where the topic ended at the start
+    /// Keep waiting for new records instead of stopping at the topic's current end
     #[arg(long)]
     follow: bool,
-    /// Print keys, followed by this; \t is a tab
+    /// Print each record's key and this text before its value; \t is a tab
     #[arg(long, value_name = "TEXT")]
     key_separator: Option<Separator>,
 }
@@ -67,7 +67,7 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 
 /// The time without records after which the user is told about the wait.
 const QUIET: Duration = Duration::from_secs(1);
-/// After a signal, how long the last lines may take to be printed, and the group to be told.
+/// Timeout of each step of shutting down after a signal: printing the last lines, waiting for the pipe's reader, committing the offsets.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Time that a group member may take to process polled records: a person may be reading them in a pager.
 const READING_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -117,7 +117,7 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
     Ok(first_error(ended, closed)?.map_or(ExitCode::SUCCESS, stopped))
 }
 
-/// Combines the results of reading and closing. If both failed, the error of reading is returned and the other one printed.
+/// Combines the results of reading and closing. If both failed, the read error is returned and the close error is printed.
 fn first_error<T>(ended: anyhow::Result<T>, closed: anyhow::Result<()>) -> anyhow::Result<T> {
     match (ended, closed) {
         (Ok(ended), Ok(())) => Ok(ended),
@@ -135,12 +135,12 @@ fn first_error<T>(ended: anyhow::Result<T>, closed: anyhow::Result<()>) -> anyho
 struct Quiet {
     /// The start of the wait; `None` while records are being printed.
     since: Cell<Option<Instant>>,
-    /// Partitions that are not read to their end.
+    /// Partitions that have not been read to their end yet.
     left: RefCell<Vec<u32>>,
 }
 
 impl Quiet {
-    /// Describes the wait, once no record has come for a while.
+    /// Returns the notice that tells the user what is awaited, once no record has come for `QUIET`.
     fn said(&self, args: &Args) -> Option<String> {
         self.since.get().filter(|since| since.elapsed() >= QUIET)?;
         Some(match (args.count, args.follow) {
@@ -167,9 +167,9 @@ struct Reader<'a> {
     consumer: Consumer,
     printer: Printer,
     bar: ProgressBar,
-    /// The end offsets, as of the start, of partitions not yet fully read. Empty if reading does not stop there.
+    /// End offset of each partition that is not fully read yet, as found when the command started. Empty with `--follow` or `--count`.
     left: BTreeMap<u32, u64>,
-    /// Numbers of removed records that were reported when the group was joined, by topic and partition.
+    /// Counts, by topic and partition, of records that retention removed unread and that the user was told of when the group was joined.
     reported: BTreeMap<(String, u32), u64>,
     quiet: Rc<Quiet>,
     unseen: Unseen,
@@ -196,7 +196,7 @@ impl<'a> Reader<'a> {
                 left.retain(|partition, _| partitions.contains(partition));
                 let from = args.from.unwrap_or(Position::Earliest);
                 let consumer = match args.partition.is_none() && (args.follow || args.count.is_some()) {
-                    // Partitions that are added while it waits belong to the topic too.
+                    // Partitions that are added to the topic while the command waits are read too.
                     true => client.consumer().follow([args.topic.clone()], from).await,
                     false => {
                         let all = partitions.into_iter().map(|partition| (args.topic.clone(), partition, from));
@@ -274,7 +274,7 @@ impl<'a> Reader<'a> {
             self.bar.inc(consumed.len() as u64);
             self.quiet.since.set(Some(clock::now()));
             if args.group.is_some() {
-                // Unprinted records were not consumed: the group goes on behind the last line.
+                // Unprinted records were not consumed: the group resumes after the last printed line.
                 for first in firsts(records[consumed.len()..].iter().chain(&unwanted)) {
                     let from = Position::Offset(first.offset);
                     consumer.seek(&args.topic, first.partition, from).map_err(super::advise)?;
@@ -304,7 +304,7 @@ impl<'a> Reader<'a> {
                     if let Ok(stopped) = ended {
                         *stopped = Some(code);
                     }
-                    // Ctrl-C ends the reader too, a moment later.
+                    // Ctrl-C also ends the pipe's reader, a moment later.
                     tokio::time::timeout(PATIENCE, unseen::abandoned(PATIENCE)).await.unwrap_or(0)
                 }
                 unread = unseen::abandoned(PATIENCE) => unread,
@@ -361,7 +361,7 @@ async fn check_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::
     Ok(())
 }
 
-/// Whether all records below the watermarks found at the start have been read.
+/// Whether all partitions are read up to the end offsets in `left`. Removes the finished partitions from `left`.
 fn is_done(consumer: &Consumer, topic: &TopicName, left: &mut BTreeMap<u32, u64>) -> bool {
     left.retain(|partition, end| consumer.position(topic, *partition).is_none_or(|next| next < *end));
     left.is_empty()

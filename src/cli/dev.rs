@@ -35,7 +35,7 @@ use tokio::{
     time::Instant,
 };
 
-/// How `dev` starts.
+/// Arguments of `dev`.
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// Nodes in the cluster
@@ -44,14 +44,14 @@ pub(super) struct Args {
     /// Where certificates, configs, data and logs go
     #[arg(long, default_value = "highwater-dev", value_name = "DIR")]
     data_dir: PathBuf,
-    /// First port of a new cluster; each node takes four, ten apart from the next node's [default: 7420]
+    /// First port of a new cluster; each node takes four, starting ten above the previous node's [default: 7420]
     #[arg(long)]
     port: Option<u16>,
-    /// First port for clients of Apache Kafka of a new cluster; each further node takes the next one [default: 9092, or the first free
-    /// hundred above it; with --port the port behind each node's four]
+    /// First Kafka port of a new cluster; each further node takes the next one [default: 9092, or if taken 9192, 9292, …; with --port the
+    /// port after each node's four]
     #[arg(long)]
     kafka_port: Option<u16>,
-    /// Leave a node that died dead
+    /// Do not restart nodes that die
     #[arg(long)]
     no_restart: bool,
 }
@@ -79,7 +79,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         _ = terminate.recv() => Ok(()),
         failed = keep(&args, &cluster, &path, &mut nodes) => failed,
     };
-    // However it ended: no node outlives its supervisor.
+    // The nodes are stopped after a signal and after an error alike: no node outlives its supervisor.
     output::tell(format!("stopping {}", output::counted(nodes.len() as u64, "node")));
     let clean = stop(nodes).await;
     let written = write(&path, &cluster, &[]);
@@ -131,8 +131,8 @@ impl Trouble {
     }
 }
 
-/// Creates the folder, certificates and configs, where missing. Writes nothing before all ports are free, and `dev.toml` last: a folder
-/// without it is made anew.
+/// Creates the folder, certificates and configs, where missing. Writes nothing until all ports are found free. Writes `dev.toml` last, so
+/// that a half-made folder lacks that file and is set up again.
 fn prepare(args: &Args) -> anyhow::Result<ClusterFile> {
     let dir = &args.data_dir;
     let path = dir.join("dev.toml");
@@ -429,7 +429,7 @@ mod tests {
         Args { nodes: 1, data_dir: dir.join("dev"), port, kafka_port: None, no_restart: false }
     }
 
-    /// The first of five ports that nobody uses now.
+    /// Returns the first of five consecutive ports that are free now.
     fn free() -> u16 {
         let is_free = |port: &u16| {
             let at = |n: u16| ("127.0.0.1", port + n);
@@ -475,13 +475,13 @@ mod tests {
         prepare(&args).unwrap();
         let config = super::super::config::load(&args.data_dir.join("node-1.toml")).unwrap();
         assert_eq!(config.node.peer_bind.port(), port + 1);
-        // With data, and without the file that says where the cluster is, nothing is made.
+        // A folder that has node data but no `dev.toml` is refused.
         std::fs::remove_file(args.data_dir.join("dev.toml")).unwrap();
         std::fs::create_dir(args.data_dir.join("node-1")).unwrap();
         assert!(refused(&args).contains("remove the data"));
     }
 
-    /// A restart can fail on a full disk, or without file descriptors.
+    /// A failed restart (full disk, no file descriptors) is retried after a pause and does not end the supervisor.
     #[tokio::test(start_paused = true)]
     async fn a_node_that_cannot_be_started_again_takes_no_other_along() {
         let folder = tempfile::tempdir().unwrap();

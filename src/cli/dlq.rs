@@ -1,4 +1,5 @@
-//! `highwater dlq`: records that a work queue gave up.
+//! `highwater dlq`: lists, shows, replays and purges *dead* records: those that a work queue gave up and copied to its dead-letter topic.
+//! The *list* holds the dead records that are not yet replayed or purged.
 
 use super::{
     Context,
@@ -22,24 +23,24 @@ const PREFIX: &str = "dead-letter-";
 /// The number of characters that a table shows of a key.
 const KEY_CHARS: usize = 60;
 
-/// `highwater dlq …`
+/// Subcommands of `highwater dlq`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// All dead records of a queue, with what went wrong
+    /// List a queue's dead records, with the reason for each
     #[command(alias = "ls")]
     List(Which),
-    /// Print dead records as they were
+    /// Print the values of dead records
     Show(Which),
     /// Produce dead records again, to their topic or another one, and take them off the list
     ///
-    /// They are new records there: every group that reads that topic gets them.
+    /// The copies are new records: every group that reads that topic gets them.
     Replay {
         #[command(flatten)]
         which: Which,
         /// To this topic [default: where they came from]
         #[arg(long, value_name = "TOPIC")]
         to: Option<TopicName>,
-        /// Only say which they are
+        /// Only list the records; change nothing
         #[arg(long)]
         dry_run: bool,
     },
@@ -47,27 +48,27 @@ pub(super) enum Command {
     Purge {
         #[command(flatten)]
         which: Which,
-        /// Only say which they are
+        /// Only list the records; change nothing
         #[arg(long)]
         dry_run: bool,
     },
 }
 
-/// Which dead records.
+/// Options that select dead records.
 #[derive(clap::Args)]
 pub(super) struct Which {
-    /// The topic that they came from
+    /// The topic that the dead records came from
     topic: TopicName,
-    /// Whose queue gave them up [default: the only one that the topic has]
+    /// The group whose queue gave them up [default: the topic's only queue]
     #[arg(short, long, value_name = "GROUP")]
     group: Option<GroupName>,
-    /// Only these, by the numbers that `dlq list` shows [default: all]
+    /// Only these records, by the numbers that `dlq list` shows [default: all]
     #[arg(value_name = "N")]
     numbers: Vec<u64>,
-    /// Only those whose reason has this in it
+    /// Only records whose failure reason contains this text
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Only those with this key
+    /// Only records with this key
     // Not `key`: clap would take it for the global option of that name.
     #[arg(long, value_name = "KEY")]
     with_key: Option<String>,
@@ -262,9 +263,9 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
     Ok(())
 }
 
-/// Reader of the dead records that a command is about.
+/// Reader that returns, page by page, the dead records that a command's options select.
 struct Pages<'a> {
-    /// Absent until the first dead record makes the dead-letter topic.
+    /// Cursor over the dead-letter topic; absent if that topic does not exist yet (the first dead record creates it).
     browse: Option<Browse>,
     which: &'a Which,
     group: &'a GroupName,

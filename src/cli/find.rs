@@ -1,5 +1,5 @@
-//! Finding the cluster: `--cluster FILE`, then `$HIGHWATER_CLUSTER`, then `./highwater-dev/dev.toml`. The file is what `dev`
-//! wrote or a node's config.
+//! Finding the *cluster file*, which tells a client how to reach the cluster: `--cluster FILE`, then `$HIGHWATER_CLUSTER`, then
+//! `./highwater-dev/dev.toml`. The file is either one that `highwater dev` wrote, or a node's config.
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ pub const DEV_FILE: &str = "highwater-dev/dev.toml";
 pub struct ClusterFile {
     /// The cluster's name.
     pub name: String,
-    /// The authority that signed the nodes' certificates; relative to the file.
+    /// Path of the certificate of the CA that signed the nodes' certificates; relative to the cluster file.
     pub ca: PathBuf,
     /// The cluster's nodes.
     #[serde(rename = "node")]
@@ -43,7 +43,7 @@ pub struct ClusterNode {
 }
 
 impl ClusterFile {
-    /// Reads a file that `dev` wrote; `ca` and `config` come back with the file's folder in front.
+    /// Reads a file that `dev` wrote, and resolves the paths `ca` and `config` against the file's folder.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))?;
         let mut file: Self = toml::from_str(&text).with_context(|| format!("{} is no cluster file", path.display()))?;
@@ -56,7 +56,7 @@ impl ClusterFile {
         Ok(file)
     }
 
-    /// Writes the file in one step: a reader sees the old one or the new one.
+    /// Writes the file atomically: a reader sees either the old contents or the new.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
         let text =
             format!("# Written by `highwater dev`; commands read it to find the cluster.\n{}", toml::to_string(self)?);
@@ -70,7 +70,7 @@ impl ClusterFile {
         self.from_dev && self.nodes.iter().all(|node| node.pid.is_none())
     }
 
-    /// The nodes' native listeners.
+    /// Returns the addresses of the nodes' listeners for the native protocol.
     pub fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.native.clone()).collect()
     }

@@ -35,7 +35,7 @@ const OPTIONS: [(&[&str], &str); 8] = [
     (&["--format", "--json"], "use -o json"),
 ];
 
-/// Adds a suggestion to the error if the unknown word is in these tables.
+/// Adds a suggestion to a usage error if the unknown command or option is in `COMMANDS` or `OPTIONS`.
 pub(super) fn explained(mut error: clap::Error) -> clap::Error {
     let (kind, words) = match error.kind() {
         ErrorKind::InvalidSubcommand => (ContextKind::InvalidSubcommand, &COMMANDS[..]),

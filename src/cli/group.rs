@@ -1,4 +1,4 @@
-//! `highwater group`.
+//! `highwater group`: lists and describes consumer groups and work queues; resets and deletes consumer groups.
 
 use super::{
     Context,
@@ -17,22 +17,22 @@ use std::{
     process::ExitCode,
 };
 
-/// `highwater group …`
+/// Subcommands of `highwater group`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// All groups and work queues
+    /// List all groups and work queues
     #[command(alias = "ls")]
     List,
-    /// One group: members, committed offsets, lag; of a work queue: what is left, failed and blocked
+    /// Show a group's members, committed offsets and lag, or a work queue's remaining, failed and blocked records
     Describe {
-        /// Its name
+        /// The group's name
         group: GroupName,
     },
     /// Move the committed offsets of a group that has no members now
     Reset {
-        /// Its name
+        /// The group's name
         group: GroupName,
-        /// Where to: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC if it names no offset; @SECONDS since 1970) or an age (2h, 7d)
+        /// New position: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970) or an age (2h, 7d)
         #[arg(long, value_name = "POSITION", value_parser = time::position, allow_hyphen_values = true)]
         to: Position,
         /// Only this topic; may be given many times [default: all topics of the group]
@@ -45,7 +45,7 @@ pub(super) enum Command {
     /// Remove a group that has no members now, with its offsets
     #[command(alias = "rm")]
     Delete {
-        /// Its name
+        /// The group's name
         group: GroupName,
     },
 }
@@ -74,7 +74,7 @@ impl Row for GroupRow {
     }
 }
 
-/// Names of the work queues, without those that keep the lists of `highwater schedule` and `highwater dlq`.
+/// Returns the names of the work queues, without the internal ones that track scheduled records and dead-lettered records.
 fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
     let queues = topics.iter().flat_map(queues_in).filter(|(_, queue)| queue.mode != QueueMode::Schedule);
     let dead: BTreeSet<_> = queues.filter_map(|(_, queue)| queue.dead_letter).collect();
@@ -91,7 +91,8 @@ fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
     names
 }
 
-/// Explains a refused reset or deletion. Coordinators know no work queues, and say that there is no such group.
+/// Explains a refused reset or deletion. For a work queue the coordinator answers "unknown group", because queues are topic settings; that
+/// error is replaced by the commands that remove or restart the queue.
 async fn explained(admin: &Admin, group: &GroupName, error: AdminError) -> anyhow::Error {
     if error.code() != Some(Code::UnknownGroup) {
         return super::advise(error);
@@ -112,7 +113,7 @@ struct LagRow {
     committed: Option<u64>,
     high_watermark: Option<u64>,
     lag: Option<u64>,
-    /// Records that retention removed before the group read them.
+    /// Number of records that retention removed before the group read them.
     removed: u64,
     member: Option<String>,
 }
@@ -132,7 +133,7 @@ impl Row for LagRow {
     }
 }
 
-/// A partition of a work queue.
+/// Table row with the state of a work queue in one partition.
 #[derive(Serialize)]
 struct QueueRow {
     topic: String,
@@ -141,15 +142,16 @@ struct QueueRow {
     leased: u64,
     failed: u64,
     dying: u64,
-    /// Most failures of one record.
+    /// Highest number of failed attempts of any record that is still in the queue.
     attempts: u32,
-    /// The oldest record that is not settled, where there is one.
+    /// Offset of the oldest record that is still in the queue, if there is one.
     oldest: Option<u64>,
     accepted: u64,
     dead: u64,
     expired: u64,
     purged: u64,
-    /// Number of keys blocked by a failed record. The next two fields: the records that wait, and the offset of the worst blocker.
+    /// Number of keys blocked by a failed record. `blocked_records` counts the records that wait behind such records, and `blocked_most_by`
+    /// is the offset of the failed record that blocks the most.
     blocked_keys: u64,
     blocked_records: u64,
     blocked_most_by: Option<u64>,

@@ -1,5 +1,5 @@
-//! Logging to stderr that never blocks or ends the caller: lines that stderr does not take at once are dropped, which is reported
-//! as soon as it takes output again. A reader may be gone (`| tee`, a closed session) or stalled (`less`), a disk may be full.
+//! Logging to stderr that never blocks or panics. Lines that stderr does not take at once are dropped, and their number is reported as soon
+//! as it takes output again. The reader of stderr may be gone (`| tee`, a closed session) or stalled (`less`), or a disk may be full.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{
@@ -25,7 +25,7 @@ pub(super) fn start(default: &str) {
     let _ = logs.with_writer(|| Lines { out: io::stderr().lock(), missing: &MISSING }).try_init();
 }
 
-/// Decides on colours: on a terminal, unless `NO_COLOR` has a value.
+/// Whether the log is coloured: only on a terminal, and only if `NO_COLOR` is unset or empty.
 fn has_colour(is_terminal: bool, no_color: Option<std::ffi::OsString>) -> bool {
     is_terminal && no_color.is_none_or(|no| no.is_empty())
 }

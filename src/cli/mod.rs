@@ -1,7 +1,7 @@
-//! The `highwater` command: what operators and newcomers type. Uses the client for everything that a program could do too;
-//! only `serve`, `dev`, `cert` and `config` know nodes, certificates and files.
+//! The `highwater` command line. Its commands use the public client, as any program could; only `serve`, `dev`, `cert` and `config` work
+//! directly with nodes, certificates and config files.
 //!
-//! Output is a table or lines for people, or JSON (`-o json`) for machines; what a person should do next goes to stderr.
+//! Output is a table or lines for people, or JSON (`-o json`) for machines; hints about the next step go to stderr.
 
 #![allow(clippy::print_stdout, reason = "the command line speaks on stdout")]
 #![deny(clippy::print_stderr, reason = "it panics where nobody reads: output::tell does not")]
@@ -46,7 +46,8 @@ use std::{os::unix::process::CommandExt as _, path::PathBuf, process::ExitCode};
 /// Help heading that separates the global options from a command's own.
 const EVERY: &str = "Options of every command";
 
-/// Environment variable for the client's private key in a job of `highwater work`, where `HIGHWATER_KEY` holds the record's key.
+/// Environment variable with the path of the client's private key inside a command that `highwater work` runs. The usual `HIGHWATER_KEY`
+/// holds the record's key there.
 const KEY_IN_JOB: &str = "HIGHWATER_CLIENT_KEY";
 
 fn key_variable() -> &'static str {
@@ -57,13 +58,13 @@ fn key_variable() -> &'static str {
 #[derive(Parser)]
 #[command(name = "highwater", version, propagate_version = true, max_term_width = 110)]
 struct Args {
-    /// Which cluster: a `dev.toml` or a node's config file [default: $HIGHWATER_CLUSTER, then ./highwater-dev/dev.toml]
+    /// The cluster: a `dev.toml` or a node's config file [default: $HIGHWATER_CLUSTER, then ./highwater-dev/dev.toml]
     #[arg(long, global = true, help_heading = EVERY, value_name = "FILE")]
     cluster: Option<PathBuf>,
     /// A client's certificate, for clusters that ask for one
     #[arg(long, global = true, help_heading = EVERY, value_name = "FILE", env = "HIGHWATER_CERTIFICATE")]
     certificate: Option<PathBuf>,
-    /// Its private key
+    /// The private key of --certificate
     #[arg(long, global = true, help_heading = EVERY, value_name = "FILE", env = key_variable())]
     key: Option<PathBuf>,
     /// How to print results
@@ -97,15 +98,15 @@ enum Command {
     /// Records that a work queue gave up: list, show, replay and purge them
     #[command(subcommand)]
     Dlq(dlq::Command),
-    /// Records that come later: list and cancel them
+    /// List and cancel records that are scheduled for later
     #[command(subcommand)]
     Schedule(schedule::Command),
-    /// What happened to one record, in each group that reads its topic
+    /// Show what happened to one record, in each group that reads its topic
     Why(why::Args),
     /// List, describe and reset consumer groups
     #[command(subcommand)]
     Group(group::Command),
-    /// How the cluster is
+    /// Show the cluster's state
     #[command(subcommand)]
     Cluster(cluster::Command),
     /// Measure a cluster: produce, consume, latency
@@ -114,7 +115,7 @@ enum Command {
     /// Kill nodes under load and count what is lost (runs `highwater-chaos`)
     #[command(disable_help_flag = true)]
     Chaos {
-        /// Given to `highwater-chaos run` as they are
+        /// Arguments that are passed unchanged to `highwater-chaos run`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<std::ffi::OsString>,
     },
@@ -123,7 +124,7 @@ enum Command {
 /// The options common to all client commands.
 pub(crate) struct Context {
     cluster: Option<PathBuf>,
-    /// The files of the client's own certificate and key.
+    /// Path of the client's certificate; `key` is the path of its private key.
     certificate: Option<PathBuf>,
     key: Option<PathBuf>,
     output: Output,
@@ -204,7 +205,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
     Ok((name.into(), value.into()))
 }
 
-/// Adds the advice to an error's message. A broker's refusals already contain theirs, after a semicolon.
+/// Appends an error's advice (what to do about it) to its message. A broker's refusal already has its advice, after a semicolon.
 pub(crate) fn advise(error: impl Advice + std::error::Error) -> anyhow::Error {
     match (error.to_string(), error.advice()) {
         (text, _) if text.contains("; ") => anyhow::anyhow!(text),
@@ -261,7 +262,7 @@ fn chaos(context: Context, args: &[std::ffi::OsString]) -> anyhow::Result<ExitCo
 mod tests {
     use super::*;
 
-    /// Arguments that are not valid positions.
+    /// Values that `--from` and `--to` must refuse as a position in a partition.
     const NONE: [&str; 9] = ["-1", "@-1", "@x", "@", "", "1.5", "first", "-g", "18446744073709551616"];
 
     fn refused(words: &[&str]) -> String {

@@ -12,15 +12,15 @@ use std::{
 pub(crate) enum Output {
     /// Aligned columns.
     Table,
-    /// One JSON document; of records, and of loads of a bench, one on each line.
+    /// A single JSON document; records and benchmark runs get one line each.
     Json,
 }
 
-/// A row: its cells for a table; its fields for JSON come from `Serialize`.
+/// A row of results: `cells` gives its form in a table, `Serialize` its form in JSON.
 pub(crate) trait Row: Serialize {
-    /// Column heads.
+    /// The table's column headings.
     const COLUMNS: &'static [&'static str];
-    /// Cells, as many as columns.
+    /// Returns the row's cells, one for each column.
     fn cells(&self) -> Vec<String>;
 }
 
@@ -37,7 +37,7 @@ impl Output {
         }
     }
 
-    /// Prints one value: JSON, or the text made for people.
+    /// Prints one result: `value` as JSON, or the string that `text` returns for table output.
     pub(crate) fn value(self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
         match self {
             Self::Json => say(serde_json::to_string_pretty(value)?),

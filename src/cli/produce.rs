@@ -1,5 +1,5 @@
-//! `highwater produce`: lines in, records out. The summary claims only as much as `--ack` guarantees: by default, that a majority has
-//! them on disk. An invalid line fails alone.
+//! `highwater produce`: sends each input line as a record. The summary claims only as much as `--ack` guarantees: by default, that a
+//! majority of replicas has the records on disk. An invalid line is reported and does not stop the others.
 
 mod lines;
 mod scheduled;
@@ -41,13 +41,13 @@ pub(super) struct Args {
     /// Read lines from here instead of stdin
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// What stands in front of the first separator is the record's key; \t is a tab
+    /// Split each line at the first occurrence of this text into key and value; \t is a tab
     #[arg(long, value_name = "TEXT")]
     key_separator: Option<Separator>,
     /// A header of each record; may be given many times
     #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = super::pair)]
     headers: Vec<(String, String)>,
-    /// Values that are this text are sent as null
+    /// Send values that equal this text as null
     #[arg(long, value_name = "TEXT")]
     null_marker: Option<String>,
     /// Lines are JSON as `consume -o json` prints it: key, value, headers and timestamp are taken
@@ -56,22 +56,22 @@ pub(super) struct Args {
     /// Take lines byte by byte: keep byte order marks, carriage returns and UTF-16
     #[arg(long)]
     raw: bool,
-    /// To this partition, whatever the key
+    /// Send to this partition, whatever the key
     #[arg(long)]
     partition: Option<u32>,
-    /// The records come after this time, such as 30s or 2h; until then nobody sees them (`highwater schedule` does)
+    /// Deliver the records after this delay, such as 30s or 2h; until then only `highwater schedule` shows them
     #[arg(long, value_name = "TIME", value_parser = super::time::wait)]
     delay: Option<u64>,
-    /// The same at a given time, such as 2026-01-31T10:00+01:00; UTC if it names no offset
+    /// Deliver the records at this time, such as 2026-01-31T10:00+01:00; UTC by default
     #[arg(long, value_name = "TIME", value_parser = super::time::to_come, conflicts_with = "delay")]
     at: Option<u64>,
-    /// Work queues give a record to no worker once it has been there for this time, such as 30s or 2h
+    /// Expire the records in work queues this long after they arrive in the topic, such as 30s or 2h
     #[arg(long, value_name = "TIME", value_parser = super::time::wait)]
     ttl: Option<u64>,
     /// When a record counts as sent
     #[arg(long, value_enum, default_value_t = Ack::Quorum)]
     ack: Ack,
-    /// How batches are compressed; default: as the topic's setting says, else not
+    /// How batches are compressed [default: the topic's setting, else none]
     #[arg(long, value_enum)]
     compression: Option<Codec>,
     /// How long a batch waits for more records, milliseconds
@@ -79,7 +79,7 @@ pub(super) struct Args {
     linger_ms: u64,
 }
 
-/// Acknowledgement levels by name.
+/// Values of `--ack`.
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub(super) enum Ack {
     /// On the disks of a majority
@@ -101,7 +101,7 @@ impl Ack {
     }
 }
 
-/// Compressions by name.
+/// Values of `--compression`.
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub(super) enum Codec {
     None,
@@ -129,11 +129,11 @@ impl From<Codec> for Compression {
     }
 }
 
-/// Maximum number of pending receipts; the producer's buffer bounds the bytes of their records.
+/// Maximum number of receipts (futures of a record's acknowledgement) that are pending; the producer's buffer bounds the records' bytes.
 const OPEN_MAX: usize = 100_000;
-/// The wait for an acknowledgement after which the user is told.
+/// Time without an acknowledgement after which the user is told why the command waits.
 const SLOW: Duration = Duration::from_secs(1);
-/// The wait for an acknowledgement after a signal: long enough for a failed leader to be replaced.
+/// Longest wait for the next acknowledgement after a signal: long enough for a failed leader to be replaced.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<ExitCode> {
@@ -239,15 +239,15 @@ fn why(error: &ProduceError) -> String {
     }
 }
 
-/// The result as JSON.
+/// Summary of the run, as `-o json` prints it.
 #[derive(Serialize)]
 struct Sent<'a> {
     topic: &'a TopicName,
     acknowledged: u64,
     failed: u64,
-    /// Records whose acknowledgement was not awaited: they may be in the log.
+    /// Number of records whose acknowledgement was not awaited: they may or may not be in the log.
     unknown: usize,
-    /// Lines in which the separator was not found.
+    /// Number of lines that lacked the key separator.
     without_key: u64,
     seconds: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -374,7 +374,7 @@ impl Load {
         }
     }
 
-    /// Waits for all pending receipts. Returns false if none resolved within `patience`.
+    /// Waits for all pending receipts. Returns false as soon as one of them takes longer than `patience`.
     async fn settle(&mut self, patience: Option<Duration>) -> bool {
         while !self.open.is_empty() {
             match patience {
@@ -456,7 +456,7 @@ mod tests {
         sync::{Arc, Mutex},
     };
 
-    /// A terminal of one line.
+    /// Fake terminal with a single line, which keeps the text that is drawn on it.
     #[derive(Clone, Debug, Default)]
     struct Screen(Arc<Mutex<String>>);
 

@@ -1,4 +1,5 @@
-//! A record as a line: its key in front of a separator; or JSON, where what `consume -o json` prints is what `produce --json` takes.
+//! Text forms of a record: a line with the key, a separator and the value; or a line of JSON, which `consume -o json` prints and
+//! `produce --json` reads.
 
 use crate::{
     batch::RecordHeader,
@@ -39,7 +40,7 @@ impl Separator {
     }
 }
 
-/// A record that was consumed.
+/// A consumed record, as `consume -o json` prints it.
 #[derive(Serialize)]
 pub(super) struct Consumed<'a> {
     topic: &'a str,
@@ -58,7 +59,7 @@ pub(super) struct Consumed<'a> {
     redelivered: bool,
 }
 
-/// A header, in the order of the record.
+/// A record header in JSON. Headers are listed in the order that they have in the record.
 #[derive(Serialize, Deserialize)]
 struct Header {
     name: String,
@@ -92,7 +93,7 @@ impl<'a> From<&'a Delivery> for Consumed<'a> {
     }
 }
 
-/// Converts bytes to text, and also to base64 if the text loses some of them.
+/// Converts bytes to text. Bytes that are not valid UTF-8 are converted lossily, and also returned in base64.
 fn text(bytes: Option<&Bytes>) -> (Option<String>, Option<String>) {
     let Some(bytes) = bytes else { return (None, None) };
     match std::str::from_utf8(bytes) {

@@ -12,20 +12,20 @@ use jiff::Timestamp;
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// `highwater schedule …`
+/// Subcommands of `highwater schedule`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Records that wait for their time (`highwater produce --delay` sends some)
+    /// List records that are not due yet (sent by `highwater produce --delay` or `--at`)
     #[command(alias = "ls")]
     List {
-        /// The topic that they will come to
+        /// The topic that the records are scheduled for
         topic: TopicName,
     },
-    /// Take records off the schedule
+    /// Cancel scheduled records
     Cancel {
-        /// The topic that they would come to
+        /// The topic that the records are scheduled for
         topic: TopicName,
-        /// Which, by the ids that `produce` and `schedule list` show
+        /// The records' ids, as `produce` and `schedule list` show them
         #[arg(value_name = "ID", required = true, value_parser = id)]
         ids: Vec<(u32, u64)>,
     },
@@ -107,7 +107,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
             let Some(schedule) = schedule_of(&admin, &topic).await? else {
                 anyhow::bail!("nothing is scheduled for topic {topic}");
             };
-            // A partition whose leader is away has no known end, and must not fail the others.
+            // A partition without a reachable leader has no known end offset; that must not fail the ids of other partitions.
             let ends = admin.list_known_offsets(&schedule, Position::Latest).await.map_err(super::advise)?;
             let partitions = admin.describe_topic(&schedule).await.map_err(super::advise)?.partitions.len();
             for (partition, offset) in &ids {

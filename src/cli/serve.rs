@@ -1,5 +1,6 @@
-//! `highwater serve`: one node from its config file. SIGTERM drains it (leaderships go to others, what is in flight is answered),
-//! SIGINT stops it at once; both leave a sealed log and exit code 0. A failure of the node, also on its way out, is exit code 1.
+//! `highwater serve`: runs one node from its config file. SIGTERM drains it (leaderships move to other nodes, requests in flight are
+//! answered), SIGINT stops it at once; both close the log cleanly and give exit code 0. A failure of the node, even during shutdown, gives
+//! exit code 1.
 
 use crate::{
     config::Config,
@@ -21,16 +22,16 @@ use tokio::{
 /// The log filter, unless `RUST_LOG` is set.
 pub const LOGS: &str = "info,openraft=error";
 
-/// Which node.
+/// Arguments of `serve`.
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// The node's config file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Let in nodes whose data is older than this node saw it: for one start of a cluster that was restored from backups
+    /// Accept nodes whose data directory went back to an older copy; use for one start after restoring the cluster from backups
     #[arg(long)]
     accept_older_copies: bool,
-    /// Stop at once when stdin ends, a pipe that a supervisor holds for as long as it lives
+    /// Stop at once when stdin closes; the supervisor holds that pipe open while it lives
     #[arg(long, hide = true)]
     supervised: bool,
 }
@@ -38,7 +39,7 @@ pub(super) struct Args {
 /// Runs a node from its config file until a signal or a failure ends it.
 ///
 /// # Errors
-/// When the file is wrong, the node cannot start, or fails.
+/// When the config file is invalid, the node cannot start, or the node fails while running.
 pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
     run(&Args { config: config.into(), accept_older_copies: false, supervised: false })
 }
@@ -102,7 +103,7 @@ fn strange_keys(config: &Config) -> Option<String> {
     (!others.is_empty()).then(|| others.join(", "))
 }
 
-/// Opens stdin as a pipe whose closing shows that the supervisor has ended. It needs neither a parent-death signal nor a thread.
+/// Opens stdin as a pipe whose closing shows that the supervisor has ended. This way needs neither a parent-death signal nor a thread.
 fn lifeline() -> anyhow::Result<pipe::Receiver> {
     let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
     pipe::Receiver::from_owned_fd(stdin).context("with --supervised, stdin has to be a pipe")

@@ -1,12 +1,15 @@
-//! Parsing and formatting of times: dates, ages, and Unix times whose unit is inferred from their magnitude.
+//! Parsing and formatting of times: dates, ages, and Unix times whose unit is inferred from their magnitude. A *position* is a place in a
+//! partition: earliest, latest, an offset or a time.
 
 use crate::types::Position;
 use highwater_raft::env::Env;
 use jiff::{Span, SpanRelativeTo, Timestamp, civil, tz::TimeZone};
 
-/// The numbers read as seconds since 1970: from 2001 on. Smaller ones are milliseconds, and predate today's records either way.
+/// Range of the numbers after `@` that are read as seconds since 1970; it begins in 2001. Smaller numbers are read as milliseconds: in
+/// either unit they lie before any of today's records.
 const SECONDS: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
-/// Milliseconds since 1970 in the year 5138. Larger numbers are in a finer unit.
+/// Exclusive upper bound of the numbers that are read as milliseconds since 1970 (the year 5138). Larger ones are refused: they are
+/// probably microseconds or nanoseconds.
 const MILLISECONDS_END: i64 = 100_000_000_000_000;
 
 /// The hint that lists the accepted forms of a position.
@@ -43,9 +46,11 @@ fn position_at(text: &str, now_ms: i64) -> Result<Position, String> {
     }
 }
 
-/// Parses a date with an optional time of day, in UTC unless the text gives an offset.
+/// Parses a date with an optional time of day into milliseconds since 1970; in UTC unless the text gives a UTC offset.
 fn date(text: &str) -> Option<i64> {
-    let here = || TimeZone::UTC.to_timestamp(text.parse::<civil::DateTime>().ok()?).ok();
+    // A zone's name in brackets would be ignored.
+    let civil = text.parse::<civil::DateTime>().ok().filter(|_| !text.contains('['));
+    let here = || TimeZone::UTC.to_timestamp(civil?).ok();
     text.parse::<Timestamp>().ok().or_else(here).map(Timestamp::as_millisecond)
 }
 
@@ -61,7 +66,7 @@ pub(super) fn wait(text: &str) -> Result<u64, String> {
     ms.ok_or_else(|| "not a time to wait; use one such as 30s, 10m or 2h".into())
 }
 
-/// Parses a time that must not be in the past into milliseconds since 1970.
+/// Parses a time into milliseconds since 1970, and refuses one in the past.
 pub(super) fn to_come(text: &str) -> Result<u64, String> {
     let at = match position(text) {
         Ok(Position::Time(ms)) if text.starts_with('@') || date(text).is_some() => ms,
@@ -126,7 +131,7 @@ pub(super) fn now_ms() -> i64 {
 mod tests {
     use super::*;
 
-    /// 2026-01-31T12:00:00Z
+    /// The current time in these tests, in milliseconds since 1970: 2026-01-31T12:00:00Z.
     const NOW: i64 = 1_769_860_800_000;
 
     #[test]
@@ -150,6 +155,12 @@ mod tests {
         ] {
             assert_eq!(position_at(text, NOW), Ok(Position::Time(ms)), "{text:?}");
         }
+    }
+
+    #[test]
+    fn a_zone_that_is_only_named_is_not_taken_for_utc() {
+        assert!(position_at("2026-01-31T11:00[Europe/Berlin]", NOW).is_err());
+        assert_eq!(position_at("2026-01-31T13:00+01:00[Europe/Berlin]", NOW), Ok(Position::Time(NOW)));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `highwater topic`.
+//! `highwater topic`: creates, lists, describes, alters and deletes topics.
 
 use super::{
     Context,
@@ -12,12 +12,12 @@ use crate::{
 use serde::Serialize;
 use std::process::ExitCode;
 
-/// `highwater topic …`
+/// Subcommands of `highwater topic`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// Make a topic
     Create {
-        /// Its name
+        /// The topic's name
         topic: TopicName,
         /// Partitions; the cluster's default when 0
         #[arg(long, default_value_t = 0)]
@@ -29,50 +29,50 @@ pub(super) enum Command {
         /// compression; may be given many times
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, String)>,
-        /// With a work queue for this group; may be given many times
+        /// Add a work queue for this group; may be given many times
         #[arg(long = "queue", value_name = "GROUP")]
         queues: Vec<GroupName>,
-        /// Of the queue: records that may be worked on at the same time: any, one of each key (keyed), one of a partition (exclusive),
-        /// or that with all of a partition going to one worker while others stand by (failover)
+        /// Records that may be worked on at the same time: any, one per key (keyed), one per partition (exclusive), or one per partition
+        /// and always by the same worker while others stand by (failover)
         #[arg(long, value_name = "MODE", requires = "queues", help_heading = "Options of its queues")]
         mode: Option<QueueMode>,
-        /// Of the queue: how often a record is tried before it goes to the dead letters [default: 5]
+        /// Attempts at a record before it goes to the dead-letter topic [default: 5]
         #[arg(long, value_name = "N", requires = "queues", help_heading = "Options of its queues")]
         attempts: Option<u32>,
-        /// Of the queue: the pause after a first failure, such as 500ms or 1s; it doubles with each further one [default: 1s]
+        /// Pause after a record's first failure, such as 500ms or 1s; it doubles with each further failure [default: 1s]
         #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Options of its queues")]
         backoff: Option<String>,
-        /// Of the queue: how long a worker may keep a record without a word, such as 30s or 5m [default: 30s]
+        /// How long a silent worker keeps a record before it is given out again, such as 30s or 5m [default: 30s]
         #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Options of its queues")]
         lease: Option<String>,
     },
-    /// All topics
+    /// List all topics
     #[command(alias = "ls")]
     List,
-    /// One topic: its partitions, leaders, replicas, offsets
+    /// Show a topic's partitions, leaders, replicas and offsets
     Describe {
-        /// Its name
+        /// The topic's name
         topic: TopicName,
     },
     /// Change settings, or add partitions
     Alter {
-        /// Its name
+        /// The topic's name
         topic: TopicName,
-        /// A setting, e.g. retention.ms=7d, or queue.GROUP='attempts=3 lease=5m', which keeps the queue's other limits (ttl= takes one
-        /// back); may be given many times
+        /// A setting, e.g. retention.ms=7d, or queue.GROUP='attempts=3 lease=5m', which keeps the queue's other options (an empty value, as
+        /// in ttl=, restores the default); may be given many times
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, String)>,
-        /// Back to the default; queue.GROUP removes that queue; may be given many times
+        /// Reset this setting to its default; queue.GROUP removes that queue; may be given many times
         #[arg(long = "unset", value_name = "NAME")]
         unset: Vec<String>,
-        /// So many partitions in all; there are never fewer than before
+        /// New total number of partitions; it can only grow
         #[arg(long, default_value_t = 0)]
         partitions: u32,
     },
     /// Remove a topic with all its records, its work queues and its schedule; dead-letter topics stay
     #[command(alias = "rm")]
     Delete {
-        /// Its name
+        /// The topic's name
         topic: TopicName,
     },
 }
@@ -298,14 +298,15 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
     Ok(())
 }
 
-/// The queues among a topic's settings.
+/// Returns the work queues that a topic's `queue.GROUP` settings define.
 pub(super) fn queues_in(topic: &TopicMetadata) -> impl Iterator<Item = (GroupName, QueueSpec)> {
     topic.settings.iter().filter_map(|(name, queue)| {
         Some((name.strip_prefix(QUEUE_SETTING)?.parse::<GroupName>().ok()?, queue.parse::<QueueSpec>().ok()?))
     })
 }
 
-/// Says what became of the schedule and the dead-letter topics of a deleted topic, given all topics as they were before.
+/// Returns notices for the user after a topic is deleted: its dead-letter topics stay, and the topic that held its scheduled records is
+/// gone. `before` lists all topics as they were before the deletion.
 fn left_behind(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
     let own = before.iter().filter(|known| known.name == *topic).flat_map(queues_in);
     let own = own.filter(|(_, queue)| queue.mode != QueueMode::Schedule);

@@ -12,7 +12,7 @@ pub(super) async fn told<T>(what: impl FnMut() -> Option<String>, wait: impl Fut
     watched(what, output::tell, wait).await
 }
 
-/// Like `told`, while a progress bar is drawn.
+/// Awaits `wait` like `told`, but hides the progress bar while a notice is printed.
 pub(super) async fn told_beside<T>(
     bar: &ProgressBar,
     what: impl FnMut() -> Option<String>,

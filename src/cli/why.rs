@@ -1,4 +1,5 @@
-//! `highwater why`: what happened to one record, in each group that reads its topic.
+//! `highwater why`: shows what happened to one record, in each consumer group and work queue that reads its topic. A record is *settled*
+//! once it has left a queue: completed, dead-lettered, expired or purged. A *dead letter* is its copy in the dead-letter topic.
 
 use super::{
     Context,
@@ -13,7 +14,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use std::{process::ExitCode, str::FromStr, time::Duration};
 
-/// Which record.
+/// Arguments of `why`.
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// The record: TOPIC/PARTITION:OFFSET
@@ -43,7 +44,7 @@ impl FromStr for Place {
 
 /// The record's history in one group.
 #[derive(Serialize)]
-struct Life {
+struct RecordHistory {
     group: String,
     kind: &'static str,
     state: &'static str,
@@ -52,7 +53,7 @@ struct Life {
     said: String,
 }
 
-impl Row for Life {
+impl Row for RecordHistory {
     const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "STATE", "FAILED", "WHAT HAPPENED"];
     fn cells(&self) -> Vec<String> {
         let said = output::harmless(self.said.as_bytes());
@@ -69,7 +70,7 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<Life>> {
+async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<RecordHistory>> {
     let Place { topic, partition, offset } = record;
     let admin = client.admin();
     let ends = admin.list_offsets(topic, Position::Latest).await.map_err(super::advise)?;
@@ -91,7 +92,7 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<Life>> {
                 true => ("read", format!("the group is at {next}")),
                 false => ("to be read", format!("the group is at {next}, {} before it", offset - next)),
             };
-            lives.push(Life { group: group.group.to_string(), kind: "offset", state, attempts: None, said });
+            lives.push(RecordHistory { group: group.group.to_string(), kind: "offset", state, attempts: None, said });
         }
     }
     Ok(lives)
@@ -105,13 +106,23 @@ async fn state_of(client: &Client, record: &Place, group: &GroupName) -> anyhow:
     found.map(|found| found.state).ok_or_else(|| anyhow::anyhow!("topic {topic} has no partition {partition}"))
 }
 
-async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: QueuePartition) -> anyhow::Result<Life> {
+async fn in_queue(
+    client: &Client,
+    record: &Place,
+    group: GroupName,
+    queue: QueuePartition,
+) -> anyhow::Result<RecordHistory> {
     let way_out = way_out(&queue, record.offset);
     let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = queue.record.unwrap_or_default();
     let last = || format!("last {}: {reason}", ago(last_ms));
-    let life =
-        |state, attempts, said| Life { group: group.to_string(), kind: "queue", state, attempts: Some(attempts), said };
-    let settled = || Life { attempts: None, ..life("settled", 0, way_out) };
+    let life = |state, attempts, said| RecordHistory {
+        group: group.to_string(),
+        kind: "queue",
+        state,
+        attempts: Some(attempts),
+        said,
+    };
+    let settled = || RecordHistory { attempts: None, ..life("settled", 0, way_out) };
     Ok(match stage {
         Stage::Unborn => life("not there yet", 0, String::new()),
         Stage::Fresh => match behind {
@@ -125,7 +136,7 @@ async fn in_queue(client: &Client, record: &Place, group: GroupName, queue: Queu
         }
         Stage::Failed => life("failed", attempts, format!("{}; it is given again {}", last(), ago(not_before_ms))),
         Stage::Dying => life("dead", attempts, format!("{}; on its way to the dead letters", last())),
-        // This queue has no dead records, so a dead letter that names this one is from an earlier topic or queue of the same name.
+        // This queue has no dead records, so a dead letter that names this record is from an earlier topic or queue of the same name.
         Stage::Settled if queue.dead == 0 => settled(),
         Stage::Settled => match dead(client, record, &group).await? {
             Some(dead) => {

@@ -1,4 +1,5 @@
-//! `highwater work`: runs a command for each record of a work queue. Its exit code decides what becomes of the record.
+//! `highwater work`: runs a command for each record (*job*) of a work queue. The command's exit code decides whether the record is done,
+//! retried, or *dead*: given up, and copied to the dead-letter topic.
 
 use super::{
     Context,
@@ -35,7 +36,7 @@ const HOPELESS: i32 = 65;
 const TOO_LARGE: &str = "its key or headers are too large for the environment of a command";
 /// Time between SIGTERM and SIGKILL for a command that has to end.
 const GRACE: Duration = Duration::from_millis(500);
-/// The wait for a job's remaining output after it exits; processes that it left behind may keep its pipes open.
+/// Longest wait for a command's remaining output after it exits; processes that it left behind may keep its pipes open.
 const LAST_WORDS: Duration = Duration::from_millis(100);
 /// Longest wait for the cluster to take back the records of commands that a signal ended.
 const GIVE_BACK: Duration = Duration::from_secs(2);
@@ -43,7 +44,8 @@ const GIVE_BACK: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which a worker without `--drain` checks whether the queue is stalled.
 const LOOK_SELDOM: Duration = Duration::from_secs(10);
-/// Consecutive checks that must find dead records waiting before the user is told: a new dead-letter topic first has to elect a leader.
+/// Number of consecutive checks that must find dead records not yet copied to the dead-letter topic before the user is told: a new
+/// dead-letter topic first has to elect a leader.
 const LOOKS_STUCK: u64 = 5;
 
 /// Arguments of `work`: the queue, and the command to run for each record.
@@ -58,10 +60,10 @@ queue's pause, until its attempts are used up."
 pub(super) struct Args {
     /// The topic
     topic: TopicName,
-    /// Whose queue: `highwater topic create TOPIC --queue GROUP` makes one
+    /// The group whose queue to work on; `highwater topic create TOPIC --queue GROUP` makes one
     #[arg(short, long, value_name = "GROUP")]
     group: GroupName,
-    /// So many records at a time
+    /// Number of commands that run at the same time
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1_000))]
     workers: u16,
     /// End when the queue has nothing left
@@ -76,7 +78,7 @@ pub(super) struct Args {
 #[derive(Default, serde::Serialize)]
 struct Tally {
     done: u64,
-    /// Attempts that failed, and will be followed by another one.
+    /// Number of failed attempts after which the record is retried.
     failed: u64,
     dead: u64,
     #[serde(skip)]
@@ -99,11 +101,11 @@ impl Tally {
 enum Ended {
     /// The command exited, with this status and last line on stderr.
     Exited(ExitStatus, String),
-    /// The record belongs to another worker by now.
+    /// The record's lease was lost, so the command was terminated; the record may be with another worker by now.
     Lost,
     /// The user interrupted the command.
     Interrupted,
-    /// The record is too large to start the command with.
+    /// The command could not start: the record's key or headers are too large for its environment variables.
     TooLarge,
 }
 
@@ -111,13 +113,13 @@ enum Ended {
 struct Task<'a> {
     args: &'a Args,
     attempts_max: u32,
-    /// Environment variables with the file paths that a `highwater` run by the command needs.
+    /// Environment variables with the paths of cluster file, certificate and key, so that the command can itself run `highwater`.
     files: Vec<(&'static str, PathBuf)>,
     bar: ProgressBar,
 }
 
 pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    // The client's tasks and sockets have a thread of their own, so that leases are renewed while output that nobody reads blocks this one.
+    // The client's tasks and sockets have a thread of their own, so that leases are renewed even while unread output blocks this thread.
     let network = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let mut working = std::pin::pin!(connect_and_work(context, args));
     let ended = std::future::poll_fn(|cx| {
@@ -311,7 +313,7 @@ impl Task<'_> {
                 return Ok((record, Ended::TooLarge, job.fail(Failure::dead(TOO_LARGE)).await));
             }
             Err(error) => {
-                // Nothing is wrong with the record.
+                // The record is not to blame for the failed start, so it is given back instead of failed.
                 let _ = job.give_back().await;
                 return Err(error);
             }

@@ -1,4 +1,7 @@
 //! Administration: creates, changes and describes topics and groups, and asks for the state of the cluster.
+//!
+//! A group's coordinator is the Raft group that stores its members and offsets; a cluster has a fixed number of them, which its groups
+//! share.
 
 use super::{
     Inner, LookupError, RequestError,
@@ -38,7 +41,7 @@ pub struct NewTopic {
 }
 
 impl NewTopic {
-    /// Names the topic; all else has the cluster's defaults.
+    /// Starts the description of a topic with this name, and with the cluster's defaults for partitions, replicas and settings.
     pub fn new(name: TopicName) -> Self {
         Self { name, partitions: 0, replication_factor: 0, settings: Vec::new() }
     }
@@ -65,12 +68,12 @@ impl NewTopic {
 /// Groups of a cluster, as far as their coordinators answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupListing {
-    /// Groups that were found, by name.
+    /// Groups that were found, sorted by name.
     pub groups: Vec<GroupSummary>,
-    /// Nodes that gave no list, and why: groups whose coordinators are there are missing in `groups`.
+    /// Nodes that returned no list, each with its error. Groups whose coordinators these nodes lead are missing in `groups`.
     pub missing: BTreeMap<NodeId, RequestError>,
-    /// Coordinators, numbered from 1, for which a node that answered knows no leader that answers: their groups are missing in `groups`,
-    /// too.
+    /// Numbers (from 1) of the coordinators that have no responsive leader, according to a node that answered. Their groups are missing in
+    /// `groups`, too.
     pub homes_missing: BTreeSet<u64>,
 }
 
@@ -79,11 +82,11 @@ pub struct GroupListing {
 pub struct GroupDetails {
     /// Name of the group.
     pub group: GroupName,
-    /// Kind of the group.
+    /// Kind of the group, which says how its members share the records.
     pub kind: GroupKind,
     /// Position at which the group starts in partitions without a committed offset.
     pub start: Position,
-    /// Generation of the group's newest assignment.
+    /// Generation of the group: the number of its newest partition assignment.
     pub generation: Generation,
     /// Members with the topics that they subscribe to.
     pub members: Vec<(MemberId, Vec<TopicName>)>,
@@ -103,16 +106,16 @@ impl GroupDetails {
 pub struct GroupLag {
     /// Id of the topic.
     pub topic_id: TopicId,
-    /// Name of the topic; empty when it was deleted.
+    /// Name of the topic; empty when the topic was deleted.
     pub topic: String,
     /// Number of the partition, from 0.
     pub partition: u32,
-    /// Committed offset; absent when there is none.
+    /// Offset that the group has committed in this partition; absent when it has committed none.
     pub committed: Option<u64>,
     /// High watermark of the partition; absent when its leader did not answer.
     pub high_watermark: Option<u64>,
     /// Number of retained records between the committed offset and the high watermark; without a committed offset, counted from the group's
-    /// start position.
+    /// start position. Absent when the offsets for it could not be looked up.
     pub lag: Option<u64>,
     /// Member that the partition is assigned to.
     pub member: Option<MemberId>,
@@ -134,7 +137,7 @@ pub enum AdminError {
         topic: String,
         /// Number of the partition.
         partition: u32,
-        /// Last failure, in words.
+        /// Description of the last failed attempt to reach a leader.
         why: String,
     },
     /// The request was refused for one partition.
@@ -219,7 +222,8 @@ impl Admin {
         Ok(self.created(name).await?)
     }
 
-    /// Looks up a topic that was just created. Nodes that lag behind or have restarted may all deny it for a while.
+    /// Looks up a topic that was just created, and retries until the request time-out: nodes that lag behind or have restarted may not know
+    /// the topic yet.
     async fn created(&self, topic: TopicName) -> Result<Arc<super::Topic>, LookupError> {
         let begun = clock::now();
         loop {
@@ -251,7 +255,8 @@ impl Admin {
         }
     }
 
-    /// Changes settings of a topic (`None`: back to the default), and adds partitions up to `partitions` unless that is 0.
+    /// Changes settings of a topic; a value of `None` resets a setting to its default. Also grows the topic to `partitions` partitions,
+    /// unless that number is 0.
     pub async fn alter_topic(
         &self,
         name: &TopicName,
@@ -263,7 +268,7 @@ impl Admin {
         done("AlterTopic", &frame)
     }
 
-    /// Describes all topics, by name.
+    /// Describes all topics, sorted by name.
     pub async fn topics(&self) -> Result<Vec<TopicMetadata>, AdminError> {
         self.metadata(None).await
     }
@@ -468,7 +473,7 @@ impl Admin {
         })
     }
 
-    /// Adds the partitions of the group's topics that have no committed offset: their records count as lag too.
+    /// Adds to `description` those partitions of the group's topics that have no committed offset: their records count as lag too.
     async fn add_untouched(&self, description: &mut GroupDescription) {
         let there: BTreeSet<_> = description.partitions.iter().map(|p| (p.topic, p.partition)).collect();
         let names: BTreeSet<_> =
@@ -562,7 +567,7 @@ impl Admin {
         }
     }
 
-    /// Asks the group's coordinator, and looks for it again when it moves.
+    /// Sends a request to the group's coordinator, and looks the coordinator up again if it has moved to another node.
     async fn ask_coordinator(&self, group: &GroupName, message: impl Into<Message>) -> Result<Frame, AdminError> {
         Ok(Coordinator::new(group.clone()).ask(&self.inner, message).await?.0)
     }

@@ -1,10 +1,11 @@
-//! Browsing: reads the records that a topic has now, all or only those that a work queue has not settled, and ends there.
+//! Browsing: reads the records that a topic has now, and then ends. It reads either all of them, or only those that a work queue has not
+//! settled. A record is settled once it has left the queue: accepted by a worker, dead-lettered, expired or purged.
 
 use super::{Client, ConsumeError, Consumer, Delivery, WorkError};
 use crate::types::{GroupName, Position, TopicName};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Time that one poll for records waits.
+/// Longest time that one poll waits for records.
 const POLL: Duration = Duration::from_millis(500);
 
 /// Reader of the records that were in a topic when the reader was created. It belongs to no group and settles nothing, so workers still get

@@ -2,11 +2,12 @@
 //!
 //! Invariants:
 //! - a partition's leader epoch never goes back, whatever node is asked;
-//! - after a node refused a request as a partition's leader of epoch e, the route is empty until a later epoch (or another node of at
-//!   least e) is known: nothing new goes to the old node ([`Cluster::refused`]). The client may have learned of an election before the
-//!   winner did, so the node is tried again after a pause that doubles;
+//! - after a node refused a request as a partition's leader of epoch e, other than for lack of memory or disk space, that node is banned:
+//!   the partition has no route (leader to send to) until a later epoch, or another node of at least e, is known ([`Cluster::refused`]).
+//!   The client may have learned of an election before the winner did, so the ban expires after a time that doubles with each refusal;
 //! - a deleted topic is forgotten completely, and metadata of a lagging node do not bring it back;
-//! - one refresh is under way at a time ([`super::refresher`]); a caller that waits for a refresh gets one that began after its call.
+//! - one metadata refresh is under way at a time, in a task called the refresher ([`super::refresher`]); a caller that waits for a refresh
+//!   gets one that began after its call.
 
 use super::{
     error::{LookupError, RequestError},
@@ -35,22 +36,22 @@ use tokio::{
     time::Instant,
 };
 
-/// Time after which a metadata request goes to the next node too.
+/// Time without an answer after which a request without side effects, such as one for metadata, is also sent to the next node.
 pub(super) const HEDGE_AFTER: Duration = Duration::from_millis(200);
-/// Time after which a request that changes something goes to the next node too: it may take seconds, and not every node should carry it
-/// out.
+/// Time without an answer after which a request that changes something is also sent to the next node. It is long because such a request may
+/// take seconds, and not every node should carry it out.
 const NEXT_AFTER: Duration = Duration::from_secs(2);
-/// Longest wait for the metadata of a node that has just made a change.
+/// Longest wait for metadata from the node that has just carried out a change for this client.
 const LEARN_MAX: Duration = Duration::from_secs(1);
-/// Shortest and longest pause between attempts.
+/// Shortest and longest pause between two attempts at a request that any node can answer.
 pub(super) const PACE_MIN: Duration = Duration::from_millis(20);
 pub(super) const PACE_MAX: Duration = Duration::from_millis(250);
-/// Duration of the ban on a leader that refused while no other is known: starts at the minimum and doubles up to the maximum.
-const FENCE_MIN: Duration = Duration::from_millis(50);
-const FENCE_MAX: Duration = Duration::from_secs(3);
-/// Time for which a report that a partition is offline stays valid; waiting requests refresh it sooner.
+/// Shortest and longest ban on a leader that refused a request. The ban doubles with each further refusal by the same leader.
+const BAN_MIN: Duration = Duration::from_millis(50);
+const BAN_MAX: Duration = Duration::from_secs(3);
+/// Time for which the client trusts metadata that call a partition offline; while requests wait, the metadata are refreshed sooner.
 const OFFLINE_FRESH: Duration = Duration::from_secs(1);
-/// Time for which a topic that no node knows is asked for again: a node that lags behind may not have heard of it yet.
+/// Time for which the look-up of an unknown topic is repeated before it fails: a node that lags behind may not have heard of the topic yet.
 const UNKNOWN_TOPIC_PATIENCE: Duration = Duration::from_millis(600);
 
 /// Topic as clients see it.
@@ -77,10 +78,10 @@ pub(super) struct Route {
 
 /// Ban on a leader that refused: no request goes to it, or to a leader of an earlier epoch, until the time is up.
 #[derive(Clone, Copy)]
-struct Fence {
+struct LeaderBan {
     banned: Route,
     until: Instant,
-    /// Duration of this ban, and whether an earlier one of the same leader came before it.
+    /// Duration of this ban; `again` says whether the same leader was banned before.
     lasts: Duration,
     again: bool,
 }
@@ -89,7 +90,7 @@ struct Fence {
 struct Known {
     leader: Option<NodeId>,
     epoch: u64,
-    fence: Option<Fence>,
+    ban: Option<LeaderBan>,
     /// Refusal for a partition whose replicas are damaged on a majority, and the time at which metadata last said so.
     offline: Option<(Refused, Instant)>,
 }
@@ -97,43 +98,44 @@ struct Known {
 impl Known {
     fn route(&self) -> Option<Route> {
         let route = Route { node: self.leader?, epoch: self.epoch };
-        let fence = self.fence(route);
-        fence.is_none_or(|fence| fence.until <= clock::now()).then_some(route)
+        let ban = self.ban(route);
+        ban.is_none_or(|ban| ban.until <= clock::now()).then_some(route)
     }
 
-    /// Returns the ban that applies to this leader, even if it has expired.
-    fn fence(&self, route: Route) -> Option<Fence> {
-        self.fence.filter(|fence| route == fence.banned || route.epoch < fence.banned.epoch)
+    /// Returns the ban that applies to this leader, even if the ban has expired.
+    fn ban(&self, route: Route) -> Option<LeaderBan> {
+        self.ban.filter(|ban| route == ban.banned || route.epoch < ban.banned.epoch)
     }
 
-    /// Bans a leader that refused a request: for longer each time, and longest when it shuts down.
+    /// Bans a leader that refused a request: for longer with each refusal, and for `BAN_MAX` at once if the node shuts down.
     fn refuse(&mut self, by: Route, code: Code) {
-        // It still leads, and a ban would hold up this client's other requests for the partition.
+        // A node that is short of memory or disk still leads, and a ban would hold up this client's other requests for the partition.
         if matches!(code, Code::Overloaded | Code::DiskFull) {
             return;
         }
         let now = clock::now();
-        let before = self.fence(by);
-        if before.is_some_and(|fence| now < fence.until || by.epoch < fence.banned.epoch) {
+        let before = self.ban(by);
+        if before.is_some_and(|ban| now < ban.until || by.epoch < ban.banned.epoch) {
             // The refusal answers a request that was under way before the ban.
             return;
         }
         // A node that shuts down does not lead again.
         let is_sure = code == Code::ShuttingDown || sabotage::on(Bug::FencedTooLong);
         let lasts = match before {
-            _ if is_sure => FENCE_MAX,
-            Some(fence) => (fence.lasts * 2).min(FENCE_MAX),
-            None => FENCE_MIN,
+            _ if is_sure => BAN_MAX,
+            Some(ban) => (ban.lasts * 2).min(BAN_MAX),
+            None => BAN_MIN,
         };
-        self.fence = Some(Fence { banned: by, until: now + lasts, lasts, again: before.is_some() });
+        self.ban = Some(LeaderBan { banned: by, until: now + lasts, lasts, again: before.is_some() });
     }
 
-    /// Whether requests to this leader are retries after an expired ban. That holds even if a newer leader is known when the answer comes.
+    /// Whether requests to this leader are retries after an expired ban. They still count as such when a newer leader has become known
+    /// before their answer comes.
     fn is_retried(&self, route: Route) -> bool {
-        self.fence(route).is_some_and(|fence| fence.again || fence.until <= clock::now())
+        self.ban(route).is_some_and(|ban| ban.again || ban.until <= clock::now())
     }
 
-    /// Stores a leader and epoch unless they are older than the known ones; returns whether the leader changed.
+    /// Stores a leader and its epoch unless they are older than the known ones; returns whether the known leader or epoch changed.
     fn learn(&mut self, leader: Option<NodeId>, epoch: u64) -> bool {
         let news = leader.is_some() && (epoch > self.epoch || self.leader.is_none() && epoch == self.epoch);
         // A first leader may be known before its epoch is.
@@ -150,7 +152,7 @@ struct State {
     version: u64,
     nodes: BTreeMap<NodeId, String>,
     topics: BTreeMap<TopicName, Arc<Topic>>,
-    /// Topics to refresh regularly.
+    /// Topics whose metadata each refresh asks for.
     interest: BTreeSet<TopicName>,
     /// Number of look-ups in progress for each topic that is not known yet.
     sought: BTreeMap<TopicName, usize>,
@@ -164,7 +166,7 @@ impl State {
         self.topics.values().any(|known| known.id == topic)
     }
 
-    /// Forgets a deleted topic, whose id never comes back; returns whether it was known.
+    /// Forgets a deleted topic and its routes (topic ids are never reused); returns whether the topic was known.
     fn forget(&mut self, name: &TopicName) -> bool {
         let Some(topic) = self.topics.remove(name) else { return false };
         self.interest.remove(name);
@@ -246,27 +248,29 @@ impl Cluster {
         self.changed.send_modify(|n| *n += 1);
     }
 
-    /// Counter that rises with each change of topics or leaders.
+    /// Returns a receiver of the counter that rises with each change of topics or leaders.
     pub(super) fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Leader that requests for the partition go to now; `None` while none is known, or the known one refused.
+    /// Returns the leader that requests for the partition go to now; `None` while no leader is known, or the known one is banned.
     pub(super) fn route(&self, partition: TopicPartition) -> Option<Route> {
         lock(&self.state).routes.get(&partition).and_then(Known::route)
     }
 
-    /// Whether requests go to this leader although it refused before, because no other became known.
+    /// Whether requests for the partition go to this leader as retries: it refused before, and its ban expired while no other leader was
+    /// known.
     pub(super) fn is_retried(&self, partition: TopicPartition, route: Route) -> bool {
         lock(&self.state).routes.get(&partition).is_some_and(|known| known.is_retried(route))
     }
 
-    /// Whether the topic exists, by the newest metadata.
+    /// Whether the topic exists, according to the newest metadata that this client has seen.
     pub(super) fn has(&self, topic: TopicId) -> bool {
         lock(&self.state).has(topic)
     }
 
-    /// Returns the refusal for a partition that is offline (not just between two leaders) or deleted, where waiting does not help.
+    /// Returns the refusal to report for a partition that is deleted, or offline (a majority of its replicas is damaged). Returns `None`
+    /// for a partition that is only between two leaders, where waiting helps.
     pub(super) fn offline(&self, partition: TopicPartition) -> Option<Refused> {
         let state = lock(&self.state);
         if !state.routes.contains_key(&partition) && !state.has(partition.topic) {
@@ -307,7 +311,7 @@ impl Cluster {
         let _ = self.wake.try_send(());
     }
 
-    /// Requests an immediate refresh; returns a ticket, which `answered` reaches when that refresh is done.
+    /// Requests an immediate refresh; returns a ticket number, which the number in `answered` reaches when that refresh is done.
     fn hurry(&self) -> u64 {
         let ticket = self.asked.fetch_add(1, Relaxed) + 1;
         self.hurried.notify_one();
@@ -354,7 +358,7 @@ impl Cluster {
         }
     }
 
-    /// Looks up a topic, and refreshes the metadata once if it lacks this partition: partitions may have been added.
+    /// Looks up a topic. If the cached topic lacks this partition, refreshes the metadata once, as partitions may have been added.
     pub(super) async fn topic_with(&self, name: &TopicName, partition: u32) -> Result<Arc<Topic>, LookupError> {
         let topic = self.topic(name).await?;
         if partition < topic.partitions {
@@ -386,14 +390,14 @@ impl Cluster {
         (0..topic.partitions).filter(led).collect()
     }
 
-    /// Sends a request without side effects to any node, and to others when one is slow, until the request's time is up.
+    /// Sends a request without side effects to any node, and to further nodes when that one is slow; retries until the request time-out.
     pub(super) async fn any(&self, message: impl Into<Message>) -> Result<(NodeId, Frame), RequestError> {
         let (live, frame) = self.insist(HEDGE_AFTER, message.into()).await?;
         Ok((live.node(), frame))
     }
 
-    /// Sends a request that changes something to one node, and to another when the first does not answer, so it may be carried out twice.
-    /// Then refreshes the cached metadata from the node that answered, so that they contain the change.
+    /// Sends a request that changes something to one node, and to another when the first does not answer, so the request may be carried out
+    /// twice. Then refreshes the cached metadata from the node that answered, so that the cache contains the change.
     pub(super) async fn one(&self, message: impl Into<Message>) -> Result<Frame, RequestError> {
         let (live, frame) = self.insist(NEXT_AFTER, message.into()).await?;
         self.learn_from(&live).await;
@@ -431,7 +435,7 @@ impl Cluster {
         }
     }
 
-    /// Version of the newest metadata that were seen.
+    /// Returns the version of the newest metadata that this client has seen.
     pub(super) fn version(&self) -> u64 {
         lock(&self.state).version
     }
@@ -519,7 +523,7 @@ impl Cluster {
         nodes.into_iter().map(Target::Node).chain(self.bootstrap.iter().cloned().map(Target::Address)).collect()
     }
 
-    /// Returns the topics to ask for, and the last value of each node's metadata change counter.
+    /// Returns the topics that a metadata request should name, and the last value of each node's metadata change counter.
     pub(super) fn heard(&self) -> (Vec<TopicName>, BTreeMap<NodeId, u64>) {
         let state = lock(&self.state);
         (state.interest.iter().chain(state.sought.keys()).cloned().collect(), state.heard.clone())
@@ -625,7 +629,7 @@ mod tests {
         known.learn(Some(first.node), first.epoch);
         known.refuse(first, Code::NotLeader);
         assert!(!known.is_retried(first));
-        tokio::time::advance(FENCE_MIN).await;
+        tokio::time::advance(BAN_MIN).await;
         assert_eq!(known.route(), Some(first));
         known.learn(Some(NodeId(2)), 2);
         assert!(known.is_retried(first));

@@ -10,10 +10,10 @@ use futures_util::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// Time after which the next address is dialled beside one that has not answered.
+/// Time without an answer from one address after which the next address is dialled in parallel.
 const NEXT_DIAL: Duration = Duration::from_millis(250);
 
-/// Makes connections to nodes. The caller limits the time and keeps the connections.
+/// Transport that makes connections to nodes. The caller applies the time-out, and keeps the connections for reuse.
 pub trait Dialer: Send + Sync + 'static {
     /// Connects to the node at `address` (`host:port`). `node` is absent for a bootstrap address, as its node is not known yet. `address`
     /// is empty for a node without a listener, which only a dialer in the same process reaches.
@@ -54,7 +54,8 @@ mod tests {
     use super::*;
     use tokio::time::Instant;
 
-    /// UDP does not report that nobody listens: such an address is silent.
+    /// A silent address delays the next one only by `NEXT_DIAL`. Over UDP an address at which nobody listens is silent, and does not
+    /// refuse.
     #[tokio::test(start_paused = true)]
     async fn a_silent_address_holds_up_the_next_one_for_a_moment() {
         let begun = Instant::now();

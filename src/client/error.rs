@@ -18,13 +18,13 @@ pub enum ConnectError {
     /// No address answered.
     #[error("no node answers: {}", attempts.iter().map(|(a, why)| format!("{a}: {why}")).collect::<Vec<_>>().join("; "))]
     Unreachable {
-        /// Each address, with the failure there.
+        /// Each bootstrap address, with the reason why connecting to it failed.
         attempts: Vec<(String, String)>,
     },
     /// The client's own TLS settings or socket cannot be used.
     #[error("the client cannot be set up: {why}")]
     Setup {
-        /// Failure, in words.
+        /// Description of what is wrong with the TLS settings or the socket.
         why: String,
     },
 }
@@ -65,7 +65,7 @@ pub enum RequestError {
     Unreachable {
         /// Node or address that was asked.
         node: String,
-        /// Failure, in words.
+        /// Description of why the connection broke or could not be made.
         why: String,
     },
     /// No answer came in time; the outcome is unknown.
@@ -76,14 +76,14 @@ pub enum RequestError {
         /// Time that the client waited.
         waited: Duration,
     },
-    /// The answer is of another kind than the request.
+    /// The node answered with a type of message that does not fit the request.
     #[error("{node} answered with {found}, which is no answer to {asked}")]
     Unexpected {
         /// Node that answered.
         node: String,
-        /// Kind of the request.
+        /// Message type of the request.
         asked: &'static str,
-        /// Kind of the answer.
+        /// Message type of the answer.
         found: String,
     },
     /// The client was closed.
@@ -131,12 +131,12 @@ pub enum LookupError {
         /// Name of the topic.
         topic: TopicName,
     },
-    /// No node could be asked.
+    /// No node gave a usable answer to the look-up.
     #[error("topic {topic} could not be looked up: {why}")]
     Unreachable {
         /// Name of the topic.
         topic: TopicName,
-        /// Last failure, in words.
+        /// Description of the last failed attempt.
         why: String,
     },
 }
@@ -175,15 +175,15 @@ pub enum SendError {
         /// Number of partitions that the topic has.
         partitions: u32,
     },
-    /// The record fits into no batch.
+    /// The record cannot be encoded into a batch, not even into one of its own.
     #[error(transparent)]
     Record(#[from] BuildError),
-    /// The record is larger than the whole buffer.
+    /// The record is larger than the producer's whole buffer.
     #[error("the record takes {bytes} bytes, the producer's buffer has {buffer_bytes}")]
     TooLarge {
-        /// Bytes that the record takes.
+        /// Bytes that the record would take in the producer's buffer.
         bytes: usize,
-        /// Bytes of the whole buffer.
+        /// Capacity of the producer's buffer, in bytes.
         buffer_bytes: usize,
     },
     /// The producer or its client is closed.
@@ -211,10 +211,11 @@ impl Advice for SendError {
     }
 }
 
-/// Error of a record that was taken into the buffer but is not acknowledged.
+/// Error of a record that a producer took into its buffer, but that was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProduceError {
-    /// The broker refused the batch for good. `maybe_appended` says whether it may be in the log all the same.
+    /// The broker refused the batch with an error that a retry cannot cure. `maybe_appended` says whether the batch may be in the log all
+    /// the same.
     #[error("{topic}/{partition} refused the batch: {}", refused.message)]
     Refused {
         /// Topic of the batch.
@@ -223,10 +224,10 @@ pub enum ProduceError {
         partition: u32,
         /// Refusal of the broker.
         refused: Refused,
-        /// Whether an earlier attempt has an unknown outcome.
+        /// Whether the batch may be in the log, because an earlier attempt to send it has an unknown outcome.
         maybe_appended: bool,
     },
-    /// The delivery time-out ended. `maybe_appended` says whether the record may be in the log all the same.
+    /// The record was not acknowledged within the delivery time-out. `maybe_appended` says whether it may be in the log all the same.
     #[error(
         "{topic}/{partition} did not acknowledge within {} ms (sent {sends} times; last: {last})",
         waited.as_millis()
@@ -238,11 +239,11 @@ pub enum ProduceError {
         partition: u32,
         /// Time that the record waited.
         waited: Duration,
-        /// Number of times that its batch was sent.
+        /// Number of times that the record's batch was sent.
         sends: u32,
-        /// Last failure, in words.
+        /// Description of the last failed attempt.
         last: String,
-        /// Whether an attempt has an unknown outcome.
+        /// Whether the record may be in the log, because an attempt to send it has an unknown outcome.
         maybe_appended: bool,
     },
     /// An attempt may have succeeded, and sending again could store the batch twice: the producer is not idempotent, or the partition has
@@ -253,10 +254,10 @@ pub enum ProduceError {
         topic: TopicName,
         /// Partition of the batch.
         partition: u32,
-        /// Last failure, in words.
+        /// Description of the last failed attempt.
         last: String,
     },
-    /// The partition's replicas are damaged on a majority: it takes no records before an operator has repaired it.
+    /// A majority of the partition's replicas is damaged: the partition takes no records until an operator has repaired it.
     #[error("{topic}/{partition} takes no records: {}", refused.message)]
     Offline {
         /// Topic of the record.
@@ -265,7 +266,7 @@ pub enum ProduceError {
         partition: u32,
         /// Refusal of the broker, which names the damaged replicas.
         refused: Refused,
-        /// Whether an attempt has an unknown outcome.
+        /// Whether the record may be in the log, because an attempt to send it has an unknown outcome.
         maybe_appended: bool,
     },
     /// The batch could not be built.
@@ -328,16 +329,16 @@ pub enum ConsumeError {
         /// Number of the missing partition.
         partition: u32,
     },
-    /// The consumer's position is below the log start or above the end, and its policy is to fail then.
+    /// The consumer's position is below the log start or above the end of the log, and its policy for that case is `OutOfRange::Error`.
     #[error("{topic}/{partition} {}", not_there(*offset, *nearest))]
     OutOfRange {
         /// Topic of the partition.
         topic: TopicName,
         /// Number of the partition.
         partition: u32,
-        /// Position of the consumer.
+        /// Offset that the consumer tried to read from.
         offset: u64,
-        /// Nearest valid offset: the log start, or the end.
+        /// Nearest valid offset: the log start, or the end of the log.
         nearest: u64,
     },
     /// A batch is damaged: its checksum or its records do not decode.
@@ -349,7 +350,7 @@ pub enum ConsumeError {
         partition: u32,
         /// Offset at which reading failed.
         offset: u64,
-        /// Failure, in words.
+        /// Description of the damage.
         why: String,
     },
     /// The partition's leader refused the fetch or offset look-up.
@@ -362,7 +363,7 @@ pub enum ConsumeError {
         /// Refusal of the broker.
         refused: Refused,
     },
-    /// The group's coordinator refused.
+    /// The group's coordinator refused a request.
     #[error("group {group}: {}", refused.message)]
     Group {
         /// Name of the group.
@@ -381,7 +382,7 @@ pub enum ConsumeError {
         /// Number of the partition.
         partition: u32,
     },
-    /// The consumer belongs to no group.
+    /// A commit was requested, but the consumer belongs to no group.
     #[error("the consumer belongs to no group, so there is nothing to commit to")]
     NoGroup,
     /// The consumer is closed.
@@ -433,7 +434,7 @@ impl Advice for ConsumeError {
     }
 }
 
-/// Reaction of a program to a refusal.
+/// Returns how an application should react to a refusal with this code: retry, refresh its metadata, or give up.
 pub(super) fn refusal_reaction(code: Code) -> Reaction {
     match code {
         Code::NotLeader | Code::NotCoordinator | Code::ShuttingDown | Code::UnknownPartition | Code::OutcomeUnknown => {
@@ -464,7 +465,7 @@ pub(super) fn refusal_reaction(code: Code) -> Reaction {
     }
 }
 
-/// Advice to the person who reads about a refusal.
+/// Returns the advice that is shown to a person together with a refusal of this code.
 pub(super) fn refusal_advice(code: Code) -> &'static str {
     match code {
         Code::NotLeader | Code::NotCoordinator => "ask for the leader again, then retry",

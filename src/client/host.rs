@@ -11,13 +11,13 @@ use std::{
 pub trait Host: Send + Sync + 'static {
     /// Time in milliseconds since 1970, for the timestamps of records.
     fn now_ms(&self) -> i64;
-    /// Random number; not for secrets.
+    /// Returns a random number, which is not fit for cryptography.
     fn random_u64(&self) -> u64;
-    /// Runs a task until it ends by itself.
+    /// Starts a task in the background; the task runs until its future completes.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }
 
-/// Host with the operating system's clock and entropy, and the tokio runtime that it was made on.
+/// `Host` that uses the operating system's clock and entropy, and runs tasks on the tokio runtime that it was created on.
 #[derive(Debug)]
 pub struct TokioHost {
     runtime: tokio::runtime::Handle,

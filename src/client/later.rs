@@ -1,4 +1,5 @@
-//! Scheduled records: they wait in a topic of their own, `TOPIC.later`, and are moved to their topic when it is time.
+//! Scheduled records: they wait in a topic of their own, `TOPIC.later` (called the schedule), and are moved to their destination topic when
+//! they are due. A work queue on the schedule tracks which records still wait.
 
 use super::{Admin, AdminError, NewTopic, RequestError, Stage};
 use crate::{
@@ -12,9 +13,9 @@ use crate::{
 const SCHEDULE: &str = "schedule";
 
 impl Record {
-    /// Schedules the record for this time, in milliseconds since 1970; it has no offset in its topic before. `schedule` is the topic that
-    /// [`Admin::ensure_schedule`] returned for the record's topic. A time in the past means at once; the broker refuses a time that is more
-    /// than ten years ahead.
+    /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its destination topic.
+    /// `schedule` is the topic that [`Admin::ensure_schedule`] returned for that topic. A time in the past means at once; the broker
+    /// refuses a time that is more than ten years ahead.
     pub fn deliver_at(mut self, schedule: &TopicName, at_ms: u64) -> Self {
         self.topic = schedule.clone();
         self.headers.retain(|header| header.name != SCHEDULE_HEADER);
@@ -29,8 +30,8 @@ impl Admin {
         SCHEDULE.parse().expect("a good name")
     }
 
-    /// Returns the topic in which scheduled records of `topic` wait; creates it when it does not exist, and adds the
-    /// partitions that `topic` has got since.
+    /// Returns the schedule of `topic`, in which its scheduled records wait. Creates the schedule if it does not exist, and adds partitions
+    /// to it if `topic` has more by now.
     pub async fn ensure_schedule(&self, topic: &TopicName) -> Result<TopicName, AdminError> {
         let described = self.describe_topic(topic).await?;
         let invalid = |error: crate::types::NameError| {
@@ -76,8 +77,8 @@ impl Admin {
         Ok(schedule)
     }
 
-    /// Cancels a scheduled record. Returns `false` when it was delivered, is about to be, or was cancelled before, possibly by an earlier
-    /// attempt of this call whose answer got lost.
+    /// Cancels the scheduled record at this partition and offset of `schedule`. Returns `false` when the record was delivered, is about to
+    /// be, or was cancelled before, possibly by an earlier attempt of this call whose answer got lost.
     pub async fn cancel(&self, schedule: &TopicName, partition: u32, offset: u64) -> Result<bool, AdminError> {
         let group = Self::schedule_group();
         let cancelled =

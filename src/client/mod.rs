@@ -125,19 +125,20 @@ use dial::first_of;
 use pool::Pool;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-/// Default time that a request waits for its answer. A node that asks other nodes on the request's behalf times out earlier (asserted in
-/// `broker/mod.rs`).
+/// Default time that a request waits for its answer. A node that has to ask other nodes to serve a request gives up sooner than this
+/// (asserted in `broker/mod.rs`).
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time-out of one offset look-up at one node; then the leader is looked for again, as it may have changed.
+/// Time-out of one offset look-up at one node. After it the partition's leader is looked up again, as the leader may have changed.
 const OFFSETS_WAIT: Duration = Duration::from_secs(2);
 /// Default time in which a connection must be made.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time that a setting of the client can have; longer ones are cut to it.
+/// Upper limit (one year) of the client's time-outs and other durations; longer settings are reduced to it.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(limits::PATIENCE_MS_MAX);
-/// Longest wait for nodes to be notified of closed connections. A node that misses it finds out when the connection stays silent.
+/// Longest wait for nodes to be notified of closed connections. A node that misses the notification finds out when the connection stays
+/// silent.
 const GOODBYE_MAX: Duration = Duration::from_millis(100);
 
-/// A connection to a cluster. Clones share everything.
+/// Client of a cluster, from which producers, consumers and workers are made. Clones share connections, metadata and counters.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -150,7 +151,7 @@ pub(crate) struct Inner {
     request_timeout: Duration,
 }
 
-/// Settings of a [`Client`]; [`connect`](Self::connect) makes it.
+/// Settings of a [`Client`]; [`connect`](Self::connect) creates the client from them.
 #[must_use = "settings make no client: call connect"]
 pub struct Builder {
     bootstrap: Vec<String>,
@@ -188,7 +189,7 @@ impl Builder {
         self
     }
 
-    /// Takes clock, randomness and tasks from this host instead of the current tokio runtime.
+    /// Uses this `Host` for the wall clock, randomness and background tasks, instead of the operating system and the current tokio runtime.
     pub fn host(mut self, host: Arc<dyn Host>) -> Self {
         self.host = Some(host);
         self
@@ -214,9 +215,9 @@ impl Builder {
 
     /// Connects to the cluster; returns when one node has answered.
     ///
-    /// The client's background tasks run on the current tokio runtime, unless it has a [`host`](Self::host). While that runtime does not
-    /// run, as between two `block_on` of a runtime with one thread, nothing is sent, and groups go on without the client's members. The
-    /// client is closed when the runtime is dropped.
+    /// The client's background tasks run on the current tokio runtime, unless the client has a [`host`](Self::host). While that runtime
+    /// does not run, as between two `block_on` calls on a single-threaded runtime, nothing is sent, and consumer groups may drop the
+    /// client's members. The client is closed when the runtime is dropped.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         if self.bootstrap.is_empty() {
             return Err(ConnectError::NoBootstrap);
@@ -268,7 +269,7 @@ async fn reach(pool: &Pool, bootstrap: &[String]) -> Result<(), ConnectError> {
 }
 
 impl Client {
-    /// Begins the settings of a client; [`Builder::connect`] makes it.
+    /// Returns a builder with the default settings; [`Builder::connect`] creates the client.
     pub fn builder() -> Builder {
         Builder {
             bootstrap: Vec::new(),
@@ -290,32 +291,34 @@ impl Client {
         bootstrap.into_iter().fold(Self::builder().tls(tls), Builder::bootstrap).connect().await
     }
 
-    /// Begins the settings of a producer; [`producer::Builder::build`] makes it.
+    /// Returns a builder for a producer of this client; [`producer::Builder::build`] creates the producer.
     pub fn producer(&self) -> producer::Builder {
         producer::Builder::new(self.inner.clone())
     }
 
-    /// Begins the settings of a consumer; [`consumer::Builder::assign`] or [`consumer::Builder::subscribe`] makes it.
+    /// Returns a builder for a consumer of this client; [`consumer::Builder::assign`] or [`consumer::Builder::subscribe`] starts the
+    /// consumer.
     pub fn consumer(&self) -> consumer::Builder {
         consumer::Builder::new(self.inner.clone())
     }
 
-    /// Begins the settings of a worker for this group's work queues; [`Worker::run`] or [`Worker::jobs`] starts it.
+    /// Returns a builder for a worker, which processes records of this group's work queues; [`Worker::run`] or [`Worker::jobs`] starts the
+    /// worker.
     pub fn worker(&self, group: GroupName) -> Worker {
         Worker::new(self.inner.clone(), group)
     }
 
-    /// Administers topics, groups and the cluster.
+    /// Returns a handle for administering topics, groups and the cluster.
     pub fn admin(&self) -> Admin {
         Admin::new(self.inner.clone())
     }
 
-    /// Looks up a topic; the answer may be a little old.
+    /// Looks up a topic. The answer may come from the client's cached metadata, and so be slightly stale.
     pub async fn topic(&self, name: &TopicName) -> Result<Arc<Topic>, LookupError> {
         self.inner.cluster.topic(name).await
     }
 
-    /// Asks for the nodes, with the addresses at which clients reach them.
+    /// Refreshes the metadata, and returns the cluster's nodes with the addresses at which clients reach them.
     pub async fn nodes(&self) -> Result<BTreeMap<NodeId, String>, RequestError> {
         self.inner.cluster.refresh().await?;
         Ok(self.inner.cluster.nodes())
@@ -326,13 +329,13 @@ impl Client {
         self.inner.counters.snapshot()
     }
 
-    /// Ends all connections. Producers and consumers of this client fail from now on, with all that they have under way: close them first.
-    /// A program that ends right after this call leaves the nodes to notice by themselves; [`disconnect`](Self::disconnect) tells them.
+    /// Closes all connections. Producers and consumers of this client fail from now on, as do their pending requests, so close them first.
+    /// If the process exits right after this call, the nodes may not be notified; [`disconnect`](Self::disconnect) waits for that.
     pub fn close(&self) {
         self.inner.cluster.close();
     }
 
-    /// Ends all connections like [`close`](Self::close), and waits up to 100 ms until the nodes have heard of it.
+    /// Closes all connections like [`close`](Self::close), and waits up to 100 ms until the nodes have been notified.
     pub async fn disconnect(&self) {
         self.close();
         // A node that does not confirm in time finds out by itself.

@@ -1,4 +1,5 @@
-//! Pipelined requests: they follow each other on one link without waiting, and answers come in the same order.
+//! Pipelined requests: they follow each other on one link (an ordered stream of frames within a connection) without waiting for answers,
+//! and the answers come in the same order.
 //!
 //! Invariants:
 //! - each request's answer is given exactly once: the broker's, or [`Lost`] when the pipeline ends before it;
@@ -25,12 +26,12 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-/// Most requests that one write sends together.
+/// Maximum number of requests that are sent in one write.
 const TOGETHER_MAX: usize = 32;
-/// Bytes per millisecond that the slowest expected network path carries: half a megabit in a second.
+/// Bandwidth of the slowest expected network path, in bytes per millisecond (half a megabit per second).
 const LINE_BYTES_PER_MS: usize = 64;
-/// Longest extra wait for an answer on account of bytes in flight: beyond it a record could not be repeated within the usual delivery
-/// time-out.
+/// Upper limit of the transmission time that is added to a pipeline's time-out for the bytes in flight. After a longer wait a record could
+/// not be sent again within the producer's default delivery time-out.
 const LINE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Failure of a request whose connection ended before the answer came: its outcome is unknown.
@@ -43,7 +44,7 @@ struct Outgoing {
     answer: oneshot::Sender<Result<Frame, Lost>>,
 }
 
-/// Sending end of a pipeline, which ends when all clones are dropped and all requests are answered.
+/// Handle for sending requests into a pipeline. The pipeline ends when all clones are dropped and all requests are answered.
 #[derive(Clone)]
 pub(super) struct Pipeline {
     // The channel is unbounded in number but not in bytes: each partition has a window of batches, whose bytes hold permits.
@@ -84,7 +85,7 @@ impl Pipeline {
         (Self { queue, unanswered }, driver)
     }
 
-    /// Sends a request, in the order of the calls; the receiver gets its answer.
+    /// Queues a request; requests are sent in the order of the calls. Returns the receiver of the request's answer.
     pub(super) fn send(&self, message: Message, body: Vec<Bytes>) -> oneshot::Receiver<Result<Frame, Lost>> {
         let (answer, receiver) = oneshot::channel();
         self.unanswered.fetch_add(len(&body), Relaxed);
@@ -114,7 +115,8 @@ struct Waiting {
 struct Pending {
     next_correlation: u32,
     waiting: VecDeque<Waiting>,
-    /// Time of the last answer, or of the first request after it, with the bytes that were under way on the connection then.
+    /// Start of the current wait (the last answer, or the first request after an idle time), with the bytes that were in flight on the
+    /// connection then.
     heard: Option<(Instant, usize)>,
     no_more: bool,
 }
@@ -189,7 +191,8 @@ async fn read(mut receiver: Box<dyn LinkReceiver>, pending: &Mutex<Pending>, una
     }
 }
 
-/// Waits until requests have gone unanswered for longer than the node's time limit plus the time to transmit them.
+/// Waits until requests have gone unanswered for longer than `patience` plus the time to transmit the bytes in flight; returns the reason
+/// for ending the pipeline.
 async fn silence(pending: &Mutex<Pending>, begun: &Notify, patience: Duration, unanswered: &AtomicUsize) -> String {
     loop {
         let since = {

@@ -1,5 +1,8 @@
 //! Connections of a client, one per node, which are made again with back-off when they break.
 //!
+//! A link is one ordered stream of frames within a connection. A pipeline is a link on which produce requests follow each other without
+//! waiting for their answers.
+//!
 //! Invariants:
 //! - at most one dial per node is under way, and the next one waits for its back-off: a request that needs the connection during the
 //!   back-off fails at once;
@@ -31,16 +34,17 @@ use tokio::{
 
 /// Oldest version of the native protocol that this client speaks.
 const PROTOCOL_MIN: u16 = 1;
-/// Newest version that this client speaks: answers may have long heads.
+/// Newest version of the native protocol that this client speaks. From version 2 on, answers may carry longer lists, such as those of all
+/// topics.
 const PROTOCOL_MAX: u16 = 2;
-/// Idle links kept per connection.
+/// Maximum number of idle links that a connection keeps for reuse.
 const IDLE_LINKS_MAX: usize = 8;
-/// Pipelines per connection: partitions are spread over them, so that a slow one holds up few others.
+/// Maximum number of pipelines per connection. Partitions are spread over them, so that a slow partition holds up few others.
 const PIPELINES: usize = 16;
-/// Shortest and longest pause after a failed attempt.
+/// Shortest and longest pause after a failed attempt to connect to a node.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Requests in a row without an answer after which a connection counts as broken.
+/// Number of consecutive requests without an answer after which a connection counts as broken.
 const SILENT_MAX: u32 = 2;
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -55,7 +59,7 @@ pub(super) struct Pool {
     dial_timeout: Duration,
     counters: Arc<Counters>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
-    /// Id of the cluster, once a node has told it.
+    /// Id of the cluster, set by the first node that reports one in its handshake.
     cluster: OnceLock<u64>,
     closed: watch::Sender<bool>,
 }
@@ -93,7 +97,8 @@ impl Pool {
         self.keep(&peer, live)
     }
 
-    /// Stores a new connection and returns the one to use: a working older one wins. Fails, and closes it, if the client was closed.
+    /// Stores a new connection and returns the one to use, which is an older connection to the node if that still works. If the client was
+    /// closed meanwhile, closes the new connection and fails.
     fn keep(&self, peer: &Peer, live: Arc<Live>) -> Result<Arc<Live>, RequestError> {
         let mut current = lock(&peer.live);
         if self.is_closed() {
@@ -107,7 +112,7 @@ impl Pool {
         Ok(live)
     }
 
-    /// Updates the nodes' addresses from metadata; an empty address replaces no known one.
+    /// Updates the nodes' addresses from metadata; an empty address does not overwrite a known one.
     pub(super) fn set_addresses(&self, nodes: &BTreeMap<NodeId, String>) {
         for (node, address) in nodes {
             let peer = self.peer(*node, address);
@@ -151,14 +156,14 @@ impl Pool {
         }
     }
 
-    /// Known nodes, those with a connection first.
+    /// Returns all known nodes, those with a working connection first.
     pub(super) fn nodes(&self) -> Vec<NodeId> {
         let peers = lock(&self.peers);
         let (connected, others): (Vec<_>, Vec<_>) = peers.values().partition(|peer| peer.current().is_some());
         connected.iter().chain(&others).map(|peer| peer.node).collect()
     }
 
-    /// Ends all connections; none is made any more.
+    /// Closes all connections, and makes all later attempts to connect fail.
     pub(super) fn close(&self) {
         self.closed.send_replace(true);
         for peer in lock(&self.peers).values() {
@@ -290,8 +295,8 @@ impl Live {
         if self.ended.load(Relaxed) { RequestError::Closed } else { unreachable(&self.node(), why) }
     }
 
-    /// Sends a request on a link of its own and waits for the answer. `wait` is for its first byte; the rest may take longer, as long as
-    /// more of it comes. The future may be dropped at any point.
+    /// Sends a request on a link of its own and waits for the answer. `wait` limits the time until the answer's first byte; the rest may
+    /// take longer, as long as bytes keep coming. The future may be dropped at any point.
     pub(super) async fn call(&self, message: impl Into<Message>, wait: Duration) -> Result<Frame, RequestError> {
         let message = message.into();
         let until = clock::now() + wait;
@@ -331,7 +336,7 @@ impl Live {
         }
     }
 
-    /// Waits for an answer; `None` when none of it has come by `until`.
+    /// Waits for the answer on a link, and keeps the link for reuse; `None` when no byte of the answer has come by `until`.
     async fn answer(&self, mut link: Link, until: Instant) -> Result<Option<Frame>, LinkClosed> {
         let answer = match timeout_at(until, link.receiver.receive()).await {
             Ok(answer) => answer?,
@@ -347,12 +352,13 @@ impl Live {
         Ok(Some(answer))
     }
 
-    /// Opens a link for a subscription.
+    /// Opens a new link for a push subscription, on which the node streams records to a consumer.
     pub(super) async fn open(&self) -> Result<Link, RequestError> {
         self.connection.open().await.map_err(|closed| self.lost(&closed))
     }
 
-    /// Pipeline for produce requests, chosen by `key`. `patience` is the time that the node has for an answer.
+    /// Returns the pipeline for produce requests that `key` maps to, and starts it if needed. `patience` is the time that the node has for
+    /// an answer.
     pub(super) fn pipeline(self: &Arc<Self>, key: usize, patience: Duration) -> Pipeline {
         let mut pipelines = lock(&self.pipelines);
         if let Some(pipeline) = pipelines.get(&(key % PIPELINES)).filter(|pipeline| !pipeline.is_closed()) {
@@ -385,7 +391,7 @@ mod tests {
     use crate::{api::Metadata, client::testing::TestHost};
     use futures_util::future::BoxFuture;
 
-    /// Connection whose links are all taken.
+    /// Fake connection on which opening a link waits for ever, as if all links were in use.
     struct Full;
 
     impl Connection for Full {

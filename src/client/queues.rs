@@ -1,4 +1,7 @@
 //! Administration of work queues: creates, describes and purges them.
+//!
+//! A work queue leases each record of a topic to one worker of a group, and again after each failed attempt. A record is settled once it
+//! has left the queue: accepted by a worker, dead-lettered, expired or purged.
 
 use super::{Admin, AdminError, RequestError, cluster::Route, pool::unexpected};
 use crate::{
@@ -15,7 +18,7 @@ use std::{
 /// Pause before a leader is asked again.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A work queue to be made: a group whose workers are given the records of these topics one by one.
+/// Description of a work queue to be created: a group whose workers get the records of the given topics one by one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewQueue {
     group: GroupName,
@@ -24,13 +27,13 @@ pub struct NewQueue {
 }
 
 impl NewQueue {
-    /// Describes a queue with the defaults: five attempts, a lease of 30 s, a pause of 1 s that doubles, from the first
-    /// record on.
+    /// Describes a queue with the defaults: five attempts per record, a lease of 30 s, and a back-off of 1 s that doubles. The queue begins
+    /// at the earliest record of each partition.
     pub fn new(group: GroupName, topics: impl IntoIterator<Item = TopicName>) -> Self {
         Self { group, topics: topics.into_iter().collect(), spec: QueueSpec::default() }
     }
 
-    /// Sets the number of attempts after which a record is dead.
+    /// Sets the number of failed attempts after which a record goes to the dead-letter topic.
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.spec.attempts_max = attempts;
         self
@@ -42,7 +45,7 @@ impl NewQueue {
         self
     }
 
-    /// Sets the pause after a first failure; it doubles with each further one.
+    /// Sets the pause before a record is delivered again after its first failure; the pause doubles with each further failure.
     pub fn backoff(mut self, pause: Duration) -> Self {
         self.spec.backoff_ms = ms(pause);
         self
@@ -60,7 +63,7 @@ impl NewQueue {
         self
     }
 
-    /// Sets where the queue begins: the first record, the next one to come, or an offset.
+    /// Sets where the queue begins in each partition: at the earliest record, at the next record to be produced, or at an offset.
     pub fn start(mut self, start: Position) -> Self {
         self.spec.start = start;
         self
@@ -82,10 +85,10 @@ fn ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A partition of a work queue.
+/// State of a work queue in one partition, with the partition's topic and number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueState {
-    /// The topic.
+    /// Name of the partition's topic.
     pub topic: TopicName,
     /// Number of the partition.
     pub partition: u32,
@@ -94,7 +97,8 @@ pub struct QueueState {
 }
 
 impl Admin {
-    /// Creates the work queue in each of its topics that has none for the group. Existing queues are left unchanged.
+    /// Creates the work queue in each of its topics, unless that topic already has a queue for the group. Existing queues are left
+    /// unchanged.
     pub async fn ensure_queue(&self, queue: NewQueue) -> Result<(), AdminError> {
         let (name, spec) = queue.setting();
         for topic in &queue.topics {
@@ -106,7 +110,7 @@ impl Admin {
         Ok(())
     }
 
-    /// The topics that have a work queue for the group, each with its queue.
+    /// Returns the topics that have a work queue for the group, each with the settings of that queue.
     pub async fn queues_of(&self, group: &GroupName) -> Result<BTreeMap<TopicName, QueueSpec>, AdminError> {
         let name = format!("{QUEUE_SETTING}{group}");
         let of = |topic: super::TopicMetadata| {

@@ -1,4 +1,4 @@
-//! Connections over QUIC, the client's usual way to nodes.
+//! Connections from a client to nodes over QUIC, the default transport.
 
 use super::{
     dial::{Dialer, first_of},
@@ -39,7 +39,7 @@ struct Ways {
 }
 
 impl Ways {
-    /// Connects to the first of a name's addresses that answers.
+    /// Connects to the first of these socket addresses that answers; `name` is the server name that its certificate must have.
     async fn connect(
         &self,
         addresses: impl IntoIterator<Item = SocketAddr>,
@@ -76,8 +76,8 @@ impl QuicDialer {
         Ok(Self { ways, server_name: None })
     }
 
-    /// Makes a dialer over an existing endpoint, as a simulation has it. `prepare` changes the QUIC settings for loopback and for network
-    /// addresses.
+    /// Makes a dialer over an existing QUIC endpoint, such as that of a simulated network. `prepare` may change the QUIC settings; it is
+    /// called once for loopback addresses and once for all others.
     pub fn over(
         endpoint: Endpoint,
         tls: rustls::ClientConfig,
@@ -136,7 +136,8 @@ mod tests {
     use crate::tls::{self, Authority, ClientCertificates};
     use std::{net::UdpSocket, time::Duration};
 
-    /// UDP does not report that nobody listens, and `localhost` may be `::1` first.
+    /// A host name connects through its second address when the first is silent. UDP does not report that nobody listens, and `localhost`
+    /// may resolve to `::1` first.
     #[tokio::test]
     async fn a_name_is_reached_by_its_second_address_when_the_first_is_silent() {
         let now_ms = highwater_raft::env::Env::real().now_ms();

@@ -12,15 +12,15 @@ use bytes::Bytes;
 pub struct Record {
     /// Topic that the record is for.
     pub topic: TopicName,
-    /// Partition; absent: chosen by the key, or without a key at random for each batch.
+    /// Partition to produce to. If absent, the key's hash chooses it; without a key, a random partition is chosen for each batch.
     pub partition: Option<u32>,
-    /// Timestamp in milliseconds since 1970; absent: now.
+    /// Timestamp in milliseconds since 1970; if absent, the producer uses the time of sending.
     pub timestamp: Option<i64>,
     /// Key, which decides the partition: records of one key keep their order.
     pub key: Option<Bytes>,
-    /// Value; absent: null, which consumers tell from an empty one.
+    /// Value of the record; `None` is a null value, which consumers can distinguish from an empty one.
     pub value: Option<Bytes>,
-    /// Headers, in this order.
+    /// Headers of the record; consumers get them in the same order.
     pub headers: Vec<RecordHeader>,
 }
 
@@ -36,7 +36,7 @@ impl Record {
         self
     }
 
-    /// Sets the partition, whatever the key.
+    /// Sets the partition explicitly, so that the key no longer decides it.
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
@@ -54,8 +54,8 @@ impl Record {
         self
     }
 
-    /// Sets the time from which on work queues give the record to no worker and count it as expired, in milliseconds since 1970. Groups
-    /// that read the topic as a stream still get it.
+    /// Sets the record's expiry time, in milliseconds since 1970. From then on work queues give the record to no worker, and count it as
+    /// expired. Ordinary consumers of the topic still get it.
     pub fn expires_at(mut self, at_ms: u64) -> Self {
         self.headers.retain(|header| header.name != EXPIRY_HEADER);
         self.header(EXPIRY_HEADER, at_ms.to_string())
@@ -67,7 +67,7 @@ impl Record {
         BOOKKEEPING + self.size()
     }
 
-    /// Bytes that the record takes of a batch before compression, roughly.
+    /// Returns roughly how many bytes the record takes in a batch before compression.
     pub(crate) fn size(&self) -> usize {
         const FRAME: usize = 8;
         let headers = self.headers.iter().map(|h| h.name.len() + h.value.as_ref().map_or(0, Bytes::len) + 16);
@@ -85,15 +85,15 @@ pub struct Acked {
     pub topic: TopicName,
     /// Partition that the record is in.
     pub partition: u32,
-    /// Offset of the record; absent below level `quorum`.
+    /// Offset of the record; absent if the acknowledgement level is lower than `AckLevel::Quorum`.
     pub offset: Option<u64>,
-    /// Epoch of the partition's leader.
+    /// Epoch of the partition leader that acknowledged the record.
     pub leader_epoch: u64,
     /// Acknowledgement level that was reached.
     pub level: AckLevel,
-    /// Number of disks that the record is on.
+    /// Number of replicas that had the record on disk when it was acknowledged.
     pub quorum: u32,
-    /// Number of voters of the partition.
+    /// Number of voting replicas of the partition.
     pub voters: u32,
     /// Whether the log had the batch already, because an earlier acknowledgement got lost.
     pub duplicate: bool,

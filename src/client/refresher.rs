@@ -22,10 +22,11 @@ use std::{
 };
 use tokio::{sync::mpsc, time::timeout};
 
-/// Longest time that a node holds a metadata request while nothing changes; less than the validity of a report of an offline partition.
+/// Longest time that a node holds a metadata request while nothing changes. It is shorter than `OFFLINE_FRESH` in `cluster.rs`, so that the
+/// client's knowledge of an offline partition is renewed before it expires.
 pub(super) const NEWS_WAIT: Duration = Duration::from_millis(750);
-/// Number of consecutive answers with changes above which requests are paced by `NEWS_PACE`. While many leaders move every answer has
-/// changes, and its cost to the node grows with the topics that the client follows.
+/// Number of consecutive quick answers above which an answer with changes is followed by a pause of `NEWS_PACE`. While many leaders move,
+/// every answer has changes, and each costs the node work for all topics that the client uses.
 const NEWS_MANY: u32 = 4;
 const NEWS_PACE: Duration = Duration::from_millis(80);
 /// Age at which metadata are refreshed without any other reason, as partitions may have been added.
@@ -36,7 +37,7 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 enum First {
     /// The present metadata, without delay.
     Answer,
-    /// Changes that node `of` has not reported yet. Another node is asked too, as this one may lag behind or be dead.
+    /// A long poll for changes that node `of` has not reported yet. A second node is asked too, as `of` may lag behind or be dead.
     News { of: NodeId },
 }
 
@@ -78,7 +79,8 @@ impl Cluster {
     }
 }
 
-/// Closes the client when its refresher ends, by a panic or with its runtime: otherwise callers would wait for metadata for ever.
+/// Guard that closes the client when the refreshing task ends, even by a panic or because its runtime is dropped: otherwise callers would
+/// wait for metadata for ever.
 struct Served(Weak<Cluster>);
 
 impl Drop for Served {

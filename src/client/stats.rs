@@ -1,4 +1,5 @@
-//! Counters of a client. Tests check by them that requests go to the right nodes.
+//! Counters of a client. Tests use them to check that requests go to the right nodes. "The program" is the application that uses the
+//! client.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -26,39 +27,39 @@ counters! {
     dials_failed,
     /// Connections that broke.
     connections_lost,
-    /// Answers with metadata.
+    /// Answers to metadata requests that the client received.
     metadata_answers,
     /// Changes of partition leaders that the client learned of.
     leader_changes,
     /// Produce requests, repeated ones included.
     produce_requests,
-    /// Repeated produce requests.
+    /// Produce requests that carried a batch which had been sent before.
     produce_repeats,
     /// Batches that were acknowledged.
     batches_acknowledged,
     /// Batches that the log had already when they were sent again.
     duplicates,
-    /// Produce requests refused because the node does not lead.
+    /// Produce requests that were refused because the node does not lead the partition, or shuts down.
     produce_refused_not_leader,
-    /// Requests (a batch, or a request for a partition's records or offsets) that the same leader refused twice in one epoch: 0, or routing
-    /// is broken.
+    /// Requests (a batch, or a request for a partition's records or offsets) that the same leader refused twice in one epoch, not counting
+    /// deliberate retries after a back-off. Any value above 0 means a bug in the client's routing.
     refused_twice,
-    /// Requests that a producer or consumer sent to a leader that had already refused it for the same partition and epoch: 0, or routing is
-    /// broken.
+    /// Requests that a producer or consumer sent to a leader that had already refused the same partition in the same epoch, not counting
+    /// deliberate retries after a back-off. Any value above 0 means a bug in the client's routing.
     sent_after_refusal,
-    /// Long polls for records.
+    /// Fetch requests (long polls for records) that were sent.
     fetch_requests,
-    /// Partitions of long polls and subscriptions that were refused because the node does not lead.
+    /// Refusals of a partition in a fetch, offset look-up or push subscription, because the node does not lead the partition or shuts down.
     fetch_refused_not_leader,
     /// Push subscriptions started.
     subscriptions,
-    /// Records that the program was given.
+    /// Records that consumers delivered to the program.
     records_delivered,
-    /// Records that the program was given and that a member of the group had been given before.
+    /// Records that consumers delivered to the program and that a member of the same group had received before.
     records_redelivered,
     /// Records that were removed from the log before a consumer got to them.
     records_removed,
-    /// Committed offsets that the coordinator accepted.
+    /// Offset commits that a group's coordinator accepted, counted per partition.
     commits,
     /// Joins of a group, repeated ones included.
     joins,

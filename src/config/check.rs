@@ -1,10 +1,10 @@
-//! Rules for a config beyond the types of its keys.
+//! Validation of a parsed config: ranges of values, and consistency between keys.
 
 use super::{Address, Config, Listener, ListenerKind, load::Report};
 use crate::{limits, tls, types};
 use std::{collections::BTreeMap, net::SocketAddr};
 
-/// Finds settings that are allowed but seldom meant.
+/// Returns warnings about settings that are valid but probably a mistake.
 pub(super) fn remarks(config: &Config) -> Vec<String> {
     let remark = |listener: &Listener| {
         let (bind, address) = (listener.bind, listener.advertised.as_ref()?);

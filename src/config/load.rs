@@ -6,7 +6,7 @@ use serde::de::IntoDeserializer;
 use std::{collections::BTreeMap, fmt, ops::Range, path::Path};
 use toml::{Spanned, de::DeTable, de::DeValue};
 
-/// Problem of a config file.
+/// An error found in a config file, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// Path of the file.
@@ -26,7 +26,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// All problems of a config file, by line; never empty. Prints one per line.
+/// All problems of a config file, sorted by line number; never empty. `Display` prints one problem per line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problems(pub Vec<Problem>);
 
@@ -62,25 +62,25 @@ impl Config {
         Self::parse(text, &name)
     }
 
-    /// Lists the problems for which [`parse`](Self::parse) would refuse this config, for one that was made in code.
+    /// Validates a config that was built in code: returns the problems for which [`parse`](Self::parse) would refuse it.
     pub fn problems(&self) -> Vec<String> {
         let mut report = Report { text: "", problems: Vec::new(), lines: BTreeMap::new() };
         check::check(self, &mut report);
         report.problems.into_iter().map(|(_, message)| message).collect()
     }
 
-    /// Lists settings that are allowed but seldom meant.
+    /// Returns warnings about settings that are valid but probably a mistake.
     pub fn remarks(&self) -> Vec<String> {
         check::remarks(self)
     }
 
-    /// Whether the text of a config file names its node (`node.id`); otherwise it is for node 1.
+    /// Whether the text of a config file sets `node.id`. A file without that key configures node 1.
     pub fn names_its_node(text: &str) -> bool {
         let table = text.parse::<toml::Table>().ok();
         table.and_then(|table| table.get("node")?.get("id").cloned()).is_some()
     }
 
-    /// Reads and checks the text of a config file; `name` is the file's name in problems.
+    /// Parses and validates the text of a config file; `name` is the file name that problems are reported under.
     pub fn parse(text: &str, name: &str) -> Result<Self, Problems> {
         let mut report = Report { text, problems: Vec::new(), lines: BTreeMap::new() };
         let (table, errors) = DeTable::parse_recoverable(text);
@@ -105,7 +105,7 @@ impl Config {
         report.finish(name, config)
     }
 
-    /// Makes a config in which every key has a value, also the optional ones: the keys that a file may have.
+    /// Makes a config in which every key has a value, even the optional ones. Serialized, it lists all keys that a file may have.
     pub(super) fn with_every_key() -> Self {
         let mut config = Self::default();
         let address: super::Address = config.node.peer_bind.into();
@@ -166,12 +166,12 @@ fn in_words(error: &toml::de::Error) -> String {
 pub(super) struct Report<'a> {
     text: &'a str,
     problems: Vec<(usize, String)>,
-    /// Position of each key in the text, by its path (`cluster.seeds.0.id`).
+    /// Byte range of each key in the text, by the key's path (`cluster.seeds.0.id`).
     lines: BTreeMap<String, Range<usize>>,
 }
 
 impl Report<'_> {
-    /// Reports a problem with the key at `path`, or with the nearest table around it that the file has.
+    /// Reports a problem at the line of the key `path`; if the file lacks that key, at the line of the nearest enclosing table.
     pub(super) fn about(&mut self, path: &str, message: &str) {
         let mut path = path;
         let span = loop {
@@ -238,7 +238,7 @@ impl KnownKeys {
         Self(known)
     }
 
-    /// Explains an unknown key: the nearest known one, or the table that it belongs in.
+    /// Returns the message for an unknown key. It suggests the most similar known key, or the table that the key belongs in.
     fn advise(&self, path: &str) -> String {
         // In these paths `?` stands for an `Option` and a number for a list index; an unknown key may be a number too.
         let path = path.trim_end_matches(".?");

@@ -1,4 +1,4 @@
-//! Configuration of a node: the keys of its file with their defaults, and the rules that they keep.
+//! Configuration of a node: the keys of its file, their defaults, and their validation.
 //!
 //! ```toml
 //! [cluster]      # the same on all nodes: name, seeds
@@ -13,7 +13,8 @@
 //!   network by accident, timings that can work.
 //! - Every key has a default ([`Config::default`], for listeners [`Listeners::of_a_file`]) and stands in `config/highwater.toml`; a test
 //!   compares the two.
-//! - All problems of a file are found at once, each with its line; an unknown key is a problem, never ignored.
+//! - Once syntax and types are right, all problems of a file are found at once, each with its line;
+//!   an unknown key is a problem, never ignored.
 //!
 //! Relative paths are relative to the directory in which the node is started.
 
@@ -46,15 +47,15 @@ pub struct Config {
     pub listeners: Listeners,
     /// Certificates and key.
     pub tls: Tls,
-    /// Sizes on disk and in memory.
+    /// Sizes of the log's files on disk and of its caches in memory.
     pub log: Log,
-    /// Bytes and connections that may be in flight.
+    /// Limits on the bytes of requests in flight, and on client connections.
     pub pools: Pools,
     /// Timings of failure detection and elections.
     pub raft: Raft,
     /// Defaults of new topics.
     pub topics: Topics,
-    /// Retention of topics that set none.
+    /// Default retention, for topics without retention settings of their own.
     pub retention: Retention,
     /// Settings of consumer groups.
     pub groups: Groups,
@@ -66,7 +67,7 @@ pub struct Config {
 pub struct Cluster {
     /// Name of the cluster; certificates carry it.
     pub name: String,
-    /// Nodes that bootstrap the cluster and are its first controllers. Others join later and name the same seeds.
+    /// Nodes that bootstrap the cluster and are the first voters of its controller. Other nodes join later and list the same seeds.
     pub seeds: Vec<Seed>,
     /// Number of coordinators (Raft groups) that share the consumer groups between them.
     pub home_groups: u64,
@@ -91,7 +92,7 @@ pub struct Node {
     pub id: NodeId,
     /// Directory for all data of the node; no other node may use it.
     pub data_dir: PathBuf,
-    /// Threads that run partitions and connections; 0: one less than there are cores, at least one.
+    /// Number of threads that run partitions and connections; 0 means the number of cores minus one, but at least one.
     pub arbiters: usize,
     /// Local address for replication from other nodes (UDP).
     pub peer_bind: SocketAddr,
@@ -105,7 +106,7 @@ pub struct Node {
     pub control_advertised: Option<Address>,
     /// Time that a stopping node waits for its clients, in milliseconds.
     pub drain_ms: u64,
-    /// Rack or zone of the node; empty: none. Kafka consumers with the same `client.rack` read from its replicas.
+    /// Rack or zone of the node; empty for none. Kafka consumers with the same `client.rack` read from this node's replicas.
     pub rack: String,
 }
 
@@ -125,13 +126,13 @@ pub struct Listener {
     /// Address that clients are told to connect to. Default: `bind`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertised: Option<Address>,
-    /// Whether clients need no certificate. Loopback listeners never ask for one unless `client_certificates` is set.
+    /// Whether clients are admitted without a certificate. A loopback listener admits them anyway, unless `client_certificates` is set.
     #[serde(default)]
     pub anonymous: bool,
     /// Whether clients must show a certificate for this cluster (native and Kafka).
     #[serde(default)]
     pub client_certificates: bool,
-    /// CA that signs clients' certificates and nothing else. Default: the cluster's.
+    /// Certificate of a separate CA that signs only clients' certificates. Default: the cluster's CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
     /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete groups, move leaderships.
@@ -157,7 +158,7 @@ pub enum ListenerKind {
     /// Health and metrics only, for monitors (TCP, without TLS). It is often open to anybody, so nothing that shows records or changes the
     /// cluster is ever served on this kind: the name `console` is reserved for that.
     Http,
-    /// Apache Kafka's protocol, for its clients (TCP; with TLS for clients that begin with it).
+    /// Apache Kafka's protocol, over TCP. A connection is encrypted if the client opens it with a TLS handshake.
     Kafka,
 }
 
@@ -184,7 +185,7 @@ pub struct Log {
     pub wal_file_bytes: u64,
     /// Number of write-ahead log files above which appends are slowed.
     pub wal_files_max: u32,
-    /// Bytes of a segment; retention by size removes whole ones.
+    /// Size of a partition's segment file, in bytes; retention by size removes whole segments.
     pub segment_bytes: u64,
     /// Memory for the newest records, in bytes: for replication, and for consumers a little behind.
     pub cache_bytes: u64,
@@ -194,21 +195,23 @@ pub struct Log {
     pub free_bytes_min: u64,
 }
 
-/// `[pools]`: bytes in flight; above them requests are refused as overloaded, and clients retry.
+/// `[pools]`: limits on the bytes of requests in flight and on connections. Above a byte limit requests are refused as overloaded, and
+/// clients retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pools {
-    /// Bytes of produce requests, until they are answered.
+    /// Limit on the bytes of produce requests that are not answered yet.
     pub produce_bytes: u64,
-    /// Bytes of fetch responses, until they are sent.
+    /// Limit on the bytes of fetch responses that are not sent yet.
     pub response_bytes: u64,
-    /// Bytes of commits, joins and heartbeats.
+    /// Limit on the bytes in flight of control requests: offset commits, group joins and heartbeats.
     pub control_bytes: u64,
-    /// Number of clients' connections.
+    /// Maximum number of client connections.
     pub connections: u32,
 }
 
-/// `[raft]`: the same on all nodes, as a leader's lease rests on how long the others wait; part of [`Config::digest`].
+/// `[raft]`: timings of failure detection and elections. They must be the same on all nodes, because a leader's lease relies on how long
+/// the other nodes wait before they elect; so they are part of [`Config::digest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Raft {
@@ -218,11 +221,11 @@ pub struct Raft {
     pub suspicion_ms: u64,
     /// Shortest election timeout, in milliseconds.
     pub election_ms_min: u64,
-    /// Longest election timeout, in milliseconds: also a leader's lease, which no other leader is elected within.
+    /// Longest election timeout, in milliseconds. It is also the leader's lease, during which no other leader is elected.
     pub election_ms_max: u64,
-    /// Stagger of elections, in milliseconds: each voter stands this much later than the voter ranked before it.
+    /// Stagger of elections, in milliseconds: each voter becomes a candidate this much later than the voter ranked before it.
     pub rank_step_ms: u64,
-    /// Time after which a transfer of leadership has failed, in milliseconds.
+    /// Timeout of a leadership transfer, in milliseconds.
     pub transfer_ms: u64,
 }
 
@@ -316,7 +319,7 @@ impl Default for Node {
 }
 
 impl Listeners {
-    /// Listeners of a config file that names none: native and HTTP, on loopback.
+    /// Returns the default listeners for a config file without `[[listener]]` tables: native and HTTP, on loopback.
     pub fn of_a_file() -> Self {
         Self(vec![
             Listener::new(ListenerKind::Native, loopback(limits::PORT_NATIVE)),
@@ -432,7 +435,7 @@ impl Config {
         config
     }
 
-    /// Writes the config as a file, which [`Config::parse`] reads back to the same.
+    /// Serializes the config as TOML text, which [`Config::parse`] reads back to an equal config.
     pub fn to_toml(&self) -> String {
         toml::to_string(self).expect("every key is a string, number, list or table")
     }
@@ -449,7 +452,7 @@ impl Config {
         )
     }
 
-    /// Digest of the sections that must be the same on all nodes: `[cluster]` in the upper half, `[raft]` in the lower.
+    /// Returns a hash of the sections that must be the same on all nodes: `[cluster]` in the upper 32 bits, `[raft]` in the lower 32.
     pub fn digest(&self) -> u64 {
         (self.cluster.digest() & !LOWER_HALF) | (self.raft.digest() & LOWER_HALF)
     }
@@ -480,8 +483,8 @@ impl Cluster {
         self.seeds.len() == 1 && self.seeds[0].id == node
     }
 
-    /// Digest of the section: nodes with the same digest mean the same cluster, whatever the order of its seeds. It finds mistakes, not
-    /// attacks: nodes prove who they are by certificate.
+    /// Returns a hash of the section that ignores the order of the seeds; nodes with equal hashes are configured for the same cluster. It
+    /// detects mistakes, not attacks: nodes authenticate by certificate.
     pub fn digest(&self) -> u64 {
         let mut seeds: Vec<_> = self.seeds.iter().collect();
         seeds.sort_by_key(|seed| seed.id);

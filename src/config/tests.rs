@@ -8,7 +8,7 @@ fn problems(text: &str) -> String {
     Config::parse(text, "x.toml").unwrap_err().to_string()
 }
 
-/// Turns `#key = value` (no space), which shows a key without a default, into that key.
+/// Uncomments the lines of the form `#key = value` (no space), by which the template shows keys that have no default.
 fn with_optional_keys(text: &str) -> String {
     let shows_key =
         |line: &&str| line.strip_prefix('#').is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_lowercase()));
@@ -36,7 +36,7 @@ fn the_commented_file_is_the_default() {
     assert_eq!(Config::parse(&file("highwater.toml"), "highwater.toml"), Ok(of_an_empty_file()));
 }
 
-/// Makes the config of an empty file: it has listeners, unlike that of an embedded node.
+/// Returns the config that an empty file gives. Unlike `Config::default()`, which embedded nodes use, it has listeners.
 fn of_an_empty_file() -> Config {
     let listeners = Listeners::of_a_file();
     assert_eq!((listeners.0.len(), Config::default().listeners.0.len()), (2, 0));

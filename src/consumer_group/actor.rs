@@ -1,6 +1,10 @@
 //! The leader's side of a consumer group coordinator, outside the state machine. Members' timers and parked heartbeats live here
 //! and are dropped when the term ends.
 //!
+//! A *native* member speaks Highwater's protocol; a *Kafka* (or classic) member speaks Kafka's, and a *roster* is the stored copy of such
+//! members' last stable generation. A *barrier* is a read-index round, in which a quorum confirms that this replica still leads. A *turn*
+//! is one pass of the actor over its pending messages.
+//!
 //! **Invariant:** a heartbeat is answered at once if the member does not know its current assignment; else it is parked until
 //! an entry changes the assignment, its wait has passed, or the term ends.
 //! **Invariant:** a heartbeat succeeds only if leadership was confirmed after it arrived, by an applied entry or a barrier.
@@ -36,9 +40,9 @@ mod tests;
 
 type Key = (GroupName, MemberId);
 
-/// Pause before proposing again. A leader that cannot commit refuses at once, so an immediate retry would spin.
+/// Pause before a failed proposal is repeated. A leader that cannot commit refuses at once, so an immediate retry would spin.
 const PROPOSE_AGAIN: Duration = Duration::from_millis(200);
-/// Delay of a turn beyond which the coordinator counts as stalled, and so unable to hear members meanwhile.
+/// How late a turn may be before the coordinator counts as stalled. It could not receive heartbeats then, so all sessions restart.
 const LATE_MAX: Duration = Duration::from_millis(500);
 
 /// Messages to a coordinator's replica on this node.
@@ -51,20 +55,21 @@ pub(super) enum Request {
     Commit(api::Commit, AnswerSlot<api::Committed>),
     Describe(GroupName, AnswerSlot<api::GroupDescription>),
     List(AnswerSlot<Vec<api::GroupSummary>>),
-    /// Committed offsets, for metrics: answered at once from this replica's state.
+    /// Asks for all committed offsets, for metrics. The leader answers at once from its state, without a barrier.
     Positions(AnswerSlot<Vec<Committed>>),
     Reset(api::ResetGroup, AnswerSlot<api::Done>),
     Delete(GroupName, AnswerSlot<api::Done>),
     DeleteOffsets(api::DeleteOffsets, AnswerSlot<api::Done>),
     /// A request of a member that speaks Kafka's protocol.
     Classic(classic::Request),
-    /// A request of a client that showed a certificate, with the name in it.
+    /// A request of a client that presented a TLS certificate, wrapped with the name in that certificate.
     Authenticated(Arc<str>, Box<Self>),
     TopicsChanged,
-    /// Removes groups that have been unused since `before_ms`.
+    /// Removes groups that have been unused since `before_ms`, in milliseconds since 1970.
     ForgetIdle {
         before_ms: u64,
-        /// Groups in use by Kafka members, who may write no entries, get an entry if their last recorded use is before this time.
+        /// The time, in milliseconds since 1970, before which a recorded use needs renewing. Kafka members may write no entries for long,
+        /// so their group gets an entry that records its use if the last such entry is older.
         renew_ms: u64,
     },
 }
@@ -75,20 +80,20 @@ pub(super) enum Slot {
     Done(AnswerSlot<api::Done>),
     Start(AnswerSlot<api::Started>),
     Commit(AnswerSlot<api::Committed>),
-    /// A heartbeat, which continues once leadership is confirmed and the member's report is in the log.
+    /// A heartbeat, which is answered or parked once leadership is confirmed and any change that it reports is in the log.
     Heard(Beat),
-    /// A description of a group; it carries the group's Kafka members, which the machine does not have.
+    /// A request to describe a group. It carries the group's Kafka members, which the machine does not have.
     Describe(GroupName, Option<classic::Description>, AnswerSlot<api::GroupDescription>),
     List(Vec<classic::Overview>, AnswerSlot<Vec<api::GroupSummary>>),
     CommitClassic(classic::Reply<api::Committed>),
     Offsets(GroupName, AnswerSlot<Vec<CommittedOffset>>),
     DescribeClassic(GroupName, Option<classic::Description>, AnswerSlot<Option<classic::Description>>),
     Overview(Vec<classic::Overview>, AnswerSlot<Vec<classic::Overview>>),
-    /// This leader's update of topics: proposed again if it is not applied.
+    /// This leader's proposal to update the coordinator's list of topics; proposed again if it is not applied.
     Topics,
-    /// This leader's update of a group's roster.
+    /// This leader's proposal to store or remove a group's roster.
     Roster(GroupName),
-    /// A proposal of the leader itself, which it repeats on its own if needed.
+    /// A proposal for which no request waits, such as a member's expiry. Its outcome is ignored; timers propose it again if needed.
     Own,
 }
 
@@ -111,13 +116,14 @@ pub(super) struct Term {
     /// Members whose parked heartbeats must be checked in this turn, because their assignment changed or they were removed.
     news: BTreeSet<Key>,
     topics_proposed: u64,
-    /// Groups without native members that have a recent commit or reset, perhaps not applied yet; the next `forget_idle` skips them.
+    /// Groups with a recent reset, or a commit that came from no native member. That entry may not be applied yet, so the next
+    /// `forget_idle` skips these groups.
     told: BTreeSet<GroupName>,
     /// Members that speak Kafka's protocol.
     classic: Classic,
     /// Whether this leader was ready to receive heartbeats in its last turn. When it becomes ready again, all sessions restart.
     hears: bool,
-    /// When the next turn is wanted.
+    /// The earliest deadline of a session, a parked heartbeat or a Kafka group, as of the last turn. Used to notice a stall.
     due: Option<Instant>,
 }
 
@@ -137,7 +143,7 @@ impl Term {
         }
     }
 
-    /// Gives every member a full session from `now`.
+    /// Restarts every native member's session timer at `now`, unless the timer already runs longer.
     fn hear_all(&mut self, now: Instant) {
         let begins = |watch: &Watch| now + Duration::from_millis(watch.session_ms.into()) > watch.at;
         let keys: Vec<_> = self.watches.iter().filter(|(_, watch)| begins(watch)).map(|(key, _)| key.clone()).collect();
@@ -172,7 +178,8 @@ impl Term {
         }
     }
 
-    /// Refuses a request for a member that belongs to another certificate. `group describe` lists member ids, so they are not secret.
+    /// Returns a refusal if the request names a member that belongs to a client with another certificate. The member id alone proves
+    /// nothing, since `group describe` lists it.
     fn impersonates(&mut self, request: &Request, certificate: Option<Arc<str>>) -> Option<Refused> {
         let (Request::Join(api::Join { group, member: Some(member), .. }, _)
         | Request::Commit(api::Commit { group, member: Some(member), .. }, _)
@@ -197,17 +204,17 @@ impl Term {
 
 pub(super) struct CoordinatorLogic {
     view: Arc<dyn ClusterView>,
-    /// Heartbeats whose proposal is decided, to be answered or parked in this turn.
+    /// Heartbeats whose proposal or barrier has succeeded, to be answered or parked in this turn.
     arrived: Vec<Beat>,
-    /// The time to retry a proposal about topics that appears to have failed.
+    /// The time at which to propose the list of topics again, after a proposal that was not seen to be applied.
     topics_again: Option<Instant>,
-    /// Groups whose roster proposal is decided, with the time to retry one that failed.
+    /// Groups whose roster proposal has its outcome, each with the time to retry if the proposal failed.
     rosters_decided: Vec<(GroupName, Option<Instant>)>,
     census: Census,
     last_coordinator: observe::LastCoordinator,
 }
 
-/// This coordinator's share of the node's gauges while it leads; subtracted on drop.
+/// The numbers of groups and members that this coordinator adds to the node's gauges while it leads; subtracted on drop.
 struct Census {
     metrics: Metrics,
     groups: i64,
@@ -243,7 +250,8 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Removes groups unused since `before_ms`. Groups with no recorded time of use start their idle time now.
+    /// Proposes to delete groups unused since `before_ms`. Records a use now for groups that have no recorded use, and for groups with
+    /// Kafka members whose last recorded use is before `renew_ms`.
     fn forget_idle(
         term: &mut Term,
         machine: &CoordinatorMachine,
@@ -269,8 +277,8 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Proposes changes of the cluster's topics. Proposes even if there are no topics yet: otherwise the coordinator would take the
-    /// first topic for an old one, and its groups would skip its records.
+    /// Proposes the differences between the cluster's topics and the machine's. The first update is proposed even if there are no topics:
+    /// otherwise the machine would take the first topic for one that predates its groups, and they would skip that topic's first records.
     fn propose_topics(&self, term: &mut Term, machine: &CoordinatorMachine, out: &mut Outbox<Self>) {
         let known = machine.topics_version().max(term.topics_proposed);
         if self.view.version() <= known {
@@ -291,7 +299,8 @@ impl CoordinatorLogic {
         out.propose(Command::TopicsChanged(command).encode(), Slot::Topics);
     }
 
-    /// Refuses native joins and outside changes while a group has Kafka members: the two kinds cannot share partitions.
+    /// Returns a refusal if the group has Kafka members and the request is a native join, or a non-member's change to the group or its
+    /// offsets. Native and Kafka members cannot share partitions.
     fn mixes(term: &Term, machine: &CoordinatorMachine, request: &Request) -> Option<Refused> {
         let (group, is_join) = match request {
             Request::Join(join, _) => (&join.group, true),
@@ -403,7 +412,7 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Handles the deadlines of Kafka members, and proposes changed rosters and the last use of groups that became empty.
+    /// Handles the deadlines of Kafka members, proposes changed rosters, and records the time of use of groups that lost their last member.
     fn settle_classic(
         &mut self,
         classic: &mut Classic,
@@ -450,7 +459,7 @@ impl CoordinatorLogic {
     }
 }
 
-/// Strips client metadata from committed offsets once the coordinator stores too much of it.
+/// Strips client metadata from offsets about to be committed, once the coordinator stores `limits::COORDINATOR_METADATA_BYTES_MAX` of it.
 fn spare(machine: &CoordinatorMachine, offsets: &mut [machine::CommitOffset]) {
     if machine.metadata_bytes() >= limits::COORDINATOR_METADATA_BYTES_MAX {
         offsets.iter_mut().for_each(|offset| offset.metadata.clear());

@@ -21,8 +21,8 @@ pub(super) fn unknown_member(group: &GroupName, member: &MemberId) -> Refused {
     refused(&Refusal::UnknownMember { group: group.clone(), member: member.clone() })
 }
 
-/// Returns the group's name if the request would create a group with a reserved name; existing ones keep working. Checked before
-/// proposing, because replicas of different releases must apply alike.
+/// Returns the group's name if the request would create a group with a reserved name; such groups that exist keep working. The check is
+/// made before proposing and not in apply, because replicas of different releases must apply an entry alike.
 pub(super) fn makes_reserved(machine: &CoordinatorMachine, request: &Request) -> Option<String> {
     let group = match request {
         Request::Join(api::Join { group, .. }, _)
@@ -37,7 +37,7 @@ pub(super) fn makes_reserved(machine: &CoordinatorMachine, request: &Request) ->
     (group.as_str().starts_with(limits::RESERVED_PREFIX) && is_new()).then(|| group.to_string())
 }
 
-/// Refuses a request without trying it.
+/// Answers a request with the refusal `why`, without carrying it out.
 pub(super) fn refuse(request: Request, why: &Refused) {
     match request {
         Request::Join(_, slot) => slot.answer(Err(why.clone())),
@@ -192,7 +192,7 @@ pub(super) fn as_classic(machine: &CoordinatorMachine, name: &GroupName) -> Opti
     Some(classic::Description { state, kind: "consumer".into(), protocol: String::new(), members })
 }
 
-/// Members that speak Kafka's protocol, as native clients see them.
+/// Lists a group's Kafka members for native clients: characters not allowed in a member id become `_`, and no topics are given.
 pub(super) fn members_of(description: &classic::Description) -> Vec<(MemberId, Vec<crate::types::TopicName>)> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let id = |member: &classic::Member| member.id.replace(|c| !is_allowed(c), "_").parse().ok();

@@ -1,4 +1,7 @@
 //! Consumer groups as the broker sees them: requests in, answers out, at the node that is the group's coordinator.
+//!
+//! A *coordinator* is a Raft group that keeps the members and offsets of some consumer groups; its leader serves them. *Native* members
+//! speak Highwater's protocol, *Kafka* members speak Kafka's classic group protocol.
 
 use super::{
     actor::{CoordinatorLogic, Request},
@@ -21,13 +24,13 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Timeout of a request at the coordinator, in addition to the time that the request asks to be parked.
+/// Timeout of a request at the coordinator, added to the time for which the request may wait there by design, as a heartbeat does.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a member of Kafka's protocol waits for its leader's assignments.
+/// The longest time that a Kafka member's sync request waits for the group's leader to assign partitions.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// The coordinators of consumer groups on this node. Clones share; may be used from any thread.
+/// A handle to the coordinators of consumer groups on this node. Clones refer to the same ones, and may be used from any thread.
 #[derive(Clone)]
 pub struct Groups {
     shared: Arc<Shared>,
@@ -35,21 +38,21 @@ pub struct Groups {
     certificate: Option<Arc<str>>,
 }
 
-/// A coordinator's view of the cluster: read from snapshots, never by message.
+/// A coordinator's view of the cluster. Its methods read local snapshots of the metadata, and never send a message or wait.
 pub trait ClusterView: Send + Sync + 'static {
-    /// This node.
+    /// Returns this node's id.
     fn node(&self) -> NodeId;
-    /// How many coordinators there are.
+    /// Returns the number of coordinators in the cluster.
     fn coordinators(&self) -> u64;
     /// Returns the known leader of each Raft group.
     fn leaders(&self) -> &Leaders;
-    /// The cluster's feature level.
+    /// Returns the cluster's feature level, which says which log commands all nodes understand.
     fn feature_level(&self) -> u32;
     /// Returns the metadata version of the topics that [`ClusterView::topics`] would return now.
     fn version(&self) -> u64;
     /// Returns the metadata version and all topics.
     fn topics(&self) -> (u64, BTreeMap<TopicId, machine::TopicFacts>);
-    /// Subscribes to new versions.
+    /// Subscribes to changes of the metadata version.
     fn changed(&self) -> watch::Receiver<u64>;
 }
 
@@ -69,7 +72,7 @@ struct Shared {
     coordinators: ArcSwap<BTreeMap<GroupId, ActorAddress<Request>>>,
 }
 
-/// A coordinator's answer.
+/// A coordinator's answer, wrapped so that a request that is dropped unanswered yields `NotCoordinator`.
 pub(super) struct Answered<T>(Result<T, Refused>);
 
 impl<T> Lost for Answered<T> {
@@ -102,7 +105,7 @@ pub struct CommittedOffset {
     pub metadata: String,
 }
 
-/// The reply slot for a coordinator's answer.
+/// The channel through which a coordinator answers one request.
 #[derive(Debug)]
 pub(super) struct AnswerSlot<T>(ReplySlot<Answered<T>>);
 
@@ -128,19 +131,21 @@ impl Groups {
         Self { shared: Arc::new(shared), certificate: None }
     }
 
-    /// Returns a handle for a client with this certificate name. Only clients of the same name can act as the native members it owns.
+    /// Returns a handle for a client with this certificate name. A native member that is used through it then refuses requests from clients
+    /// with another name.
     #[must_use]
     pub fn for_certificate(&self, name: Option<&str>) -> Self {
         Self { shared: self.shared.clone(), certificate: name.map(Arc::from) }
     }
 
-    /// Sets how long unused groups without members are kept, in milliseconds; `None`, the default, is for ever.
-    /// Only the first call counts.
+    /// Sets how long unused groups without members are kept, in milliseconds; `None`, the default, keeps them for ever. Later calls are
+    /// ignored.
     pub fn keep_for(&self, retention_ms: Option<u64>) {
         let _ = self.shared.retention_ms.set(retention_ms);
     }
 
-    /// Tells this node's coordinators to remove groups past their retention. `now_ms` must be a trustworthy wall-clock time.
+    /// Tells this node's coordinators to remove groups that were unused for longer than `keep_for` allows. `now_ms` is the wall-clock time
+    /// in milliseconds since 1970, and the caller must be sure that it is right.
     pub fn forget_idle(&self, now_ms: u64) {
         if let Some(retention_ms) = self.shared.retention_ms.get().copied().flatten() {
             let before_ms = now_ms.saturating_sub(retention_ms);
@@ -150,7 +155,7 @@ impl Groups {
         }
     }
 
-    /// Starts this node's replica of a coordinator on the current arbiter.
+    /// Starts this node's replica of a coordinator on the current actor thread.
     pub(crate) fn host(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
         let address = ActorAddress::default();
         let group = identity.group;
@@ -238,7 +243,7 @@ impl Groups {
         self.ask(&group, wait, |slot| Request::Heartbeat(beat, slot)).await
     }
 
-    /// Ends a membership.
+    /// Removes a native member from its group at the member's request.
     pub async fn leave(&self, leave: api::Leave) -> Result<api::Done, Refused> {
         let group = leave.group.clone();
         self.ask(&group, Duration::ZERO, |slot| Request::Leave(leave, slot)).await
@@ -256,13 +261,13 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Commit(commit, slot)).await
     }
 
-    /// Describes a group in full; the answer is never stale.
+    /// Describes a group's members and offsets. The coordinator confirms its leadership first, so the answer is never stale.
     pub async fn describe(&self, describe: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
         let group = describe.group;
         self.ask(&group.clone(), Duration::ZERO, |slot| Request::Describe(group, slot)).await
     }
 
-    /// Moves the offsets of a group without members.
+    /// Sets the committed offsets of a group without members.
     pub async fn reset(&self, reset: api::ResetGroup) -> Result<api::Done, Refused> {
         let group = reset.group.clone();
         self.ask(&group, Duration::ZERO, |slot| Request::Reset(reset, slot)).await
@@ -347,7 +352,7 @@ impl Groups {
         answers.into_values().flatten().flatten().collect()
     }
 
-    /// Returns the committed offsets of the groups that this node coordinates, as far as it knows them.
+    /// Returns the committed offsets of the groups that this node coordinates. Leadership is not confirmed first, so they may be stale.
     pub async fn positions(&self) -> Vec<Committed> {
         self.ask_all(Request::Positions).await.into_values().flatten().flatten().collect()
     }
@@ -366,7 +371,8 @@ impl Groups {
         Listed { groups, elsewhere }
     }
 
-    /// Asks all coordinators with a replica here at once; `None` for those that this node does not lead, or that do not answer in time.
+    /// Sends a request to all coordinators that have a replica on this node, concurrently. The answer is `None` for a coordinator that this
+    /// node does not lead, or that does not answer in time.
     async fn ask_all<T: Send + 'static>(&self, request: fn(AnswerSlot<T>) -> Request) -> BTreeMap<GroupId, Option<T>> {
         let coordinators = self.shared.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {

@@ -1,4 +1,4 @@
-//! The controller's replica: publishes metadata, executes commands.
+//! This node's replica of the controller group: it publishes the metadata that it has applied and, as leader, proposes commands.
 
 use super::{
     answer::{Answer, ExecuteError, Executed, refused},
@@ -17,13 +17,13 @@ use highwater_raft::machine::Command as Raw;
 use std::{collections::VecDeque, sync::Arc};
 use tokio::time::Instant;
 
-/// Limit on remembered ids of deleted or refused topics: as many as can accumulate while a delayed request is in flight.
+/// Maximum number of remembered ids of deleted or refused topics: as many as can accumulate while a delayed request is in flight.
 const OVER_MAX: usize = 1024;
 
 /// Messages to the controller's replica on this node.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// Run a command, if this replica leads.
+    /// A controller command, which runs only if this replica leads, and the channel for its result.
     Execute(Raw, ReplySlot<Result<Executed, ExecuteError>>),
 }
 
@@ -48,7 +48,7 @@ impl ControllerLogic {
         Some(if exists { Refusal::TopicExists { name } } else { Refusal::TopicDeleted { name } })
     }
 
-    /// Records a deletion as soon as it is proposed, because a creation may follow right behind it.
+    /// Remembers a topic's id as soon as its deletion is proposed, because a delayed creation of the topic may follow right behind.
     fn note_deletion(&mut self, machine: &ControllerMachine, command: &Raw) {
         if let Some(Ok(Command::DeleteTopic(DeleteTopic { name, id }))) = Command::decode(command) {
             let id = id.or_else(|| machine.metadata().topics.get(&name).map(|topic| topic.id));
@@ -92,7 +92,8 @@ impl ReplicaLogic for ControllerLogic {
         };
         let objection = || machine.objection(&command, |node| replica_health.room_of(node), level);
         match self.came_late(machine, &command).or_else(objection) {
-            // A node that has just started has not reported its level yet, so the refusal is retriable.
+            // A node that has just started has not reported its feature level (the commands that its release knows) yet, so the refusal is
+            // retriable.
             Some(refusal @ Refusal::OlderNode { node, .. }) if replica_health.level_of(node).is_none() => {
                 slot.answer(Err(ExecuteError::Refused(Refused { code: Code::NotReady, ..refused(&refusal) })));
             }
@@ -129,7 +130,7 @@ impl ReplicaLogic for ControllerLogic {
     }
 
     fn publish(&mut self, machine: &ControllerMachine, _: &Status) {
-        // This fails the replica before its state is used: it would refuse commands that others apply.
+        // The assertion fails a replica of too old a release before its state is used: it would refuse commands that others apply.
         let level = machine.feature_level();
         assert!(level <= limits::FEATURE_LEVEL, "the cluster uses feature level {level}: run a release that knows it");
         self.shared.publish_level(level);

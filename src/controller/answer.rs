@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// Outcome of a command that was not refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The cluster exists.
+    /// The cluster is bootstrapped, by this command or by an earlier one with the same cluster id.
     #[serde(rename = "b")]
     Bootstrapped {
         /// The cluster's id.
@@ -46,10 +46,10 @@ pub enum Answer {
         /// The deleted topic's id.
         id: TopicId,
     },
-    /// The report was recorded, or was already known.
+    /// The report (about a replica, a group's voters or the cluster's feature level) was recorded, or was already known.
     #[serde(rename = "n")]
     Noted,
-    /// Producer ids: `first .. first + count`.
+    /// A block of producer ids, `first .. first + count`, was reserved for the node that asked.
     #[serde(rename = "p")]
     ProducerBlock {
         /// The first id of the block.
@@ -82,7 +82,7 @@ pub struct Executed {
     /// The command's outcome.
     #[serde(rename = "a")]
     pub answer: Answer,
-    /// The metadata version from which snapshots reflect the command.
+    /// The lowest metadata version that includes the command's effect.
     #[serde(rename = "v", default)]
     pub version: u64,
 }
@@ -94,7 +94,7 @@ pub enum ExecuteError {
     #[error("{}", .0.message)]
     #[serde(rename = "r")]
     Refused(Refused),
-    /// Another node leads the controller group, or it has no leader now.
+    /// Another node leads the controller group, or the group has no leader now.
     #[error("this node does not lead the controller group")]
     #[serde(rename = "l")]
     NotLeader {

@@ -1,4 +1,7 @@
 //! A node's handle to the controller: a metadata snapshot to read, and commands that are routed to the leader.
+//!
+//! The *feature level* is a number that says which commands and settings the cluster may use. Each release knows them up to some level, and
+//! the cluster's level is raised only when the releases of all nodes know the new one.
 
 use super::{
     actor::{ControllerLogic, Request},
@@ -33,7 +36,7 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Timeout of one request to the leader, after which the leader is looked up again.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
-/// A node's view of the controller. Clones share; may be used from any thread.
+/// A node's view of the controller. Clones share the same state, and may be used from any thread.
 #[derive(Clone)]
 pub struct Controller(Arc<Shared>);
 
@@ -50,7 +53,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Records a feature level that is committed.
+    /// Records the cluster's committed feature level; a level lower than the known one is ignored.
     pub(super) fn publish_level(&self, level: u32) {
         self.feature_level.fetch_max(level, Relaxed);
     }
@@ -80,7 +83,7 @@ impl Controller {
         }))
     }
 
-    /// Starts this node's replica on the current arbiter.
+    /// Starts this node's replica of the controller group on the current arbiter (actor thread).
     pub(crate) fn host(&self, env: &Env, identity: ReplicaIdentity) -> ReplicaHandle {
         replica::start(env, self.0.address.clone(), ControllerLogic::new(self.0.clone()), identity)
     }
@@ -100,12 +103,13 @@ impl Controller {
         self.0.feature_level.load(Relaxed)
     }
 
-    /// Raises the cluster's feature level to `level` if it is lower. Only an actual raise needs all nodes to have reported their level.
+    /// Raises the cluster's feature level to `level` if it is lower. A raise is refused unless all nodes have reported that they know
+    /// `level`; if no raise is needed, their reports do not matter.
     pub async fn require_level(&self, level: u32, deadline: Duration) -> Result<(), Refused> {
         if self.feature_level() >= level {
             return Ok(());
         }
-        // The check cannot be left to the leader: a leader of the first release proposes any command unchecked.
+        // The check cannot be left to the leader: a leader that runs Highwater's first release proposes any command unchecked.
         let is_older = |node: &NodeId| *node != self.0.node && self.0.replica_health.level_of(*node) < Some(level);
         if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
             let said =
@@ -121,7 +125,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Subscribes to the version of [`Controller::metadata`].
+    /// Subscribes to changes of the version of [`Controller::metadata`].
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.version.subscribe()
     }
@@ -162,7 +166,8 @@ impl Controller {
             match attempt {
                 Ok(Executed { answer, version }) => {
                     let mut seen = self.changed();
-                    // If the snapshot lags past the deadline, the answer still holds: its effect is only not visible here yet.
+                    // If this node's metadata lags past the deadline, the answer still holds: the command's effect is just not visible here
+                    // yet.
                     let _ = tokio::time::timeout_at(until, seen.wait_for(|seen| *seen >= version)).await;
                     return Ok(answer);
                 }
@@ -192,7 +197,8 @@ impl Controller {
         decode(&bytes).unwrap_or(Err(ExecuteError::TimedOut))
     }
 
-    /// Serves [`Service::Execute`]. A node may register, or take producer ids, only in its own name.
+    /// Serves [`Service::Execute`], a command that node `from` has forwarded. A node may register, or take producer ids, only in its own
+    /// name.
     pub async fn serve(&self, from: NodeId, mut request: Bytes) -> Bytes {
         let speaks_for = |kind| match Command::decode(&Raw { kind, body: request.slice(1..) })?.ok()? {
             Command::RegisterNode(register) => Some(register.node),
@@ -231,7 +237,7 @@ impl Controller {
         Ok(id)
     }
 
-    /// Waits until a leader of every partition of a topic is known here. False when `deadline` passed first.
+    /// Waits until this node knows a leader of every partition of a topic. Returns `false` if `deadline` passed first.
     pub async fn led(&self, topic: TopicId, deadline: Duration) -> bool {
         let mut changed = self.0.leaders.changed();
         let all_led = async {

@@ -1,4 +1,4 @@
-//! The controller: one Raft group of metadata. Nodes, topics, placement, replica ids, producer ids.
+//! The controller: the Raft group that keeps the cluster's metadata, namely nodes, topics, replica placement, replica ids and producer ids.
 //!
 //! Entry points: [`Controller`] is a node's handle; [`machine`] has the rules; [`placement`] decides where replicas go.
 

@@ -8,14 +8,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// A node's load.
+/// The leaderships and replicas that are placed on a node, by which the nodes for new Raft groups are chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// The number of groups whose preferred leader is this node.
     pub leaders: u32,
     /// The number of replicas that the node hosts.
     pub replicas: u32,
-    /// Whether to use this node only if there are not enough others.
+    /// Whether this node gets new replicas only if there are not enough other nodes.
     pub avoid: bool,
 }
 
@@ -77,8 +77,8 @@ pub struct LeaderMove {
     pub to: NodeId,
 }
 
-/// Plans at most `moves_max` leadership transfers to preferred nodes that are alive and vote, starting with the nodes that lead
-/// the most groups. Placement spreads preferred leaders evenly, so this does too.
+/// Plans at most `moves_max` leadership transfers to preferred nodes that are alive and vote, starting with the nodes that lead the most
+/// groups. Preferred leaders are placed evenly, so these transfers even out the actual leaders.
 pub fn leader_moves(
     metadata: &Metadata,
     leaders: &BTreeMap<GroupId, NodeId>,

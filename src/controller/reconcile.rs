@@ -1,8 +1,8 @@
 //! Reconciliation of a node's replicas with the metadata: a pure comparison that yields steps.
 //!
-//! After a restart, a snapshot may be older than one that this node has already acted on. The caller must skip such snapshots, or a group
-//! with data would look deleted. Even then a snapshot may name an outdated replica of the controller group, if this node's was replaced
-//! meanwhile. That is harmless: replica ids only grow, and a lower one never replaces a higher one.
+//! After a restart, a metadata snapshot may be older than one that this node has already acted on. The caller must skip such snapshots, or
+//! a group with data would look deleted. Even then a snapshot may name an outdated replica of the controller group, if this node's replica
+//! was replaced meanwhile. That is harmless: replica ids only grow, and a lower one never replaces a higher one.
 
 use super::machine::{Metadata, Placement, Purpose, Replica, ReplicaState};
 use crate::types::NodeId;
@@ -17,7 +17,7 @@ pub enum Step {
         /// The Raft group.
         group: GroupId,
     },
-    /// Open the replica, or create it if the directory has none.
+    /// Open the replica, or create it if the data directory does not have it.
     Host {
         /// The Raft group.
         group: GroupId,
@@ -25,22 +25,22 @@ pub enum Step {
         replica: ReplicaId,
         /// The group's purpose.
         purpose: Purpose,
-        /// The initial membership, if the replica is a founder of the group.
+        /// The group's initial membership, if the replica is a founder: one of the voters that the group begins with.
         initial: Option<InitialMembership>,
     },
 }
 
-/// The first membership of a group. All its voters write the same one before they open, so the group can start even if a
-/// minority is gone before doing anything.
+/// The first membership of a group. Each of these voters writes the same membership into its log before it opens, so the group can start
+/// even if a minority of them never does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMembership {
     /// The voters and their nodes.
     pub voters: BTreeMap<ReplicaId, NodeId>,
-    /// Whether this replica tries to lead at once.
+    /// Whether this replica stands for election at once, without waiting for an election timeout.
     pub is_first: bool,
 }
 
-/// Returns the steps from `hosted` to the replicas that `metadata` assigns to `node`.
+/// Returns the steps that turn `hosted`, the replicas that `node` has now, into those that `metadata` assigns to it.
 pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, ReplicaId>) -> Vec<Step> {
     let wanted: BTreeMap<GroupId, (&Placement, ReplicaId, ReplicaState)> = metadata
         .hosted_by(node)
@@ -63,7 +63,8 @@ pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, Replic
     removals.chain(additions).collect()
 }
 
-/// Returns a founder's initial membership. The first founder in placement order that still votes is to lead.
+/// Returns the group's initial membership if `replica` is a founder (one of the group's first voters) and still votes. The first such
+/// founder in placement order is to lead.
 fn initial(placement: &Placement, replica: ReplicaId) -> Option<InitialMembership> {
     let may = |r: &&Replica| r.state == ReplicaState::Voter && placement.founders.contains_key(&r.id);
     let turn = placement.replicas.iter().filter(may).position(|r| r.id == replica)?;

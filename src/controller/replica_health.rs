@@ -1,6 +1,6 @@
-//! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also report
-//! whether they are shutting down or out of disk space, how many replicas they have memory for, their feature level, and their
-//! addresses for Kafka clients.
+//! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also report whether they
+//! are shutting down or out of disk space, how many replicas they have memory for, their feature level (which commands and settings their
+//! release knows), their rack, and their addresses for Kafka clients.
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;
@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-/// A fault of a replica that is still in the placement.
+/// A fault of a replica that the metadata still assigns to its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ReplicaTrouble {
@@ -22,7 +22,7 @@ pub enum ReplicaTrouble {
 }
 
 impl ReplicaTrouble {
-    /// Decodes a fault from its number.
+    /// Decodes a fault from the number that nodes send for it; `None` for an unknown number.
     pub fn from_u8(n: u8) -> Option<Self> {
         [Self::Failed, Self::Repairing, Self::Damaged].into_iter().find(|one| *one as u8 == n)
     }
@@ -48,7 +48,7 @@ impl ReplicaHealth {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a node's report on all of its replicas. Returns whether it changed.
+    /// Records a node's report on all of its replicas. Returns whether the report differs from the node's previous one.
     pub fn note(&self, node: NodeId, said: BTreeMap<GroupId, ReplicaTrouble>) -> bool {
         let all = &mut self.said().replicas;
         let before = if said.is_empty() { all.remove(&node) } else { all.insert(node, said.clone()) };

@@ -8,7 +8,7 @@ use actix::{Message, Recipient};
 use futures_util::future::BoxFuture;
 use std::ops::ControlFlow;
 
-/// A record is done when its handler has returned.
+/// A consumed record as an actor message. The record counts as processed when the actor's handler has returned.
 impl Message for Delivery {
     type Result = ();
 }
@@ -46,8 +46,8 @@ impl Listener for Bridge {
     }
 }
 
-/// Sends records to an actor, one after the other; never more than `credit` are on their way to it. Delivery ends when the actor stops or
-/// the returned handle is dropped, so keep the handle.
+/// Sends a consumer's records to an actor, one after the other. `credit` limits the records and bytes that brokers may send ahead of the
+/// actor. Delivery ends when the actor stops or the returned handle is dropped, so keep the handle.
 ///
 /// A handler cannot refuse a record: once it has returned, the record is done and will be committed.
 pub fn deliver_to(consumer: Consumer, credit: Credit, recipient: Recipient<Delivery>) -> Listening {

@@ -20,7 +20,7 @@ use std::{
 /// The cluster's name, which its certificates carry.
 const NAME: &str = "embedded";
 
-/// Nodes of one cluster in this process, which keep all that they need in one folder: data, certificates, and a config file each.
+/// Cluster whose nodes all run in this process. They keep everything in one folder: data, certificates, and a config file each.
 ///
 /// ```no_run
 /// use highwater::embed::LocalCluster;
@@ -36,18 +36,19 @@ const NAME: &str = "embedded";
 /// cluster.shutdown().await?;
 /// # Ok(()) }
 /// ```
-/// Other programs of this machine, the command line among them, reach it while it runs: `highwater --cluster data/node-1.toml topic list`.
+/// Other programs on this machine, such as the command line, can reach the cluster while it runs:
+/// `highwater --cluster data/node-1.toml topic list`.
 pub struct LocalCluster {
     nodes: Vec<Node>,
     folder: PathBuf,
 }
 
 impl LocalCluster {
-    /// Opens the cluster of `nodes` nodes that the folder holds, and resolves when all of them serve. The first start creates certificates
-    /// and chooses ports on 127.0.0.1, which later starts reuse.
+    /// Starts the cluster of `nodes` nodes that the folder holds, or creates it there, and resolves when all nodes serve. The first start
+    /// creates certificates and chooses ports on 127.0.0.1, which later starts reuse.
     ///
     /// # Errors
-    /// When the folder cannot be written, a port is in use, or a node does not start. Nodes that had started have stopped then.
+    /// When the folder cannot be written, a port is in use, or a node does not start. Nodes that had started are stopped again first.
     pub async fn open(folder: impl AsRef<Path>, nodes: u16) -> Result<Self, NodeError> {
         let folder = folder.as_ref();
         std::fs::create_dir_all(folder).map_err(|error| unusable(folder, &error))?;
@@ -91,7 +92,7 @@ impl LocalCluster {
         Client::in_process(&self.nodes).await
     }
 
-    /// The nodes, by id.
+    /// Returns the cluster's nodes, in the order of their ids.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
     }
@@ -101,7 +102,7 @@ impl LocalCluster {
         self.folder.join("certs/ca.pem")
     }
 
-    /// Resolves when a node has failed. The others go on, as long as they are a majority.
+    /// Resolves with the error of the first node that fails. The other nodes go on serving, as long as they are a majority.
     pub async fn failed(&self) -> NodeError {
         let ended = |node: &Node| {
             let node = node.clone();
@@ -119,10 +120,10 @@ impl LocalCluster {
         select_all(self.nodes.iter().map(ended)).await.0
     }
 
-    /// Stops all nodes; what was acknowledged is on their disks.
+    /// Stops all nodes; all acknowledged records are on their disks.
     ///
     /// # Errors
-    /// The first failure of a node; all have stopped all the same.
+    /// The error of the first node that failed; all nodes are stopped regardless.
     pub async fn shutdown(self) -> Result<(), NodeError> {
         let mut outcome = Ok(());
         for node in &self.nodes {
@@ -138,7 +139,7 @@ impl std::fmt::Debug for LocalCluster {
     }
 }
 
-/// Loads the folder's configs, with paths updated to its current location, or creates new ones.
+/// Loads the nodes' configs from the folder, with their paths updated to the folder's current location, or creates new configs.
 fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
     let file = |id: u16| folder.join(format!("node-{id}.toml"));
     let mut configs = Vec::new();
@@ -179,7 +180,8 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     let mut file = File::create(&new)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    std::fs::rename(new, path)
+    std::fs::rename(new, path)?;
+    path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
 
 fn config(id: u16, ports: &[[u16; 4]]) -> Config {
@@ -197,7 +199,8 @@ fn config(id: u16, ports: &[[u16; 4]]) -> Config {
     config
 }
 
-/// Finds unused ports for each node: native, peer and control (UDP), HTTP (TCP).
+/// Finds four unused ports for each node: three UDP ports (native clients, and the peer and control traffic between nodes) and a TCP port
+/// for HTTP.
 fn free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
     // The sockets stay bound until the last port is chosen, so that none is chosen twice.
     let (mut held, mut listeners) = (Vec::new(), Vec::new());
@@ -262,7 +265,8 @@ mod tests {
         assert!(other.contains("a cluster of 3 nodes, not 1"), "{other}");
     }
 
-    /// Covers a process that ended, or a disk that filled up, while the cluster's files were being created.
+    /// Half-created configs and certificates are created again, as after a process that ended, or a disk that filled up, during the first
+    /// start.
     #[test]
     fn what_is_half_made_is_made_anew() {
         let folder = tempfile::tempdir().unwrap();

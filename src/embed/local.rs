@@ -25,7 +25,7 @@ impl LocalDialer {
         Self::default()
     }
 
-    /// Adds a node, which stays alive as long as the dialer does.
+    /// Adds a node of this process. The dialer keeps a handle of the node, so the node stays alive as long as the dialer does.
     pub fn node(self, node: &Node) -> Self {
         let here = node.clone();
         self.reached_by(node.id(), move || here.local())
@@ -37,7 +37,7 @@ impl LocalDialer {
         self
     }
 
-    /// Reaches nodes of other processes by this dialer.
+    /// Sets the dialer that is used for nodes in other processes.
     pub fn elsewhere(mut self, dialer: Arc<dyn Dialer>) -> Self {
         self.elsewhere = Some(dialer);
         self
@@ -74,7 +74,7 @@ impl Dialer for LocalDialer {
 }
 
 impl Client {
-    /// Connects a client to nodes of this process, without a port. Name **all** nodes of the cluster, or build the client with a
+    /// Connects a client to nodes of this process, without a network port. Pass **all** nodes of the cluster, or build the client with a
     /// [`LocalDialer`] that can reach the [others](LocalDialer::elsewhere): the client can neither produce to nor consume from a partition
     /// whose leader it does not reach.
     pub async fn in_process<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Result<Self, ConnectError> {

@@ -1,4 +1,4 @@
-//! An actor that publishes.
+//! An actix actor that publishes the records sent to it through a producer.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -21,10 +21,11 @@ impl Message for Publish {
 /// Why a record is not published.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
-    /// Too many bytes already wait for the producer's buffer; a mailbox gives no back-pressure.
+    /// Too many bytes already wait for room in the producer's buffer. The record is refused, since an actor's mailbox cannot slow down its
+    /// senders.
     #[error("{bytes_max} bytes wait for the producer already")]
     Full {
-        /// The limit on waiting bytes.
+        /// Maximum number of bytes that may wait for room in the producer's buffer.
         bytes_max: usize,
     },
     /// The producer did not accept the record.
@@ -33,7 +34,7 @@ pub enum PublishError {
     /// The producer accepted the record, but it was not acknowledged.
     #[error(transparent)]
     Produce(#[from] ProduceError),
-    /// The actor ended.
+    /// The publisher ended before it had handed the record to the producer.
     #[error("the publisher has ended")]
     Ended,
 }
@@ -58,7 +59,7 @@ impl Advice for PublishError {
     }
 }
 
-/// Bytes that may wait for room in the producer's buffer.
+/// Maximum number of bytes of records that wait for room in the producer's buffer.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
 struct Waiting {
@@ -76,7 +77,7 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes through this producer. Must be called on a tokio runtime.
+    /// Creates a publisher that sends through this producer, and starts its background task where the producer's own tasks run.
     pub fn new(producer: Producer) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
         let host = producer.host();
@@ -85,8 +86,8 @@ impl Publisher {
     }
 }
 
-/// Feeds the producer, waiting for room in its buffer on behalf of the actor, which must not wait. Records whose topic is being
-/// looked up wait separately, since it may not exist.
+/// Passes queued records to the producer, waiting for room in its buffer on behalf of the actor, which must not wait. Records whose topic
+/// is being looked up wait separately, so that a topic that does not exist holds up no other records.
 async fn feed(producer: Producer, mut queue: mpsc::UnboundedReceiver<Waiting>) {
     let mut searches = FuturesUnordered::new();
     let mut sought = BTreeMap::<TopicName, Vec<Waiting>>::new();

@@ -15,11 +15,11 @@ use crate::{
 use rustls::ServerConfig;
 use std::{path::PathBuf, sync::atomic::Ordering, time::Duration};
 
-/// The time before a certificate's expiry at which warnings begin.
+/// The time before a certificate's expiry at which warnings begin, in seconds.
 const WARN_BEFORE_S: u64 = 30 * DAY_S;
 /// The interval between checks of the expiry while no warning is due.
 const CHECK_AGAIN: Duration = Duration::from_secs(60);
-/// The interval between warnings.
+/// The interval between warnings of a certificate's expiry.
 const WARN_AGAIN: Duration = Duration::from_secs(DAY_S);
 const DAY_S: u64 = 24 * 3_600;
 
@@ -37,7 +37,7 @@ impl Certificates {
         Self { cluster: config.cluster.name.clone(), files: config.tls.clone(), given }
     }
 
-    /// The node's own certificate and key.
+    /// Loads the node's own certificate and key.
     pub fn identity(&self) -> Result<Identity, TlsError> {
         match &self.given {
             Some(given) => Identity::from_pem(&given.certificate, &given.key),

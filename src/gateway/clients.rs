@@ -1,8 +1,8 @@
-//! Accounting of client connections, and their admission under load.
+//! Accounting of client connections, and their admission under load. Each connection takes one slot of the node's connection limit.
 //!
 //! **Invariants**
 //! - A connection counts from its first packet: a rush of handshakes is bounded like connections that are served.
-//! - Once half of all slots are taken, a program (address and client name) may hold one in [`limits::CONNECTIONS_SHARE`] at most.
+//! - Once half of all slots are taken, a program (address and client name) may hold at most 1/[`limits::CONNECTIONS_SHARE`] of them.
 //! - The last slots are reserved for clients on this machine, so that an operator can connect.
 //! - Refusals cannot fill a disk: at most one line is logged every ten seconds, and a metric counts them all.
 
@@ -25,7 +25,7 @@ const SAY_AGAIN: Duration = Duration::from_secs(10);
 /// Length to which a client's name is truncated, in characters.
 const NAME_CHARS_MAX: usize = 100;
 
-/// All connections of a node. Clones share.
+/// Register of all client connections of a node. Clones share the same register.
 #[derive(Clone)]
 pub(super) struct Clients(Arc<Shared>);
 
@@ -35,12 +35,13 @@ struct Shared {
     table: Mutex<Table>,
 }
 
-/// A client's address and self-given name, which tell a program that leaks connections from others at the same address.
+/// Identity of a client program: its address and self-given name. The name tells a program that leaks connections from other programs at
+/// the same address.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Program {
     /// The client's IP address; absent for clients in this process.
     ip: Option<IpAddr>,
-    /// The client's name; empty before its `Hello`.
+    /// The client's name; empty until the client has sent it in its first request.
     client: String,
 }
 
@@ -83,7 +84,7 @@ impl Clients {
         self.table().connections
     }
 
-    /// Whether half of the connections are taken, from which point addresses are validated and shares enforced.
+    /// Whether half of the slots are taken. From then on, QUIC clients must prove their address, and each program is held to its share.
     pub(super) fn are_many(&self) -> bool {
         self.count() >= self.0.max / 2
     }

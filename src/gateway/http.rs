@@ -26,9 +26,9 @@ use axum::{
 use std::{net::SocketAddr, sync::Arc};
 use tokio::net::TcpListener;
 
-/// The source of the pages' content; queried for each request.
+/// The source of the node's health and metrics; queried for each HTTP request.
 pub trait Health: Send + Sync + 'static {
-    /// Whether the process can go on; the error says why not.
+    /// Checks whether the process can keep running without a restart; the error says why not.
     fn live(&self) -> Result<(), String>;
     /// Whether the node serves clients; the error says why not.
     fn ready(&self) -> Result<(), String>;
@@ -36,7 +36,7 @@ pub trait Health: Send + Sync + 'static {
     fn metrics(&self) -> String;
 }
 
-/// An HTTP listener.
+/// A running HTTP listener for health and metrics.
 pub struct Admin {
     address: SocketAddr,
 }
@@ -79,7 +79,7 @@ const INDEX: &str = "<!doctype html><title>Highwater</title><h1>Highwater</h1><u
 /// A path with its handler.
 type Page = (&'static str, MethodRouter<Arc<dyn Health>>);
 
-/// All pages of this kind of listener. They see [`Health`] only, so none can read records or change the cluster.
+/// Returns all pages of the HTTP listener. Their handlers see [`Health`] only, so none can read records or change the cluster.
 fn pages() -> Vec<Page> {
     vec![
         ("/", get(async || Html(INDEX))),
@@ -148,13 +148,13 @@ mod tests {
         }
     }
 
-    /// Status and body of a page.
+    /// Requests a page, and returns its status code and body.
     async fn page(node: Said, path: &str) -> (String, String) {
         let (head, body) = ask(node, path, "").await;
         (head.split(' ').nth(1).unwrap().to_owned(), body)
     }
 
-    /// Head and body of the answer.
+    /// Requests a page with the extra header lines `more`, and returns the head and the body of the response.
     async fn ask(node: Said, path: &str, more: &str) -> (String, String) {
         let (stop, stopped) = oneshot::channel::<()>();
         let until = async {

@@ -27,7 +27,7 @@ const IDLE_MAX: Duration = Duration::from_secs(75);
 /// Accepts connections for axum.
 pub(super) struct Incoming {
     socket: TcpListener,
-    /// Close signals of the open connections, oldest first.
+    /// Senders that each close one open connection, oldest connection first.
     open: VecDeque<oneshot::Sender<()>>,
 }
 
@@ -79,7 +79,7 @@ impl<S> Timed<S> {
         self.until.as_mut().reset(until);
     }
 
-    /// Resolves when the connection has timed out or must make room.
+    /// Resolves when the connection has timed out, or is evicted for a newer one.
     fn poll_over(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         if let Some(closed) = &mut self.closed
             && let Poll::Ready(close) = Pin::new(closed).poll(context)

@@ -1,4 +1,5 @@
-//! The listeners by which clients connect, and their shared state.
+//! The listeners by which clients connect, and their shared state. A link is one ordered stream of frames within a native connection,
+//! a pool bounds the memory of requests or of answers, and an arbiter is a thread that runs actors.
 //!
 //! ```text
 //!  native (QUIC) ─┐                      ┌─ Broker    produce, offsets; metadata, groups, administration
@@ -47,13 +48,13 @@ use std::{
 /// The failure to open a listener.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListenError {
-    /// The listener would let in anybody.
+    /// The listener would be open to the network without authentication, and its config does not allow that.
     #[error(transparent)]
     Admission(#[from] AdmissionError),
     /// The listener's certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The listener cannot ask for certificates.
+    /// The config requires client certificates on an HTTP listener, which has no TLS.
     #[error(
         "an http listener has no TLS and cannot ask for client_certificates: {bind} would be open to all who reach it"
     )]
@@ -95,7 +96,7 @@ impl Advice for ListenError {
     }
 }
 
-/// State shared by all listeners. Clones share.
+/// State shared by all listeners. Clones refer to the same state.
 #[derive(Clone)]
 pub struct Gateway(Arc<Shared>);
 
@@ -106,7 +107,7 @@ struct Shared {
     pools: Pools,
     broker: Broker,
     clients: Clients,
-    /// The certificate's expiry in seconds of the wall clock; 0 while there is none.
+    /// Expiry time of the node's certificate, in seconds since 1970; 0 while no certificate is loaded.
     certificate_ends_s: AtomicU64,
     next: AtomicU64,
 }

@@ -1,4 +1,4 @@
-//! Gateways over a real partition and controller, whose Raft commits at once.
+//! Tests of the gateways over real partitions and a real controller, with a stand-in for Raft that commits at once.
 
 mod access;
 mod ends;
@@ -314,7 +314,7 @@ async fn what_is_produced_is_fetched_and_a_parked_fetch_wakes_for_it() {
     .await;
 }
 
-/// Partitions must rotate on each link, also when two links of a connection take turns to fetch.
+/// The partition that is read first must rotate on each link (stream of requests), also when two links of a connection fetch alternately.
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() {
     local(async {

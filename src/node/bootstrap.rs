@@ -1,4 +1,5 @@
-//! Cluster bootstrap: founding a cluster, and finding it again after a restart.
+//! Cluster bootstrap: founding a cluster, and finding it again after a restart. The *seeds* are the nodes that the config lists to found
+//! the cluster; the *lowest* is the one with the lowest node id. A *note* is a small durable key-value entry of the data directory.
 //!
 //! ```text
 //!  controller replica in the directory ─▶ open it
@@ -7,9 +8,9 @@
 //!                                           the same first membership into its log, and goes on without the lowest
 //!  else ─▶ register at the cluster: a new replica id
 //! ```
-//! **Invariant:** a seed takes its first replica id (its node id) only with the directory that the founding record names, and only until it
-//! has joined. A wiped seed has another directory, so it registers like a new node. So does a seed that stopped between the removal of its
-//! first replica and the creation of the successor.
+//! **Invariant:** a seed takes its first replica id in the controller group (its node id) only with the directory that the founding record
+//! names, and only until it has joined. A wiped seed has another directory, so it registers like a new node. So does a seed that stopped
+//! between the removal of its first replica and the creation of the replica that replaces it.
 
 use super::error::NodeError;
 use crate::{
@@ -32,12 +33,13 @@ use std::{
 };
 
 const FOUNDING: &str = "founding";
-/// The key of the note that every node, founders included, stores once it has joined.
+/// Key of the note with the cluster's id, which every node, founders included, stores once it has joined the cluster.
 const CLUSTER: &str = "cluster";
 const ASK: Duration = Duration::from_millis(500);
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// The cluster's id and founders. Stored by each founder; nodes that joined later store it without founders.
+/// The founding record: the cluster's id, and its founders with their data directories. Each founder stores this record; nodes that joined
+/// later store it without founders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Founding {
     #[serde(rename = "c")]
@@ -46,7 +48,7 @@ pub(crate) struct Founding {
     pub(crate) founders: BTreeMap<NodeId, DirectoryId>,
 }
 
-/// The request and the answer of [`Service::Seed`].
+/// The request and the answer of [`Service::Seed`]: the sender's config digest, its data directory, and its cluster if it has one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seeding {
     #[serde(rename = "h")]
@@ -83,7 +85,7 @@ impl Seeds {
         Self { node, cluster, digest, directory, peer_client, known: Arc::new(Mutex::new(known)), env }
     }
 
-    /// The cluster that this node belongs to.
+    /// Returns the founding record of the cluster that this node belongs to, if it knows one yet.
     pub(super) fn known(&self) -> Option<Founding> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -95,7 +97,7 @@ impl Seeds {
         Some(*owner.0).filter(|owner| *owner != self.node)
     }
 
-    /// Returns the id of this node's first replica of the controller group, if it is a founder: its node id.
+    /// Returns the id that a founder's first replica of the controller group has, which equals the node id.
     pub(super) fn first(&self) -> ReplicaId {
         ReplicaId(self.node.0.into())
     }
@@ -106,7 +108,7 @@ impl Seeds {
         self.known().filter(|known| !self.has_joined() && founds(known))
     }
 
-    /// Serves [`Service::Seed`].
+    /// Serves [`Service::Seed`]: answers with this node's config digest, the id of its data directory, and its cluster if it has one.
     pub(super) fn answer(&self, _: &Bytes) -> Bytes {
         let said = Seeding { digest: self.digest, directory: self.directory.id(), cluster: self.known() };
         rmp_serde::to_vec_named(&said).expect("plain values in memory always encode").into()
@@ -177,7 +179,7 @@ impl Seeds {
         self.register(register).await
     }
 
-    /// Notes which cluster this node has joined.
+    /// Durably records which cluster this node has joined. Fails if the data directory belongs to another cluster.
     pub(super) async fn joined(&self, cluster_id: u64) -> Result<(), NodeError> {
         match self.known() {
             Some(known) if known.cluster_id != cluster_id => {

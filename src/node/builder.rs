@@ -107,15 +107,16 @@ impl Builder {
         self
     }
 
-    /// Sets the boot id, for a network that was already given it. Default: random.
+    /// Sets the boot id, which identifies this run of the node to its peers. A supplied network must have the same one. Default: random.
     #[doc(hidden)]
     pub fn boot(mut self, boot: BootId) -> Self {
         self.boot = Some(boot);
         self
     }
 
-    /// Lets older copies of data directories join: durably forgets the peers' recorded starts and any refusal of this node's directory. Use
-    /// it for one start of all nodes after a restore from backups; records acknowledged since the backups may be lost.
+    /// Lets data directories that were rolled back to an older copy join: durably forgets which starts of its peers this node has seen, and
+    /// that any peer refused this node's directory. Use it for one start of all nodes after a restore from backups; records acknowledged
+    /// since the backups may be lost.
     pub fn accept_older_copies(mut self, accept: bool) -> Self {
         self.accept_older_copies = accept;
         self
@@ -335,7 +336,7 @@ impl Certificates {
         own.into_iter().filter(|_| self.given.is_none()).chain(&self.config.revoked).cloned().collect()
     }
 
-    /// Gives the network new certificates whenever the files change. Unusable ones leave the former ones in use.
+    /// Gives the network new certificates whenever the files change. If the new certificates are unusable, the former ones stay in use.
     async fn renew(self, mut watch: tls::Watch, config: Config, quic: Arc<QuicNetwork>) {
         loop {
             watch.changed().await;

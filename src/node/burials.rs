@@ -1,12 +1,15 @@
-//! Dead-lettering: copies each record that a queue has given up on to the queue's dead-letter topic, exactly once.
+//! Dead-lettering: copies each record that a work queue has given up on to the queue's dead-letter topic, exactly once. Such a record is
+//! *dying* until it is copied (*buried*), and *settled* afterwards; an entry in the partition's log records each of these two states. A
+//! *cursor* is a queue's replicated state in one partition.
 //!
 //! ```text
 //!  dying (entry) ─▶ appended there by the cursor's own idempotent producer ─▶ settled (entry)
 //! ```
-//! Scheduled records (in the topic `TOPIC.later`) are copied to their topic in the same way when they are due.
+//! Scheduled records wait in the topic `TOPIC.later`, the *schedule*. They are copied to their topic in the same way when they are due.
 //!
 //! The n-th dead record of a queue's cursor always has the same producer sequence, so a new leader resumes from the log and the target
-//! recognises earlier appends as duplicates. A record stays in its partition until it is appended, and its queue reports why it waits.
+//! recognises earlier appends as duplicates. A record stays in its partition until its copy is appended, and the queue reports why the
+//! record waits.
 
 use super::replicas::ReplicaManager;
 use crate::{
@@ -38,18 +41,18 @@ use std::{
     time::Duration,
 };
 
-/// The interval at which the partitions led here are scanned while there are queues.
+/// The interval at which the partitions led here are scanned for dying and due records, while a partition on this node has a queue.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// The scan interval while there are no queues.
+/// The interval of the scan for dying and due records while no partition on this node has a queue.
 const LOOK_SELDOM: Duration = Duration::from_secs(5);
 /// The pause before a failed copy is retried.
 const PAUSE: Duration = Duration::from_millis(500);
 /// The timeout of one append or controller command.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Limit on scheduled records released at a time; the others wait in the log at no cost.
+/// Maximum number of due records that one log entry releases for copying to their topic; the others wait in the log at no cost.
 const RELEASED_MAX: usize = 1_000;
-/// Bytes of a schedule that are read at a time.
+/// Number of bytes that one read takes from a partition of scheduled records.
 const READ_BYTES: usize = 1 << 20;
 
 /// The reason why a record cannot be copied now.
@@ -81,7 +84,8 @@ pub(super) async fn run(
         for handle in manager.all().into_values().filter_map(|hosted| hosted.handle) {
             let (marks, partition) = (handle.marks(), handle.partition());
             let queues = || metadata.topic(partition.topic).into_iter().flat_map(|topic| topic.settings.queues());
-            // Followers and partitions whose queue is not attached yet scan often too: this task is not notified when either changes.
+            // The scan is frequent for followers too, and before a partition has learnt of its queue: this task is not told when either
+            // changes.
             if queues().next().is_some() {
                 pause = pause.min(LOOK_EVERY);
             }
@@ -124,14 +128,15 @@ pub(super) async fn run(
 /// The scheduled records that wait in one partition, by due time.
 #[derive(Default)]
 struct Agenda {
-    /// The leader epoch in which this agenda was built; another leader may have released records since.
+    /// The leader epoch in which this list of waiting records was built; another leader may have released records since.
     epoch: u64,
     seen: u64,
     due: BTreeSet<(u64, u64)>,
 }
 
 impl Agenda {
-    /// Returns the time at which work is next due, in milliseconds since 1970; 0 means now.
+    /// Returns when the next record is due, in milliseconds since 1970; 0 if the partition must be read first, `u64::MAX` if no record
+    /// waits.
     fn next_ms(&self, handle: &Handle) -> u64 {
         let marks = handle.marks();
         if self.epoch != marks.epoch || self.seen < marks.high_watermark {
@@ -140,7 +145,8 @@ impl Agenda {
         self.due.first().map_or(u64::MAX, |(at, _)| *at)
     }
 
-    /// Rejects the records that are due, so that the dead-letter path copies them to their topic exactly once.
+    /// Reads newly scheduled records, and marks those that are due as rejected, so that dead-lettering copies them to their topic exactly
+    /// once.
     async fn release(&mut self, handle: &Handle, queue: u64, env: &Env) {
         let epoch = handle.marks().epoch;
         if self.epoch != epoch {
@@ -154,7 +160,7 @@ impl Agenda {
                 Read::Empty | Read::Refused(_) => Vec::new(),
             };
             if served.is_empty() {
-                // The caller would retry at once, and the records may stay unreadable for a long time.
+                // Without this pause the caller would retry at once, and the records may stay unreadable for a long time.
                 tokio::time::sleep(LOOK_EVERY).await;
                 break;
             }
@@ -214,7 +220,8 @@ impl Undertaker {
         }
     }
 
-    /// Copies one record, or first sets up the topic or producer that it needs.
+    /// Copies one dying record to its target topic. If the topic or the idempotent producer is missing, sets that up instead, for the next
+    /// call.
     async fn bury(&self, handle: &Handle, burying: &Burying) -> Result<(), Result<Stuck, Unavailable>> {
         let Burying { queue, dying, burial } = burying;
         let metadata = self.controller.metadata();
@@ -261,7 +268,7 @@ impl Undertaker {
         }
     }
 
-    /// Starts a new dead-letter producer at this record.
+    /// Takes a new producer id for the queue's copies, and records in the log that its sequence begins with the record `dying`.
     async fn begin(
         &self,
         handle: &Handle,
@@ -288,7 +295,7 @@ impl Undertaker {
         };
         match self.controller.execute(Command::CreateTopic(create), WAIT).await.map_err(|error| error.refused()) {
             Ok(_) => Ok(()),
-            // Another partition's leader was faster, and this node's metadata may lag.
+            // Another partition's leader created the topic first, and this node's metadata may lag.
             Err(refused) if refused.code == Code::TopicExists => {
                 tokio::time::sleep(LOOK_EVERY).await;
                 Ok(())
@@ -317,17 +324,17 @@ impl Undertaker {
     }
 }
 
-/// The setting for the queue that tracks which records of a dead-letter topic remain.
+/// Name of the topic setting that gives a dead-letter topic its own queue, `dlq`, which tracks the dead letters not yet removed.
 const DLQ_SETTING: &str = "queue.dlq";
 
-/// Answer to [`Service::Append`].
+/// Answer to [`Service::Append`]: the refusal, or nothing if the batch was appended.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Appended {
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub(crate) refused: Option<Refused>,
 }
 
-/// Serves [`Service::Append`]: 16 bytes of the topic's id, the partition as u32, a batch.
+/// Serves [`Service::Append`]. The request is the topic's id (16 bytes), the partition's number (`u32`), and the batch to append.
 pub(super) fn serve(partitions: Partitions, controller: Controller) -> crate::peer::ServiceHandler {
     Arc::new(move |mut request: Bytes| -> BoxFuture<'static, Bytes> {
         let (partitions, controller) = (partitions.clone(), controller.clone());
@@ -370,7 +377,8 @@ async fn append_here(
     }
 }
 
-/// Builds the batch that copies a record. A dead one gets its history in headers; `about` is its source topic and group.
+/// Builds the batch with the copy of a record. A dead record gets headers with its origin and failures, and `about` is its source topic and
+/// group; for a scheduled record `about` is `None`.
 async fn letter(
     handle: &Handle,
     about: Option<(&TopicName, &GroupName)>,
@@ -439,7 +447,7 @@ async fn letter(
     build(&record, Compression::Zstd, producer).ok_or_else(|| "its headers are too large to be copied".into())
 }
 
-/// The prefix of the headers that describe a dead record's history.
+/// The name prefix of the headers that describe a dead record's origin and failures.
 const PREFIX: &str = "dead-letter-";
 
 fn build(record: &Record, compression: Compression, producer: Option<Producer>) -> Option<Batch> {

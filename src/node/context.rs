@@ -1,4 +1,4 @@
-//! The cluster as coordinators of consumer groups see it: the controller's snapshot.
+//! The view of the cluster that coordinators of consumer groups use (`ClusterView`), implemented on the controller's metadata snapshot.
 
 use crate::{
     consumer_group::{ClusterView, machine::TopicFacts},

@@ -1,4 +1,4 @@
-//! Why a node does not start, or stopped.
+//! Errors that keep a node from starting, or stop it.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -31,7 +31,7 @@ pub enum NodeError {
     /// An address cannot be listened on.
     #[error("{what}: {why}")]
     Listen {
-        /// The listener.
+        /// A description of the listener, with its address.
         what: String,
         /// A description of the problem.
         why: String,
@@ -44,12 +44,12 @@ pub enum NodeError {
         /// The sections that differ.
         sections: &'static str,
     },
-    /// The directory belongs to another cluster.
+    /// The data directory belongs to another cluster than the one that the config's seed nodes are in.
     #[error("the data directory belongs to cluster {stored:016x}, the seeds to cluster {found:016x}")]
     OtherCluster {
         /// The cluster id in the data directory.
         stored: u64,
-        /// The cluster id that the seeds report.
+        /// The cluster id that the seed nodes report.
         found: u64,
     },
     /// The cluster refuses this node.
@@ -58,7 +58,7 @@ pub enum NodeError {
         /// The cluster's reason.
         why: String,
     },
-    /// Threads or tasks cannot be started, or ended by themselves.
+    /// A thread or task of the node could not be started, or ended unexpectedly.
     #[error("threads: {0}")]
     Threads(String),
 }

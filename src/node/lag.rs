@@ -1,4 +1,4 @@
-//! Lag of consumer groups, for metrics: the coordinator of a group compares its committed offsets with the partitions' marks.
+//! Lag of consumer groups, for metrics: the coordinator of a group compares its committed offsets with the partitions' high watermarks.
 //! Records that retention has removed do not count as lag.
 
 use crate::{
@@ -20,9 +20,9 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The sampling interval, which is also the precision of ages.
+/// The interval at which high watermarks are sampled, which is also the precision of the lag in seconds.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// Limit on samples kept per partition; older ones are thinned out.
+/// Maximum number of high-watermark samples kept per partition; older ones are thinned out.
 const LOOKS_MAX: usize = 120;
 
 /// Samples of a partition's high watermark, oldest first.

@@ -1,4 +1,4 @@
-//! Leader balancing: spreads leaders over the nodes while all is well, and hands them over before a node shuts down.
+//! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node shuts down.
 
 use super::replicas::{Hosted, ReplicaManager};
 use crate::{
@@ -31,7 +31,7 @@ pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, 
         let Some((hosted, placement)) = hosted.get(&one.group).zip(metadata.groups.get(&one.group)) else { continue };
         let is_voter = |replica: &&Replica| replica.node == one.to && replica.state == ReplicaState::Voter;
         let to = placement.replicas.iter().find(is_voter);
-        // A lagging replica could not take over, and the group would be without a leader until it gave up.
+        // A lagging replica could not take over, and the group would be without a leader until the transfer timed out.
         let last = hosted.raft.log().last().map_or(0, |last| last.index);
         let progress = hosted.raft.progress().unwrap_or_default();
         let is_there =
@@ -44,7 +44,7 @@ pub(super) async fn balance(controller: &Controller, hosted: &BTreeMap<GroupId, 
     }
 }
 
-/// Hands all leaderships of this node to other voters, some at a time, until `deadline`.
+/// Hands all leaderships of this node to other voters, `limits::TRANSFERS_AT_ONCE` at a time, until `deadline`.
 pub(super) async fn hand_over_all(
     manager: &ReplicaManager,
     controller: &Controller,

@@ -1,4 +1,4 @@
-//! Raft membership: each leader makes its group's members match the metadata, and swaps replacements in.
+//! Raft membership: each leader makes its group's members match the metadata, and makes replacements for lost replicas voters.
 
 use super::{
     leader_balancer,
@@ -28,7 +28,7 @@ const EVERY: Duration = Duration::from_millis(500);
 /// The time for which no node must have come, gone or restarted before leaders move back to their preferred nodes.
 const SETTLED: Duration = Duration::from_secs(5);
 const EXECUTE: Duration = Duration::from_secs(5);
-/// Maximum lag, in entries, of a learner that counts as caught up: the rest fits into one append.
+/// Maximum lag, in entries, of a learner that counts as caught up: the missing entries fit into one append.
 const BEHIND_MAX: u64 = 64;
 
 /// Maintains the Raft groups that this node leads, for as long as the node lives.
@@ -40,8 +40,8 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
     );
 }
 
-/// Tells leaders whether they hear a majority of their voters. A leader that does not may have been replaced, so its readers
-/// must look for the new one.
+/// Tells this node's leaders whether they hear a majority of their voters. A leader that hears no majority may have been replaced, so its
+/// readers must look for the new one.
 async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
     if sabotage::on(Bug::CutLeaderKept) {
         return;
@@ -114,9 +114,9 @@ async fn lead(manager: &ReplicaManager, controller: &Controller, peer_client: Ar
     }
 }
 
-/// Tells leaders of partitions that are damaged on a majority whether a quorum still answers. Without one the leader stays, as no
-/// other can be elected, and its clients would wait for it. The check can last a whole quorum timeout, so other groups are
-/// handled concurrently.
+/// Tells the leader of each offline partition (a majority of its replicas is damaged or lost) whether a quorum still answers. Without a
+/// quorum the leader keeps its role, as no other can be elected, and its clients would wait in vain. The check can last a whole quorum
+/// timeout, so the partitions are checked concurrently.
 async fn watch_offline(manager: &ReplicaManager, controller: &Controller) {
     let mut asked = BTreeSet::new();
     loop {

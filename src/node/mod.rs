@@ -7,7 +7,7 @@
 //! ```
 //! **Invariants**
 //! - A storage error ends the node: [`Node::run`] resolves to it, the node stops serving, and the host program keeps running.
-//! - A panic in one replica's turn ends that replica alone.
+//! - A panic in one replica's actor ends that replica alone.
 //! - Several nodes live in one process without sharing anything; in simulation all of a node runs on the current thread.
 
 #![deny(missing_debug_implementations)]
@@ -63,10 +63,10 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// The timeout for closing replicas and log, which may never finish after a failure. Longer than a temporary disk stall.
+/// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a temporary disk stall.
 const CLOSE_MAX: Duration = Duration::from_secs(60);
 
-/// A running node. Clones share; it runs until [`Node::shutdown`], a failure, or the last clone is dropped.
+/// A running node. Clones refer to the same node, which runs until [`Node::shutdown`], a failure, or the last clone is dropped.
 #[derive(Clone)]
 pub struct Node(Arc<Inner>);
 
@@ -149,7 +149,7 @@ impl Node {
         self.0.config.node.id
     }
 
-    /// Returns the node's lifecycle phases, which tell the current one.
+    /// Returns the handle for reading the node's lifecycle phase and waiting for a later one.
     #[doc(hidden)]
     pub fn phases(&self) -> &Phases {
         &self.0.phases
@@ -170,7 +170,7 @@ impl Node {
         }
     }
 
-    /// A connection for a client in this process.
+    /// Opens an in-memory connection for a client in this process.
     #[doc(hidden)]
     pub fn local(&self) -> MemoryConnection {
         self.0.gateway.connect()
@@ -182,13 +182,13 @@ impl Node {
         &self.0.controller
     }
 
-    /// The coordinators of consumer groups here.
+    /// Returns this node's handle to the coordinators of consumer groups.
     #[doc(hidden)]
     pub fn groups(&self) -> &Groups {
         &self.0.groups
     }
 
-    /// The partitions with a replica here.
+    /// Returns the partitions that have a replica on this node.
     #[doc(hidden)]
     pub fn partitions(&self) -> &Partitions {
         &self.0.partitions
@@ -205,7 +205,7 @@ impl Node {
         self.0.gateway.pools()
     }
 
-    /// The log's directory.
+    /// Returns the node's data directory, which holds the logs of all its replicas.
     #[doc(hidden)]
     pub fn directory(&self) -> &Directory {
         &self.0.directory
@@ -240,7 +240,7 @@ impl Node {
         self.close().await
     }
 
-    /// Simulation: fails a group's replica as a panic would. Returns whether this node had one.
+    /// Fails this node's replica of a Raft group as a panic would, for simulations. Returns whether the node had such a replica.
     #[cfg(feature = "testing")]
     pub fn fail_replica(&self, group: highwater_raft::GroupId) -> bool {
         let hosted = self.0.manager.all().remove(&group);
@@ -249,7 +249,7 @@ impl Node {
         failed_replica.map(|failed_replica| self.0.manager.has_failed(failed_replica)).is_some()
     }
 
-    /// Closes the node; each step is idempotent. Only the first caller to see the end gets the failure.
+    /// Closes the node; each step is idempotent. If the node has failed, only the first caller that finishes gets the error.
     async fn close(&self) -> Result<(), NodeError> {
         let inner = &self.0;
         let _closing = inner.closing.lock().await;

@@ -1,10 +1,13 @@
-//! Durable state for refusing data directories that were rolled back to an older copy; the transport compares starts in each HELLO.
+//! Durable state for refusing data directories that were rolled back to an older copy, such as a backup.
+//!
+//! A *start* is one run of a node, identified by a random *boot id* and by how often its data directory has been opened. The transport
+//! compares starts in the handshake (HELLO) of each connection. A *note* is a small durable key-value entry of the data directory.
 //!
 //! **Invariants**
 //! - A node remembers its peers' newest starts across its own restarts. Raft alone may never notice an older copy: the copy can help elect
 //!   a second leader in a term, whose entries are mistaken for those of the first.
 //! - Restarting an older copy does not make it look current: a boot id is durable before a peer hears it, and each peer looks for the boot
-//!   id it knows among the directory's recent ones.
+//!   id it knows among the directory's recent boot ids.
 //! - A refused node that joins no majority stops, and its directory does not start again. Its records stay on disk: they may exist nowhere
 //!   else, so emptying the directory is left to the operator.
 //! - A copy that is started while the original node runs stops. If it kept running, a short silence of the original would let it in, and
@@ -26,15 +29,15 @@ use highwater_raft::{
 use serde::{Serialize, de::DeserializeOwned};
 use std::{io, sync::Arc, time::Duration};
 
-/// Key of the directory's note with the peers' starts.
+/// Key of the data directory's note with the newest known start of each peer.
 const PEER_STARTS: &str = "peer.starts";
-/// Key of the directory's note with its own last starts.
+/// Key of the data directory's note with the boot ids of this node's own last starts.
 const BOOTS: &str = "node.boots";
-/// Key of the directory's note with the starts that nodes pass on to each other.
+/// Key of the data directory's note with the last starts of other nodes' directories, seen directly or reported by peers.
 const LINEAGES: &str = "peer.lineages";
-/// Key of the directory's note that says whether a peer has refused it.
+/// Key of the directory's note that says whether a peer has refused the directory as an older copy.
 const REFUSED: &str = "node.refused";
-/// Time that a refused node has to join a majority of the other nodes.
+/// Time within which a node that a peer has refused must start serving (which takes a majority of nodes); otherwise the node stops.
 const JOIN_WITHIN: Duration = Duration::from_secs(5);
 const RUNS_TWICE: &str = "another process runs with its id. To add a node, give this one a node.id of its own, a certificate for that \
                           and an empty data directory; to move one, stop the other process first and copy its directory again";
@@ -45,7 +48,7 @@ pub(super) async fn accept(directory: &Directory) -> io::Result<()> {
     directory.note(REFUSED, encode(&false)).await
 }
 
-/// Records this start and gives the transport the starts known from earlier boots. Fails if a peer has refused the directory.
+/// Records this start and gives the transport the starts that earlier runs have stored. Fails if a peer has refused the directory.
 pub(super) async fn prepare(directory: &Directory, options: &mut Options) -> Result<(), NodeError> {
     if noted(directory, REFUSED) {
         return Err(refusal());
@@ -57,7 +60,7 @@ pub(super) async fn prepare(directory: &Directory, options: &mut Options) -> Res
     Ok(())
 }
 
-/// Adds this start to the directory's last ones, durably, and returns them.
+/// Durably adds this start's boot id to those of the directory's last starts, and returns them all.
 async fn note_boot(directory: &Directory, boot: BootId) -> io::Result<Boots> {
     let mut boots: Boots = noted(directory, BOOTS);
     boots.insert(directory.starts(), boot);

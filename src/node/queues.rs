@@ -1,4 +1,4 @@
-//! Tells the partitions that are led here which queues their topics have.
+//! Tells the partition leaders on this node which work queues their topics have.
 //!
 //! Queues are topic settings in the controller, so a queue can be created in one step with its topic, and is deleted with it. Each
 //! partition leader reads the queues from its own node's metadata and writes changes into the partition's log. No broadcast to all
@@ -11,9 +11,10 @@ use crate::{
 };
 use std::time::Duration;
 
-/// The window in which changes are batched. It also covers a replica reporting its leadership just after others know of it.
+/// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own leadership just after
+/// the node has learnt of it.
 const GATHER: Duration = Duration::from_millis(10);
-/// The interval at which everything is sent again, to make up for failed proposals.
+/// The interval at which all leaders are told their queues again, to make up for failed proposals.
 const AGAIN: Duration = Duration::from_secs(5);
 
 /// Sends leaders their topics' queues, for as long as the node lives.
@@ -34,7 +35,7 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
     }
 }
 
-/// Tells a replica, if it leads, which queues its topic has.
+/// Tells a partition's replica, if it leads, which queues its topic has.
 pub(super) fn tell(handle: &Handle, metadata: &Metadata) {
     if let Some(topic) = metadata.topic(handle.partition().topic).filter(|_| handle.marks().role == Role::Leader) {
         handle.want_queues(topic.settings.queues().map(|(_, queue)| queue), metadata.version);

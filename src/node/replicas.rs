@@ -1,4 +1,5 @@
-//! The replicas of this node: opened, made and removed as the metadata says.
+//! The replicas of this node, which are opened, created and removed as the metadata says. A *group* is a Raft group; a replica's
+//! *successor* is the new replica, with another id, that replaces it on this node.
 //!
 //! **Invariant:** the node ignores a metadata snapshot older than one it has acted on: it stores a version durably before acting on it.
 //! (After a restart the snapshot is at first as old as the last checkpoint.) It also ignores a snapshot that lists another directory for
@@ -46,7 +47,7 @@ const OPENED_AT_ONCE: usize = 32;
 /// Number of replicas removed concurrently before the metadata is checked again, so that new replicas do not wait for removals.
 const REMOVED_AT_ONCE: usize = 32;
 
-/// A replica that runs here.
+/// A replica that is open and running on this node.
 #[derive(Clone)]
 pub(super) struct Hosted {
     pub(super) replica: ReplicaId,
@@ -56,14 +57,14 @@ pub(super) struct Hosted {
     purpose: Purpose,
 }
 
-/// A replica that cannot go on.
+/// The report that a replica has failed, with the reason.
 pub(super) struct FailedReplica {
     pub(super) group: GroupId,
     pub(super) replica: ReplicaId,
     pub(super) why: String,
 }
 
-/// The manager that opens, closes and replaces this node's replicas. Clones share.
+/// The manager that opens, closes and replaces this node's replicas. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct ReplicaManager(Arc<Shared>);
 
@@ -77,7 +78,7 @@ struct Shared {
     partitions: Partitions,
     context: PartitionContext,
     hosted: Mutex<BTreeMap<GroupId, Hosted>>,
-    /// Replicas being opened, each with any failure reported meanwhile. Locked before `hosted`.
+    /// Replicas being opened, each with any failure reported meanwhile. When both locks are needed, this one is taken before `hosted`.
     opening: Mutex<BTreeMap<GroupId, Option<FailedReplica>>>,
     failures: mpsc::UnboundedSender<FailedReplica>,
     restarts: Mutex<Restarts>,
@@ -128,7 +129,7 @@ impl ReplicaManager {
         lives.into_iter().map(|(node, life)| (node.into(), life)).collect()
     }
 
-    /// Handles of the partitions' replicas.
+    /// Returns the handles of this node's partition replicas.
     pub(super) fn partitions(&self) -> &Partitions {
         &self.0.partitions
     }
@@ -174,7 +175,7 @@ impl ReplicaManager {
         self.restarts().waiting.contains(&group)
     }
 
-    /// Retries opening replicas after a log was repaired or given up.
+    /// Makes the manager retry opening replicas, after a damaged log was repaired or marked faulty.
     pub(super) fn try_again(&self) {
         self.0.again.notify_one();
     }
@@ -193,12 +194,12 @@ impl ReplicaManager {
         let _ = self.0.failures.send(failed_replica);
     }
 
-    /// Returns the reason why a group's local replica, open or closed, is faulty, if it is.
+    /// Returns the reason if a group's local replica, open or closed, is faulty: damaged beyond repair, so that it must be replaced.
     pub(super) fn fault(&self, group: GroupId) -> Option<String> {
         self.0.directory.group(group).and_then(|log| log.fault())
     }
 
-    /// Opens a replica, or makes it.
+    /// Opens a replica and starts its actor, creating the replica if it is not on disk.
     pub(super) async fn open(&self, group: GroupId, replica: ReplicaId, purpose: Purpose) -> Result<Group, NodeError> {
         let shared = self.0.clone();
         let open = move || async move {
@@ -242,7 +243,7 @@ impl ReplicaManager {
         Ok(raft)
     }
 
-    /// Stops the replica's actor and its Raft; the data stay.
+    /// Stops the replica's actor and its Raft instance; the data stay on disk.
     pub(super) async fn close(&self, group: GroupId) {
         let hosted = self.0.hosted.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
         let Some(hosted) = hosted else { return };
@@ -264,8 +265,8 @@ impl ReplicaManager {
         let _ = closed.await;
     }
 
-    /// Handles a replica's failure: it leaves Raft so that others elect, and the node continues. A damaged replica is replaced; one that
-    /// needs a damaged segment waits for the repair; any other is reopened, after a pause if it failed before.
+    /// Handles a replica's failure: the replica is closed, so that the others can elect a leader, and the node continues. A damaged replica
+    /// is replaced; one that needs a damaged segment waits for the repair; any other is reopened, after a pause if it failed before.
     pub(super) async fn fail(&self, FailedReplica { group, replica, why }: FailedReplica) {
         let hosted = {
             let mut opening = self.opening();
@@ -303,7 +304,7 @@ impl ReplicaManager {
         self.0.again.notify_one();
     }
 
-    /// Reopens the controller's replica regardless of the metadata, which comes from it.
+    /// Reopens the controller's replica without consulting the metadata, because the metadata comes from that replica.
     async fn reopen_controller(&self) -> Result<(), NodeError> {
         let group = controller::GROUP;
         let stays_out = self.failed().contains(&group) || self.waits(group) && self.lacks_segments(group);
@@ -488,7 +489,7 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// Writes the group's first membership into the log of a replica that is not open yet, if that is empty.
+    /// Writes the group's first membership into the log of a replica that is not open yet, if that log is empty. Returns whether it wrote.
     pub(super) async fn found(
         &self,
         group: GroupId,
@@ -514,7 +515,7 @@ impl ReplicaManager {
         futures_util::future::try_join_all(groups.iter().map(one)).await.map(drop)
     }
 
-    /// Reports a damaged replica that is not open to the controller, which plans a replacement.
+    /// Tells the controller that a closed replica is damaged, so that the controller plans a replacement.
     fn lose(&self, group: GroupId, replica: ReplicaId, why: &str) {
         self.restarts().lost(group, replica, why.to_owned());
         tracing::error!(

@@ -1,4 +1,4 @@
-//! Restart back-off for this node's failed replicas: the cause of each failure, and when to reopen. Time is passed in.
+//! Restart back-off for this node's failed replicas: the cause of each failure, and when to reopen. The caller passes the current time in.
 //!
 //! | state of the replica | action |
 //! |---|---|
@@ -6,8 +6,8 @@
 //! | its data are damaged | another replica takes its place |
 //! | it needs a segment that is damaged | it waits, closed, for a peer's copy |
 //!
-//! **Invariant:** a failed replica's served marks are kept: reopened in the same boot, it serves nothing until it reaches
-//! them again.
+//! **Invariant:** the *marks* (log start and high watermark) that a failed replica has served are kept. If the replica is reopened in the
+//! same *boot* (run of the node's process), it serves nothing until it has reached those marks again.
 
 use crate::partition::{Handle, Marks};
 use highwater_raft::{GroupId, ReplicaId};
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// The running time after which a replica's earlier failures are forgotten.
 const STEADY: Duration = Duration::from_secs(600);
-/// The first pause for a replica that fails again soon, most likely because of something in its log.
+/// The first pause before reopening a replica that has failed again within `STEADY`, most likely because of something in its log.
 const PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -43,9 +43,9 @@ struct Streak {
 /// The marks (log start, high watermark) that a replica served in this boot.
 struct Served {
     replica: ReplicaId,
-    /// The marks served up to the failure before the last one.
+    /// The highest marks that the replica's failed instances served, not yet counting the instance in `last`.
     marks: Option<Marks>,
-    /// The handle of the instance that failed last, which may serve more until it is closed.
+    /// The handle of the instance that failed last, whose marks may still advance until it is closed.
     last: Option<Handle>,
 }
 
@@ -70,7 +70,7 @@ impl Restarts {
         self.damaged.insert(group, (replica, why));
     }
 
-    /// Forgets a removed replica, so that its failures do not affect a successor.
+    /// Forgets a removed replica, so that its failures do not count against its replacement.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.streaks.remove(&group);
         self.served.remove(&group);
@@ -94,7 +94,7 @@ impl Restarts {
         self.served.insert(group, Served { replica, marks, last: Some(handle) });
     }
 
-    /// Returns the marks that a replica served before it failed in this boot. Call once it is closed.
+    /// Returns the marks that a replica served before it failed in this boot. Call this only after the replica is closed.
     pub(super) fn served(&mut self, group: GroupId, replica: ReplicaId) -> Option<Marks> {
         let served = self.served.get_mut(&group).filter(|served| served.replica == replica)?;
         if let Some(last) = served.last.take().map(|handle| handle.marks()) {
@@ -123,7 +123,7 @@ mod tests {
             assert_eq!(restarts.out(now).contains(&group), !pause.is_zero());
             assert_eq!(restarts.next(now), (!pause.is_zero()).then_some(now + pause));
             pauses.push(pause.as_secs());
-            // It fails as soon as it is back.
+            // The replica fails again as soon as it is reopened.
             now += pause;
             assert!(restarts.out(now).is_empty());
         }

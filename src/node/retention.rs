@@ -1,11 +1,12 @@
 //! Retention and expiry: leaders propose a new log start, and every replica removes the files below it.
 //!
-//! - By time: entries older than the topic's `retention.ms` leave the log at the next check. Their age comes from the
-//!   stamp that the leader gave the entry, not from the timestamps that producers write.
+//! - By time: entries older than the topic's `retention.ms` leave the log at the next check. An entry's age comes from its stamp, the time
+//!   that the leader gave it, not from the timestamps that producers write.
 //! - By bytes: the oldest segments are removed, as long as the newer ones hold `retention.bytes`.
-//! - Records that a queue of the topic has not settled stay, up to `retention.hold.bytes`, unless `retention.hold` is `none`.
+//! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, unless `retention.hold` is
+//!   `none`.
 //! - Each replica removes whole files independently: a segment is removed when all of it lies below the log start.
-//! - The logs of the controller and of group coordinators keep nothing below their newest checkpoint at a segment's boundary.
+//! - The logs of the controller and of group coordinators are cut at their newest checkpoint that lies on a boundary between segments.
 //!
 //! **Invariant:** nothing expires by an untrusted clock: a clock that most other nodes contradict, that no other node of the cluster can
 //! confirm, or that has just jumped.
@@ -58,7 +59,8 @@ pub(super) async fn run(
     }
 }
 
-/// Finds the partition whose last entry is stamped farthest in the future, if by more than the allowed clock skew.
+/// Returns the partition whose last entry has the latest stamp, and that stamp in milliseconds since 1970, if the stamp is ahead of
+/// `now_ms` by more than the allowed clock skew.
 fn stamped_ahead(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
     let handles = manager.all().into_values().filter_map(|hosted| hosted.handle);
     let latest = handles.map(|handle| (handle.partition(), handle.stamp_ms())).max_by_key(|(_, stamp_ms)| *stamp_ms);
@@ -124,7 +126,7 @@ async fn trim_to(
         offset = offset.max(log.offset_within(bytes).await?);
     }
     if topic.settings.queues().next().is_some() && topic.settings.holds_for_queues() {
-        // A partition whose queues are not attached yet holds all its records.
+        // A partition that has not learnt of its topic's queues yet keeps all its records.
         let held = offset.min(handle.unsettled().unwrap_or(0));
         offset = match topic.settings.retention_hold_bytes() {
             Some(bytes) => held.max(offset.min(log.offset_within(bytes).await?)),

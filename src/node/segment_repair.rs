@@ -1,11 +1,12 @@
-//! Repair of damage found while the node runs: a damaged segment is fetched from a peer; any other damage makes the replica faulty.
+//! Repair of damage found while the node runs: a damaged segment is fetched from a peer; any other damage makes the replica faulty, so that
+//! a new replica replaces it. A peer sends the entries of a segment in *pages*, one page per request.
 //!
 //! ```text
 //!  read ─▶ does not verify ─┬─ sealed segment: set aside; all its entries from a peer ─▶ in its place, served again
 //!                           └─ anything else: the replica is faulty ─▶ ReplicaManager::fail ─▶ another replica id
 //! ```
-//! A replica that cannot be opened without such a segment stays closed until the repair. It becomes faulty if all other nodes of the group
-//! report that they no longer retain those entries.
+//! A replica that cannot be opened without such a segment stays closed until the repair. The replica becomes faulty if all other nodes of
+//! the group report that they no longer retain those entries.
 //!
 //! **Invariant:** a peer's entries replace a segment only as a whole, and the log itself checks their index range, offsets and checksums.
 
@@ -30,7 +31,7 @@ const ASK: Duration = Duration::from_secs(5);
 /// Limit on a page's payload bytes, unless a single entry is larger.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// A request for the entries `from..to` of a group.
+/// A request for the log entries of a Raft group with the indexes `from..to`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Wanted {
     #[serde(rename = "g")]
@@ -41,12 +42,12 @@ pub(crate) struct Wanted {
     pub(crate) to: u64,
 }
 
-/// A prefix of the requested entries; empty if this node does not have them.
+/// The answer to a request for entries: a prefix of them, or none if the answering node does not have them.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Page {
     #[serde(rename = "e", default)]
     pub(crate) entries: Vec<Piece>,
-    /// The first entry that this node keeps, if the group is open here.
+    /// The index of the first entry that the answering node keeps; absent if it has no open replica of the group, or cannot read the log.
     #[serde(rename = "b", default)]
     pub(crate) begin: Option<u64>,
 }
@@ -60,7 +61,7 @@ impl Page {
     }
 }
 
-/// An applied entry.
+/// An applied log entry with the offsets and timestamp that the log keeps beside it, as sent in a page.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Piece {
     #[serde(rename = "i")]
@@ -121,7 +122,7 @@ impl From<Piece> for Applied {
     }
 }
 
-/// Serves [`Service::Entries`].
+/// Serves [`Service::Entries`]: answers a peer's request for log entries with one page of them.
 pub(super) fn serve(manager: ReplicaManager) -> crate::peer::ServiceHandler {
     Arc::new(move |request| -> BoxFuture<'static, Bytes> {
         let manager = manager.clone();

@@ -52,7 +52,7 @@ pub(super) struct Startup {
 }
 
 impl Startup {
-    /// Starts the node's background tasks on the current arbiter.
+    /// Starts the node's background tasks on the current arbiter (actor thread).
     pub(super) fn begin(self, mut failures: mpsc::UnboundedReceiver<FailedReplica>) {
         self.set_peers(&Metadata::default());
         let (directory, failure) = (self.directory.clone(), self.failure.clone());
@@ -98,7 +98,7 @@ impl Startup {
         });
     }
 
-    /// Runs a task until the node closes. A panic in it ends the node, because the events it received are not repeated.
+    /// Runs a task until the node closes. A panic in the task ends the node: a restarted task would miss the events already received.
     fn until_closed(&self, what: &'static str, task: impl Future<Output = ()> + 'static) {
         let (phases, failure) = (self.phases.clone(), self.failure.clone());
         self.env.spawn_local(async move {
@@ -136,7 +136,7 @@ impl Startup {
         let replica = self.seeds.find(register.clone()).await?;
         let founding = self.seeds.founding().filter(|_| replica == self.seeds.first());
         let founded = match &founding {
-            // A damaged replica gets no initial membership; opening it fails below, and it is replaced.
+            // A damaged replica gets no initial membership; opening the replica fails below, and it is replaced.
             Some(founding) if self.manager.fault(controller::GROUP).is_none() => {
                 let voters = founding.founders.keys().map(|node| (ReplicaId(node.0.into()), *node)).collect();
                 self.manager.found(controller::GROUP, replica, &voters).await?
@@ -211,8 +211,8 @@ impl Startup {
         std::future::pending().await
     }
 
-    /// Replaces this node's damaged replica of the controller group. Without that replica the node gets no metadata, so it asks
-    /// the cluster for the new id.
+    /// Replaces this node's damaged replica of the controller group. Without that replica the node gets no metadata, so it asks the other
+    /// nodes for the id of the new replica.
     async fn replace_controller(&self, why: &str) -> Result<Group, NodeError> {
         let damaged = self.directory.group(controller::GROUP).map(|log| log.replica());
         self.manager.close(controller::GROUP).await;
@@ -277,7 +277,7 @@ impl Startup {
         }
     }
 
-    /// Sets the peers' addresses: seeds from the config, all others from the metadata.
+    /// Gives the network the peers' addresses: those in the metadata, and for seeds (founding nodes) not yet in it, those in the config.
     fn set_peers(&self, metadata: &Metadata) {
         let me = self.config.node.id;
         let mut peers: BTreeMap<_, _> = self

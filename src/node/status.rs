@@ -27,7 +27,7 @@ pub(super) struct NodeHealth {
     pub(super) host: RaftHost,
     pub(super) manager: ReplicaManager,
     pub(super) quic: Option<Arc<QuicNetwork>>,
-    /// The time since each arbiter last ran; `arbiter_age_max` is the limit.
+    /// A function that gives the time since each arbiter (actor thread) last ran a task. Above `arbiter_age_max` the node is not live.
     pub(super) ages: group::Arbiters,
     pub(super) arbiter_age_max: Duration,
     pub(super) gateway: Gateway,

@@ -1,4 +1,4 @@
-//! Whole nodes in virtual time: one thread, simulated disks and network.
+//! Tests of whole nodes in virtual time, on one thread, with simulated disks and a simulated network.
 
 use super::*;
 use crate::{
@@ -36,7 +36,7 @@ mod seeds;
 mod storage;
 
 const EPOCH_MS: u64 = 1_700_000_000_000;
-/// The longest allowed time from a leader's death to the next acknowledgement: suspicion, election, and a write.
+/// The longest allowed time from a leader's death to the next acknowledgement: failure detection, an election, and a write.
 const NO_LEADER_MAX: Duration = Duration::from_secs(2);
 
 struct World {
@@ -45,7 +45,7 @@ struct World {
     slots: Vec<Server>,
     lives: u64,
     began: Instant,
-    /// The sum of all `jump_clocks` so far, so that a restarted node has the same time as the others.
+    /// The sum of all `jump_clocks` so far, in milliseconds, so that a restarted node has the same time as the others.
     jumped_ms: std::cell::Cell<i64>,
 }
 
@@ -96,7 +96,7 @@ impl World {
         self.slots[n].end(Outage::PowerLost);
     }
 
-    /// Moves the wall clocks of all nodes.
+    /// Moves the wall clocks of all nodes by `ms` milliseconds.
     fn jump_clocks(&self, ms: i64) {
         self.jumped_ms.set(self.jumped_ms.get() + ms);
         self.slots.iter().for_each(|slot| slot.env.jump_clock(ms));
@@ -130,7 +130,7 @@ impl World {
         id
     }
 
-    /// Waits for the leader of a partition.
+    /// Waits until a partition has a leader that serves, and returns the index of its node in `slots` and the replica's handle.
     async fn leader(&self, partition: TopicPartition) -> (usize, Handle) {
         let find = async {
             loop {
@@ -169,7 +169,7 @@ async fn produce(handle: &Handle, ack: AckLevel, value: &str) -> Result<Produced
     within(20, answer).await
 }
 
-/// Produces until it is acknowledged, wherever the leader is.
+/// Produces a record at the partition's current leader, and retries until the record is acknowledged.
 async fn produce_surely(world: &World, partition: TopicPartition, value: &str) -> Produced {
     loop {
         let (_, handle) = world.leader(partition).await;

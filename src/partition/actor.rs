@@ -1,4 +1,7 @@
-//! The partition's replica: produce, marks, waiters.
+//! The logic of a partition's replica: it handles produce requests, publishes the marks, and wakes waiting fetches.
+//!
+//! The *marks* are what readers see of the replica: log start, high watermark, epoch and role. A *barrier* is a read-index round, in which
+//! a quorum confirms that this replica still leads.
 
 use super::{
     error::{ProduceError, Unavailable},
@@ -34,7 +37,7 @@ pub(super) enum Slot {
     Barrier(ReplySlot<Result<(), Unavailable>>),
     /// A command about records of a work queue.
     Queue(Pending),
-    /// A command of the node itself, whose effect shows in the marks or in the machine.
+    /// A command for which no request waits, such as a trim by retention. Its effect shows only in the marks or in the machine.
     Own,
 }
 
@@ -42,7 +45,7 @@ pub(super) enum Slot {
 pub(super) struct Waiting {
     ack: AckLevel,
     batches: usize,
-    /// The first batch's offset as guessed before apply. Set only by a bug that is planted for tests (`sabotage.rs`).
+    /// The first batch's offset as guessed before apply. Set only by a bug that tests switch on deliberately (`sabotage.rs`).
     guessed: Option<u64>,
     state: RefCell<State>,
 }
@@ -51,13 +54,13 @@ struct State {
     open: usize,
     flushed: usize,
     first: Option<Result<Produced, ProduceError>>,
-    /// The reply slot, taken when answered. The permit is held until all batches are decided.
+    /// The channel for the request's answer; `None` once answered. `_permit` is held longer, until all batches have their outcomes.
     slot: Option<ReplySlot<Result<Produced, ProduceError>>>,
     _permit: crate::runtime::BytePermit,
 }
 
 impl Waiting {
-    /// Records one batch's result. The answer is the first refusal, or else the first batch's position.
+    /// Records one batch's result. After the last batch, answers the request with the first refusal, or else with the first batch's offset.
     fn decided(&self, result: Result<Produced, ProduceError>) {
         let mut state = self.state.borrow_mut();
         state.open -= 1;
@@ -76,7 +79,7 @@ impl Waiting {
         }
     }
 
-    /// Records that one batch is on this replica's disk.
+    /// Records that one batch is on this replica's disk. At acknowledgement level `leader`, answers the request once all batches are.
     fn flushed(&self, status: &Status) {
         let mut state = self.state.borrow_mut();
         state.flushed += 1;
@@ -105,13 +108,15 @@ pub(super) struct PartitionLogic {
     metrics: Metrics,
     parked: Waiters,
     bytes_at_hw: u64,
-    /// The marks that this replica served before it failed in this boot; it serves nothing until it reaches them again.
+    /// The last marks of an earlier replica of this partition that failed in this process. As a follower, this replica serves nothing until
+    /// it has reached them, so that readers never see them go back.
     served: Option<Marks>,
-    /// Whether this replica leads while most replicas are damaged and no majority answers. It keeps the role, as no other can take it.
+    /// Whether this replica leads while most replicas are damaged and no majority answers. It stays leader, because no other replica could
+    /// be elected, but refuses produce requests and barriers.
     stranded: bool,
     guesses: Guesses,
     env: Env,
-    /// Failed proposals about queues, still to be rolled back.
+    /// Failed proposals about work queues, whose changes to the leader's leases are still to be rolled back.
     undone: Vec<Undone>,
 }
 

@@ -5,7 +5,8 @@ use crate::types::TopicPartition;
 use arc_swap::ArcSwap;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The map of hosted partitions. Every request reads it without a lock; only the node's reconciler writes. Clones share.
+/// The map of hosted partitions. Requests read it without a lock; it is written only when the node opens or closes a replica. Clones share
+/// the map.
 #[derive(Clone, Default)]
 pub struct Partitions {
     hosted: Arc<ArcSwap<BTreeMap<TopicPartition, Handle>>>,
@@ -23,7 +24,7 @@ impl Partitions {
         self.hosted.load_full()
     }
 
-    /// Record tables that the queues of all partitions share.
+    /// Returns the node's cache of decoded batches, from which the work queues of all partitions deliver single records.
     pub(crate) fn tables(&self) -> &Tables {
         &self.tables
     }

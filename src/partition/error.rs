@@ -1,4 +1,4 @@
-//! Errors of partition operations, and their refusals in the native protocol.
+//! Errors of partition operations, and their conversion to the error answers (`Refused`) of the native protocol.
 
 use super::machine::Refusal;
 use crate::{
@@ -35,7 +35,7 @@ pub enum ProduceError {
     /// No quorum answers; the batches were certainly not appended.
     #[error("no quorum of replicas answers")]
     NoQuorum,
-    /// Free space is low.
+    /// The leader's data directory has too little free space.
     #[error("the data directory is below its low-water mark of free space")]
     DiskFull,
     /// The leader lost its role with the batches in flight: they may or may not be appended.
@@ -58,7 +58,8 @@ impl Lost for Result<super::Produced, ProduceError> {
 }
 
 impl ProduceError {
-    /// Adjusts the error for a request that has an earlier batch in the log: errors that imply that nothing was appended become `Unknown`.
+    /// Adjusts a batch's error if an earlier batch of the same request was appended: `NotLeader`, `NoQuorum` and `Gone`, which would imply
+    /// that nothing was appended, become `Unknown`.
     pub(super) fn behind_an_appended_one(self) -> Self {
         match self {
             Self::NotLeader { leader, epoch } => Self::Unknown { leader, epoch },
@@ -133,7 +134,7 @@ pub enum FetchError {
         /// The first available offset.
         log_start: u64,
     },
-    /// This replica does not have the offset yet; a later leader, or a lagging replica that catches up, will.
+    /// The offset is above this replica's high watermark. The replica may lag, so a retry or another replica may have the offset.
     #[error("offset {offset} is above the high watermark {high_watermark} of this replica")]
     NotYet {
         /// The requested offset.
@@ -141,7 +142,7 @@ pub enum FetchError {
         /// This replica's high watermark.
         high_watermark: u64,
     },
-    /// This replica does not serve readers now.
+    /// This replica does not serve readers: it has failed, was removed, or has not opened its log yet.
     #[error("this node cannot serve the partition now (leader: {})", or_unknown(leader))]
     NotLeader {
         /// The current leader, if known.
@@ -160,10 +161,10 @@ pub enum FetchError {
     Damaged {
         /// The offset that could not be read.
         offset: u64,
-        /// A description of the problem.
+        /// The check that failed, in words.
         why: String,
     },
-    /// The disk failed.
+    /// Reading from the disk failed.
     #[error("reading the log failed: {why}")]
     Io {
         /// The operating system's error message.
@@ -226,7 +227,7 @@ pub enum Unavailable {
     Gone,
 }
 
-/// A request dropped by a departed leader is answered with `NotLeader`.
+/// A request that a replica drops unanswered, as when its term ends, is answered with `NotLeader`.
 impl<T> Lost for Result<T, Unavailable> {
     fn lost() -> Self {
         Err(Unavailable::NotLeader { leader: None, epoch: 0 })

@@ -1,4 +1,9 @@
-//! The sessions' handle to a partition: marks and the tail cache are read directly, everything else is a message to its actor.
+//! The handle through which client sessions use a partition. Marks and the tail cache are read directly; everything else is a message to
+//! the partition's actor.
+//!
+//! The *marks* are the published log start, high watermark, epoch and role. The *tail cache* holds the newest batches in memory. A *waiter*
+//! is a fetch that is parked until the high watermark rises. A *turn* is one pass of the actor over its pending messages. A record is
+//! *settled* once it has left a work queue: accepted, dead-lettered, expired or purged.
 
 use super::{
     actor::PartitionLogic,
@@ -32,20 +37,20 @@ use std::{
     },
 };
 
-/// A hosted replica of a partition. Clones share; may be used from any thread.
+/// A handle to this node's replica of a partition. Clones refer to the same replica, and may be used from any thread.
 #[derive(Clone)]
 pub struct Handle(Arc<Shared>);
 
-/// The resources that a node gives to each of its partition replicas. Clones share.
+/// The resources that a node gives to each of its partition replicas. Clones refer to the same resources.
 #[derive(Clone)]
 pub struct PartitionContext {
-    /// Time, tasks, randomness.
+    /// The node's source of time and randomness, and its spawner of tasks.
     pub env: Env,
     /// The data directory that holds the logs.
     pub directory: Directory,
     /// The node's metrics.
     pub metrics: Metrics,
-    /// Memory for the newest batches.
+    /// The memory budget that the tail caches of all partitions share.
     pub tails: TailBudget,
 }
 
@@ -58,11 +63,11 @@ pub(super) struct Shared {
     pub(super) tail: TailLog,
     pub(super) address: ActorAddress<Request>,
     pub(super) raft: OnceLock<highwater_raft::group::Group>,
-    /// The offset of the oldest record that any queue has not settled; [`NO_QUEUE`] without queues.
+    /// The lowest offset that some work queue of the partition has not settled; [`NO_QUEUE`] without queues.
     pub(super) unsettled: AtomicU64,
-    /// The number of records that queues gave up and that are not in their dead-letter topics yet.
+    /// The number of records that work queues have given up on and that are not in their dead-letter topics yet.
     pub(super) dying: AtomicU64,
-    /// The stamp of the last applied entry, in milliseconds since 1970.
+    /// The leader's timestamp on the last applied entry, in milliseconds since 1970.
     pub(super) stamp_ms: AtomicU64,
 }
 
@@ -74,18 +79,18 @@ pub(super) const NO_QUEUE: u64 = u64::MAX;
 pub struct Produce {
     /// The acknowledgement level at which the request is answered.
     pub ack: AckLevel,
-    /// The batches to append, in order. They share one entry as far as its size limit allows.
+    /// The batches to append, in order. They go into one Raft entry, as far as the size limit of an entry allows.
     pub batches: Vec<Batch>,
-    /// The batches' permit from the produce pool, held until the answer.
+    /// The batches' share of the node's memory budget for produce requests, held until all batches have their outcomes.
     pub permit: BytePermit,
-    /// The reply slot, answered once for all batches: with the first refusal, or else the first batch's position.
+    /// The channel for the answer, used once for all batches: it gets the first refusal, or else the first batch's offset.
     pub slot: ReplySlot<Result<Produced, ProduceError>>,
 }
 
 /// The acknowledgement of a produce: the batches are as durable as `level` says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Produced {
-    /// Offset of the first record; absent below level `quorum`.
+    /// The offset of the first record; `None` at acknowledgement levels below `quorum`, which answer before offsets are assigned.
     pub base_offset: Option<u64>,
     /// The leader's epoch.
     pub leader_epoch: u64,
@@ -93,24 +98,24 @@ pub struct Produced {
     pub level: AckLevel,
     /// The number of replicas guaranteed to have the batches on disk.
     pub quorum: u32,
-    /// The number of voters in the group.
+    /// The number of voters in the partition's Raft group.
     pub voters: u32,
     /// Whether all batches were in the log already.
     pub duplicate: bool,
 }
 
-/// A request to be woken when a mark is reached.
+/// A fetch's request to be woken when the high watermark reaches a given point.
 #[derive(Debug)]
 pub struct Park {
-    /// The mark to wait for.
+    /// The offset or byte count that the high watermark must reach.
     pub wake_at: WakeAt,
-    /// The epoch that the session saw in the marks. If it has changed, the waiter is woken at once.
+    /// The epoch that the session saw in the marks. If the replica's epoch differs by now, the waiter is woken at once.
     pub epoch: u64,
     /// The waiter to wake.
     pub waiter: Waiter,
 }
 
-/// A batch ready to be sent: `prefix` then `rest`.
+/// A record batch ready to be sent to a consumer. Its bytes are `prefix` followed by `rest`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Served {
     /// Offset of the batch's first record.
@@ -145,11 +150,11 @@ pub enum Read {
     Cold(BoxFuture<'static, Result<Vec<Served>, FetchError>>),
     /// The offset is the high watermark: the reader has to wait for new records.
     Empty,
-    /// There is nothing to read at this offset.
+    /// The read is refused: the offset is outside the log, or this replica does not serve now.
     Refused(FetchError),
 }
 
-/// The offset that a position resolves to.
+/// The offset that a `Position` (earliest, latest, an offset or a time) resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
     /// The resolved offset; the high watermark if no record is at or after the requested time.
@@ -171,7 +176,7 @@ pub(super) enum Request {
     Strand(bool),
     /// A request about a work queue; see `queue/`.
     Queue(queue::Request),
-    /// Asks for the offset at which an epoch ended.
+    /// Asks for the offset at which a leader epoch ended.
     EndOfEpoch(u64, ReplySlot<Result<Option<(u64, u64)>, Unavailable>>),
     /// Asks for the idempotent producers that the partition remembers.
     Producers(ReplySlot<Result<Vec<(Producer, u64)>, Unavailable>>),
@@ -189,7 +194,7 @@ impl Handle {
         self.0.address.send(request);
     }
 
-    /// Asks the leader and waits for its answer.
+    /// Sends a request that only a leader serves to this replica's actor, and waits for the answer.
     pub(super) async fn ask<T: Send + 'static>(
         &self,
         request: impl FnOnce(ReplySlot<Result<T, Unavailable>>) -> Request,
@@ -199,12 +204,12 @@ impl Handle {
         answer.await
     }
 
-    /// The oldest record that a queue of this partition has not settled, as this replica knows; `None` without queues.
+    /// Returns the lowest offset that some work queue has not settled, as far as this replica knows; `None` without queues.
     pub fn unsettled(&self) -> Option<u64> {
         Some(self.0.unsettled.load(Relaxed)).filter(|offset| *offset != NO_QUEUE)
     }
 
-    /// Whether queues of this partition gave up records that are not in their dead-letter topics yet.
+    /// Whether work queues of this partition have given up on records that are not in their dead-letter topics yet.
     pub fn has_dying(&self) -> bool {
         self.0.dying.load(Relaxed) > 0
     }
@@ -239,12 +244,12 @@ impl Handle {
         self.0.address.send(Request::Produce(produce));
     }
 
-    /// Registers a waiter to be woken once. If its mark is already reached, it is woken in the actor's next turn.
+    /// Registers a waiter to be woken once. If the high watermark is already far enough, the waiter is woken in the actor's next turn.
     pub fn park(&self, park: Park) {
         self.0.address.send(Request::Park(park));
     }
 
-    /// Forgets a waiter. It may have been woken already.
+    /// Removes the waiter with this token without waking it. Does nothing if the waiter was woken already.
     pub fn unpark(&self, token: u64) {
         self.0.address.send(Request::Unpark { token });
     }
@@ -278,8 +283,8 @@ impl Handle {
         }
     }
 
-    /// Waits until this replica has confirmed its leadership after this call, and has applied all entries committed before. All callers in
-    /// one turn of the actor share one round of messages.
+    /// Waits until a quorum has confirmed, after this call, that this replica leads, and the replica has applied all entries committed
+    /// before the call. All callers in one turn of the actor share one round of messages.
     pub async fn barrier(&self) -> Result<(), Unavailable> {
         self.ask(Request::Barrier).await
     }
@@ -290,7 +295,8 @@ impl Handle {
         self.ask(|slot| Request::EndOfEpoch(epoch, slot)).await
     }
 
-    /// Returns the idempotent producers that the leader remembers, each with its last record's sequence and wall-clock append time.
+    /// Returns the idempotent producers that the leader remembers, each with its last record's sequence number and the time of its last
+    /// append, in milliseconds since 1970.
     pub async fn producers(&self) -> Result<Vec<(Producer, u64)>, Unavailable> {
         self.ask(Request::Producers).await
     }
@@ -303,7 +309,8 @@ impl Handle {
         }
     }
 
-    /// Resolves a position to an offset. Call [`Handle::barrier`] first if the result must not be stale.
+    /// Resolves a position (earliest, latest, an offset or a time) to an offset. Call [`Handle::barrier`] first if the result must not be
+    /// stale.
     pub async fn offset_at(&self, position: Position) -> Result<Found, FetchError> {
         let marks = self.marks();
         let offset = match position {
@@ -366,7 +373,8 @@ impl Handle {
         Ok(None)
     }
 
-    /// Starts this node's replica on the current arbiter. `served` holds its last marks if it has failed earlier in this process.
+    /// Starts this node's replica on the current actor thread. `served` holds the last marks of an earlier replica that failed in this
+    /// process.
     pub(crate) fn host(
         context: &PartitionContext,
         partition: TopicPartition,
@@ -396,7 +404,7 @@ impl Handle {
         assert!(self.0.raft.set(raft).is_ok(), "a replica is opened once");
     }
 
-    /// Expires idle producers, if there are any and this replica leads.
+    /// Expires idle producers, if this replica leads and the partition remembers more than `limits::PRODUCERS_KEPT` producers.
     pub(crate) fn tidy(&self, expire: machine::ExpireProducers) {
         self.0.address.send(Request::Tidy(expire));
     }
@@ -407,7 +415,7 @@ impl Handle {
         self.0.address.send(Request::Panic);
     }
 
-    /// Hands the lead over to another replica, if this one leads.
+    /// Transfers leadership to the replica `to`; fails unless this replica leads.
     pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
         match self.0.raft.get() {
             Some(raft) => raft.transfer(to).await,
@@ -415,7 +423,7 @@ impl Handle {
         }
     }
 
-    /// Tells a leader whether it is stranded: most replicas are damaged, and no majority answers. It is not ready then.
+    /// Tells a leader whether it is stranded: most replicas are damaged, and no majority answers. A stranded leader serves nothing.
     pub(crate) fn strand(&self, stranded: bool) {
         self.0.address.send(Request::Strand(stranded));
     }
@@ -425,7 +433,7 @@ impl Handle {
         self.enter(machine::Trim { offset }.command()).await.map(drop)
     }
 
-    /// Moves the log start up, if this replica leads.
+    /// Proposes to advance the log start to `offset` if this replica leads, without waiting for the outcome.
     pub fn trim(&self, offset: u64) {
         self.propose(machine::Trim { offset }.command());
     }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 /// A replica's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The replica leads the epoch of the marks.
+    /// The replica is the leader of the epoch in `Marks::epoch`.
     Leader,
     /// The replica follows, or knows of no leader.
     Follower,
@@ -14,7 +14,7 @@ pub enum Role {
     Gone,
 }
 
-/// Marks at one instant. `log_start ≤ high_watermark`.
+/// A partition's marks as read at one moment. `log_start ≤ high_watermark` always holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marks {
     /// The log start: the first offset that is retained.
@@ -27,8 +27,8 @@ pub struct Marks {
     pub epoch: u64,
     /// This replica's role.
     pub role: Role,
-    /// Whether the replica serves: a leader once the first entry of its epoch is applied; a follower once it is open and has
-    /// regained its position from before any failure in this boot.
+    /// Whether the replica serves readers. A leader does once the first entry of its epoch is applied, and while it hears a majority. A
+    /// follower does once its log is open and, if it failed earlier in this process, it has regained the offsets that it served then.
     pub ready: bool,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
@@ -36,9 +36,9 @@ pub struct Marks {
 
 /// The marks, stored as atomics.
 ///
-/// Rising marks are stored from the highest to the lowest and read from the lowest to the highest, so that a reader
-/// never sees them out of order. Epoch and role are one word: a session that saw the new epoch with the old role would park
-/// at a replica that no longer leads, and would miss the wake-up for that change.
+/// The high watermark is stored before the log start and read after it, so that a reader never sees the two out of order. Epoch and role
+/// share one atomic: a fetch that saw the new epoch with the old role would wait at a replica that no longer leads, and would miss the
+/// wake-up for that change.
 #[derive(Default)]
 pub(super) struct MarkCells {
     log_start: AtomicU64,
@@ -46,7 +46,7 @@ pub(super) struct MarkCells {
     bytes_at_hw: AtomicU64,
     /// The leader's node id; 0 for none.
     leader: AtomicU32,
-    /// Readiness (bit 0), role (bits 1–2) and epoch (the higher bits) in one word; 0 until first written.
+    /// Readiness (bit 0), role (bits 1–2) and epoch (the higher bits) in one atomic; 0 until first written.
     standing: AtomicU64,
 }
 

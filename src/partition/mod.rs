@@ -1,6 +1,8 @@
 //! A partition: a replicated log of record batches, its watermarks, and the readers that wait for them.
 //!
-//! Entry points: [`Handle`] for sessions; `machine` for the rules. **Invariant:** nothing above the high watermark is served.
+//! Entry points: [`Handle`] for client sessions; `machine` for the replicated state machine.
+//!
+//! **Invariant:** nothing above the high watermark is served.
 
 mod actor;
 mod directory;

@@ -1,4 +1,5 @@
-//! Trace events for partition activity that no client sees: published marks, waiters and their wake-ups.
+//! Trace events for partition activity that no client sees: published marks (log start, high watermark, role), and waiters (fetches that
+//! are parked until the high watermark rises) with their wake-ups.
 
 use super::{
     handle::Shared,
@@ -9,7 +10,7 @@ use highwater_raft::observe::TARGET;
 
 pub(super) use highwater_raft::observe::reached;
 
-/// Traces published marks.
+/// Traces the marks that a replica has just published, unless the replica is not ready to serve.
 #[inline]
 pub(super) fn marks(shared: &Shared, marks: &Marks) {
     let (group, partition, replica) = (shared.group.0, shared.partition.partition, shared.replica.0);
@@ -41,7 +42,7 @@ pub(super) fn unparked(shared: &Shared, token: u64) {
     tracing::trace!(target: TARGET, fact = "unparked", group = shared.group.0, token);
 }
 
-/// Traces a wake-up.
+/// Traces the wake-up of a waiter, and whether the high watermark that it waited for was reached.
 #[inline]
 pub(super) fn woken(shared: &Shared, woken: &Wakeup) {
     let ready = woken.why == Why::Ready;

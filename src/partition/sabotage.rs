@@ -1,4 +1,5 @@
-//! State of the two planted bugs that decide offsets before apply does. Without the feature `sabotage` none of it runs.
+//! State for two bugs that tests switch on (*plant*) to prove that the checks catch them. Both assign offsets when batches are proposed
+//! instead of in apply. Without the feature `sabotage` none of this runs.
 
 use super::{
     handle::Shared,
@@ -9,7 +10,7 @@ use crate::{
     sabotage::{self, Bug},
 };
 
-/// The end of the offsets that a leader has guessed for its proposed batches.
+/// The offset after the last one that a leader has guessed for its proposed batches.
 #[derive(Default)]
 pub(super) struct Guesses {
     end: u64,

@@ -1,4 +1,4 @@
-//! The newest batches of a partition in memory, readable from any thread without a lock.
+//! A partition's *tail*: its newest batches, cached in memory in chunks and readable from any thread without a lock.
 //!
 //! ```text
 //!  chunks: [ c0 (first 100) | c1 (first 412) | c2 (first 790, filling) ]   an ArcSwap of a short list
@@ -24,12 +24,12 @@ use std::{
 };
 
 const SLOTS: usize = 256;
-/// The size at which a chunk is full, which keeps each eviction small even with large batches.
+/// The bytes of batches at which a chunk is full. The limit keeps each eviction small even with large batches.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// The memory used by an empty chunk.
+/// The bytes of memory that an empty chunk uses.
 const CHUNK_BYTES_MIN: u64 = (SLOTS * size_of::<OnceLock<Served>>()) as u64;
 
-/// The memory budget that all tails of a node share. Clones share.
+/// The memory budget that all tails of a node share. Clones refer to the same budget.
 #[derive(Clone)]
 pub struct TailBudget(Arc<Budget>);
 
@@ -46,7 +46,7 @@ impl TailBudget {
         Self(Arc::new(Budget { limit, used: AtomicU64::new(0), order: Mutex::default() }))
     }
 
-    /// Bytes held now.
+    /// Returns the bytes that all tails of the node hold now.
     pub fn used(&self) -> u64 {
         self.0.used.load(Ordering::Relaxed)
     }
@@ -79,7 +79,7 @@ impl TailBudget {
     }
 }
 
-/// The tail of one partition.
+/// The tail of one partition: the cache of its newest batches.
 pub struct TailLog(Arc<Tail>);
 
 struct Tail {
@@ -150,7 +150,7 @@ impl Tail {
         Some(chunk)
     }
 
-    /// Returns the bytes of these chunks to the budget.
+    /// Subtracts the bytes of these dropped chunks from the budget's use. Returns an empty slice, for the caller to keep in their place.
     fn gone<'a>(&self, chunks: &'a [Arc<Chunk>]) -> &'a [Arc<Chunk>] {
         let bytes = chunks.iter().map(|chunk| chunk.bytes.load(Ordering::Relaxed)).sum();
         self.budget.0.used.fetch_sub(bytes, Ordering::Relaxed);
@@ -175,12 +175,12 @@ impl Drop for Tail {
 }
 
 impl TailLog {
-    /// An empty tail that shares this budget.
+    /// Creates an empty tail that counts against `budget`.
     pub fn new(budget: TailBudget) -> Self {
         Self(Arc::new(Tail { chunks: ArcSwap::default(), writing: Mutex::new(()), budget }))
     }
 
-    /// Appends a batch. If it does not follow the last one, the tail starts anew.
+    /// Appends a batch. If its base offset does not follow the last cached batch, all earlier batches are dropped.
     pub(super) fn push(&self, served: Served) {
         let budget = &self.0.budget;
         if let Some(chunk) = self.0.append(served) {

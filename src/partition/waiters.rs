@@ -1,4 +1,9 @@
-//! The table of fetches waiting for a partition's watermark. **The wake-up rule:**
+//! The table of *waiters*: fetches of client sessions that are parked until a partition's high watermark rises.
+//!
+//! The partition's *marks* are its published log start, high watermark, epoch and role; a waiter's *mark* is the offset or byte count that
+//! it waits for. A *turn* is one pass of the partition's actor over its pending messages.
+//!
+//! **The wake-up rule:**
 //!
 //! 1. The actor is the only writer of a partition's marks *and* of this table; both change in the same turn.
 //! 2. Advance: store the marks, answer acks, then take out every waiter whose mark is reached and wake it.
@@ -19,7 +24,7 @@ use std::{
     sync::Arc,
 };
 
-/// The mark that a waiter waits for.
+/// The mark that a waiter waits for: an offset, or a count of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WakeAt {
     /// The value that `bytes_at_hw`, the byte count below the high watermark, must reach.
@@ -33,7 +38,7 @@ pub enum WakeAt {
 pub enum Why {
     /// The waiter's mark was reached.
     Ready,
-    /// Role or epoch changed.
+    /// The replica's role, epoch or readiness to serve has changed.
     Moved,
     /// The log start moved.
     Truncated,
@@ -41,7 +46,7 @@ pub enum Why {
     Gone,
 }
 
-/// A wake-up.
+/// The notification that one waiter was woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wakeup {
     /// The waiter's token.
@@ -50,13 +55,13 @@ pub struct Wakeup {
     pub why: Why,
 }
 
-/// The receiver of a session's wake-ups. Called by a partition's actor, so it must only pass them on.
+/// The receiver of a session's wake-ups. A partition's actor calls it, so it must only forward them and never block.
 pub trait WakeTarget: Send + Sync + 'static {
     /// Delivers wake-ups, at most [`limits::FIRES_PER_MESSAGE_MAX`] per call.
     fn wake(&self, wakeups: Vec<Wakeup>);
 }
 
-/// A wake target with a token, which the session chooses and which is unique on the node.
+/// A parked fetch: the target to wake, and a token that identifies the fetch. The session chooses the token, unique on the node.
 pub struct Waiter(Option<(Arc<dyn WakeTarget>, u64)>);
 
 impl Waiter {
@@ -100,7 +105,8 @@ pub struct Waiters {
 }
 
 impl Waiters {
-    /// Parks a waiter, or wakes it if its mark is already reached or the session's epoch is out of date (`epoch_differs`).
+    /// Parks a waiter, or queues its wake-up if its mark is already reached or the session's epoch is out of date (`epoch_differs`).
+    /// `bytes` and `offset` are the current byte count and offset of the high watermark.
     pub fn park(&mut self, wake_at: WakeAt, waiter: Waiter, bytes: u64, offset: u64, epoch_differs: bool) {
         let token = waiter.token();
         self.unpark(token);
@@ -133,7 +139,7 @@ impl Waiters {
         }
     }
 
-    /// Queues wake-ups for all waiters that the new marks satisfy.
+    /// Queues wake-ups for all waiters whose mark is reached now that the high watermark is at `offset`, with `bytes` below it.
     pub fn advance(&mut self, bytes: u64, offset: u64) {
         for (map, mark) in [(&mut self.by_bytes, bytes), (&mut self.by_offset, offset)] {
             while let Some(first) = map.first_entry()
@@ -156,7 +162,7 @@ impl Waiters {
         }
     }
 
-    /// Delivers the wake-ups queued since the last call, and calls `each` for every one. Called after the acks are sent.
+    /// Delivers the wake-ups queued since the last call, and passes every wake-up to `each`. Called after producers are acknowledged.
     pub fn wake(&mut self, each: impl FnMut(&Wakeup)) {
         let wakeups = std::mem::take(&mut self.wakeups);
         wakeups.all.iter().flat_map(|(_, woken)| woken).for_each(each);
@@ -173,18 +179,18 @@ impl Waiters {
         self.places.is_empty()
     }
 
-    /// Whether a parked waiter is satisfied: never true at the end of a turn.
+    /// Whether a parked waiter's mark is reached at these `bytes` and `offset`. Never true at the end of a turn.
     pub fn is_satisfiable(&self, bytes: u64, offset: u64) -> bool {
         self.by_bytes.first_key_value().is_some_and(|(key, _)| key.0 <= bytes)
             || self.by_offset.first_key_value().is_some_and(|(key, _)| key.0 <= offset)
     }
 }
 
-/// Wake-ups gathered over a turn, by target in order of first use.
+/// The wake-ups gathered in a turn, grouped by target. Targets are in the order of their first wake-up.
 #[derive(Default)]
 struct Wakeups {
     all: Vec<(Arc<dyn WakeTarget>, Vec<Wakeup>)>,
-    /// Each target's index in `all`, by its address; there is one target per connection.
+    /// Each target's index in `all`, by the target's memory address. There is one target per connection, so there may be many.
     places: HashMap<usize, usize>,
 }
 
@@ -224,7 +230,7 @@ mod tests {
         }
     }
 
-    /// A linear search through the targets for each waiter would take minutes.
+    /// Guards against a linear search through the targets for each waiter, with which this test would take minutes.
     #[test]
     fn many_wake_targets_are_told_at_once() {
         const TARGETS: u64 = 100_000;

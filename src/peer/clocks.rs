@@ -20,7 +20,7 @@ pub(crate) struct Told {
     pub(crate) now_ms: u64,
 }
 
-/// Serves [`Service::Clock`].
+/// Serves [`Service::Clock`]: encodes this node's wall clock, `now_ms` (milliseconds since 1970), as the answer.
 pub fn tell(now_ms: u64) -> Bytes {
     rmp_serde::to_vec_named(&Told { now_ms }).expect("plain values in memory always encode").into()
 }
@@ -28,7 +28,7 @@ pub fn tell(now_ms: u64) -> Bytes {
 /// The other nodes' clock readings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Others {
-    /// Lead of each node's clock over this node's, in milliseconds.
+    /// The milliseconds by which each answering node's clock is ahead of this node's; negative if it is behind.
     pub ahead: Vec<(NodeId, i64)>,
     /// Whether the cluster has other nodes and none of them answered.
     pub silent: bool,

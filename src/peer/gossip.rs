@@ -1,4 +1,5 @@
-//! Gossip of leaderships, replica health and shutdowns. When its own state changes, a node sends it to all others and gets theirs.
+//! Gossip of leaderships, replica health and shutdowns. When its own state changes, a node sends that state to all others, and each answers
+//! with its own.
 
 use crate::{
     controller::{Controller, ReplicaTrouble, machine::Placement},
@@ -11,31 +12,31 @@ use highwater_raft::GroupId;
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
 
-/// The window in which changes are batched.
+/// The delay during which changes of this node's state are batched into one message.
 const GATHER: Duration = Duration::from_millis(10);
-/// The interval at which everything is sent again, to make up for lost messages.
+/// The interval at which this node's state is sent again even if unchanged, to make up for lost messages.
 const AGAIN: Duration = Duration::from_secs(5);
 /// The timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Led {
-    /// Groups and epochs that the sender leads.
+    /// The Raft groups that the sender leads, as pairs of group id and leader epoch.
     #[serde(rename = "g", default)]
     pub(crate) groups: Vec<(u64, u64)>,
-    /// The groups whose replica at the sender has a fault, each with the fault's number.
+    /// The groups whose replica at the sender has a fault, as pairs of group id and `ReplicaTrouble` number.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) replica_health: Vec<(u64, u8)>,
     /// Whether the sender is shutting down, and must not be handed leaderships.
     #[serde(rename = "e", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) ending: bool,
-    /// The sender takes no records: it has too little free space.
+    /// Whether the sender refuses new records because it has too little free disk space.
     #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) full: bool,
     /// The number of replicas that the sender has memory for; 0 if not reported.
     #[serde(rename = "m", default, skip_serializing_if = "is_zero")]
     pub(crate) room: u32,
-    /// The feature level of the sender's release.
+    /// The feature level of the sender's release: a number that says which commands and settings the release knows.
     #[serde(rename = "l", default, skip_serializing_if = "is_zero")]
     pub(crate) level: u32,
     /// The sender's addresses for Kafka clients.
@@ -88,7 +89,7 @@ fn note(controller: &Controller, from: NodeId, told: &Bytes) {
     }
 }
 
-/// Checks a claim to lead a group. A wrong one would be believed for as long as this node lives, and send clients to the wrong leader.
+/// Checks a claim to lead a group. A wrong claim would be believed for as long as this node lives, and send clients to the wrong leader.
 fn can_lead(node: NodeId, epoch: u64, placement: Option<&Placement>) -> bool {
     epoch <= limits::TERM_MAX && placement.is_none_or(|placement| placement.hosted_by(node).is_some())
 }

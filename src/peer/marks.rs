@@ -1,4 +1,4 @@
-//! Log starts and high watermarks of partitions, wherever their replicas are. No quorum confirms them: they are for metrics.
+//! Look-up of partitions' log starts and high watermarks (*marks*) on this node or others. No quorum confirms them: they are for metrics.
 
 use crate::{
     controller::Controller,
@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 
-/// Time that a node has to answer.
+/// The timeout of a request for marks to another node.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 /// Offsets between which a partition has records.
@@ -25,13 +25,14 @@ pub struct Span {
     pub high_watermark: u64,
 }
 
-/// Serves [`Service::Marks`]: a list of partitions is answered with a span for each, nil where no replica here is ready.
+/// Serves [`Service::Marks`]: answers a list of partitions with a `Span` for each, or `None` if no replica here is ready to serve it.
 pub fn tell(partitions: &Partitions, request: &[u8]) -> Bytes {
     let asked: Vec<TopicPartition> = decode(request).unwrap_or_default();
     encode(&asked.into_iter().map(|at| local(partitions, at)).collect::<Vec<_>>())
 }
 
-/// Reads spans from the replicas here, and asks leaders for the others, each node once. Partitions without an answer are left out.
+/// Returns the `Span` of each wanted partition, from its replica on this node or else from its leader, with one request per node.
+/// Partitions without an answer are left out.
 pub async fn find(
     wanted: impl IntoIterator<Item = TopicPartition>,
     partitions: &Partitions,

@@ -1,4 +1,4 @@
-//! Broker-to-broker requests, over the raft crate's identified connections.
+//! Broker-to-broker requests, over the raft crate's authenticated connections between nodes.
 //!
 //! ```text
 //!  service u8 │ body (rmp-serde map)          an answer is its body alone
@@ -28,7 +28,7 @@ use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 #[doc(hidden)]
 pub use crate::released::peer::*;
 
-/// The client side of broker-to-broker requests. Clones share.
+/// The client side of broker-to-broker requests. Clones share the same connections.
 #[derive(Clone)]
 pub struct Peers(RaftHost);
 
@@ -67,7 +67,7 @@ impl PeerClient for Peers {
     }
 }
 
-/// The handler of a service that is implemented in a higher layer.
+/// A function from request bytes to answer bytes, for a service that is implemented above this module, in `node`.
 pub type ServiceHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// The server side of broker-to-broker requests.

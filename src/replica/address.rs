@@ -1,17 +1,17 @@
-//! The address of a replica, which follows whichever actor currently holds it.
+//! The address of a replica, which points to whichever actor (leader or follower) currently holds the replica.
 
 use actix::{Message, Recipient};
 use arc_swap::ArcSwapOption;
 use std::sync::Arc;
 
-/// A request on its way to a replica's actor. If the actor is gone, its reply slot answers from `Drop`.
+/// A request on its way to a replica's actor. If the actor is gone, the request is dropped, and its reply slot answers with an error.
 pub struct Envelope<R>(pub R);
 
 impl<R> Message for Envelope<R> {
     type Result = ();
 }
 
-/// The address of a replica's current actor: one writer (the actor that starts), any number of senders. Clones share.
+/// The address of a replica's current actor. Each actor sets it when it starts; any thread may send. Clones share the address.
 pub struct ActorAddress<R: Send + 'static>(Arc<ArcSwapOption<Recipient<Envelope<R>>>>);
 
 impl<R: Send + 'static> Clone for ActorAddress<R> {
@@ -27,14 +27,14 @@ impl<R: Send + 'static> Default for ActorAddress<R> {
 }
 
 impl<R: Send + 'static> ActorAddress<R> {
-    /// Sends a request. Without an actor it is dropped, and its reply slot answers from `Drop`.
+    /// Sends a request to the current actor. Without an actor the request is dropped, and its reply slot answers with an error.
     pub fn send(&self, request: R) {
         if let Some(to) = &*self.0.load() {
             to.do_send(Envelope(request));
         }
     }
 
-    /// Directs future requests to `to`.
+    /// Directs future requests to the actor `to`; with `None` they are dropped.
     pub fn readdress(&self, to: Option<Recipient<Envelope<R>>>) {
         self.0.store(to.map(Arc::new));
     }

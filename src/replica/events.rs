@@ -1,7 +1,9 @@
-//! Events for a replica, from any thread, kept over changes of role.
+//! The queue of a replica's events. Any thread may push to it, and it outlives changes of the replica's role.
 //!
-//! **Invariant:** an event that only opens the proposal queue or reports a flush triggers no turn unless something waits for it.
-//! Such *calm* events are handled by the next turn, whatever its cause.
+//! A *turn* is one pass of the replica's actor over its pending events and requests. An event is *calm* if it only reports that the log has
+//! taken a proposal, or has flushed entries to disk.
+//!
+//! **Invariant:** a calm event triggers no turn unless something waits for it. It is handled by the next turn, whatever causes that turn.
 
 use crate::runtime::Wake;
 use highwater_raft::group::{BarrierError, Event, Owner};
@@ -19,7 +21,7 @@ pub struct EventQueue {
 #[derive(Default)]
 struct Notes {
     events: VecDeque<Note>,
-    /// The highest index flushed to this replica's disk, until a turn takes it.
+    /// The highest log index flushed to this replica's disk; `None` once a turn has taken the value.
     flushed: Option<u64>,
     /// Whether calm events trigger a turn.
     eager: bool,

@@ -1,4 +1,6 @@
-//! The follower: applies, publishes, and serves readers.
+//! The actor of a replica that does not lead: it applies committed entries, publishes the new state, and serves readers.
+//!
+//! A *turn* is one pass of a replica's actor over its pending events and requests (`turn.rs`).
 
 use super::{
     Envelope, Replica, ReplicaLogic,
@@ -98,7 +100,7 @@ where
     });
 }
 
-/// Formats a turn's panic as a failure message.
+/// Formats the payload of a panic in a turn as the reason for the replica's failure.
 pub(super) fn panicked(panic: &(dyn Any + Send)) -> String {
     format!("its turn panicked: {}", runtime::words(panic))
 }

@@ -1,4 +1,6 @@
 //! The leader of each Raft group, as this node knows it from its own replicas and from other nodes' reports.
+//!
+//! A leader is *doubted* while it runs on this node and hears no majority of its group's voters: it may have been replaced.
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;
@@ -8,7 +10,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// A group's leader.
+/// The leader of a Raft group in one epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leader {
     /// The leading node; `None` while no leader of `epoch` is known.
@@ -17,7 +19,7 @@ pub struct Leader {
     pub epoch: u64,
 }
 
-/// The table of known leaders. Only a hint for clients; correctness does not depend on it. Clones share.
+/// The table of known leaders. It is only a hint for clients; correctness does not depend on it. Clones share the table.
 #[derive(Clone)]
 pub struct Leaders(Arc<Table>);
 
@@ -56,7 +58,7 @@ impl Leaders {
         self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a reported leader; an older epoch, or the same one without a node, changes nothing.
+    /// Records a reported leader if its epoch is newer than the known one, or if it names the node of the known epoch for the first time.
     pub fn note(&self, group: GroupId, node: Option<NodeId>, epoch: u64) {
         let changes = {
             let mut known = self.known();
@@ -78,7 +80,7 @@ impl Leaders {
         known.groups.get(&group).map(|leader| known.doubt(group, *leader))
     }
 
-    /// The groups that `node` leads, with epochs.
+    /// Returns the groups that `node` leads, each with its epoch.
     pub fn led_by(&self, node: NodeId) -> Vec<(GroupId, u64)> {
         let led = |(group, leader): (GroupId, Leader)| (leader.node == Some(node)).then_some((group, leader.epoch));
         self.known().told().filter_map(led).collect()
@@ -89,7 +91,7 @@ impl Leaders {
         self.known().told().collect()
     }
 
-    /// Sets the groups, with epochs, that this node leads without hearing a majority. No client is directed here for them.
+    /// Sets the groups, each with its epoch, that this node leads without hearing a majority. Clients are not directed here for them.
     pub fn doubt(&self, groups: &BTreeMap<GroupId, u64>) {
         let changes = {
             let mut known = self.known();
@@ -107,7 +109,8 @@ impl Leaders {
         self.known().doubted.clone()
     }
 
-    /// Notifies subscribers, for a change in data that is reported along with this table.
+    /// Notifies subscribers although no leader has changed. Called when other data that is reported with this table changes: replica
+    /// health.
     pub fn stir(&self) {
         self.0.changed.send_modify(|count| *count += 1);
     }
@@ -117,7 +120,7 @@ impl Leaders {
         self.known().groups.remove(&group);
     }
 
-    /// Subscribes to a counter of changes.
+    /// Subscribes to a counter that rises when a leader changes or `stir` is called.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.changed.subscribe()
     }

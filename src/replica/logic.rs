@@ -1,6 +1,9 @@
 //! The logic that a partition, a coordinator or the controller adds to a replicated state machine.
 //!
-//! A turn (`turn.rs`) calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` when the replica ends.
+//! A *turn* is one pass of a replica's actor over its pending events and requests (`turn.rs`). A *barrier* is a read-index round, in which
+//! a quorum confirms that this replica still leads. A *slot* is a request that waits for the outcome of a command or a barrier.
+//!
+//! A turn calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` when the replica ends.
 //!
 //! ```text
 //!  1 Raft's events ──▶ flushed · applied · restored     the machine moves
@@ -22,21 +25,21 @@ use highwater_raft::{
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// The logic of a partition, coordinator or controller. All methods run in the replica's turn and only enqueue, compute and hand over.
+/// The logic of a partition, coordinator or controller. All methods run in the replica's turn, so none may block or wait.
 pub trait ReplicaLogic: Sized + Unpin + 'static {
-    /// The replicated state machine. Its default has applied nothing.
+    /// The replicated state machine. Its `Default` value is the state before the first entry.
     type Machine: Machine<Reply: std::fmt::Debug> + Default + Unpin;
     /// Messages to the replica's actor, whatever its role.
     type Request: Send + Unpin + 'static;
     /// A request waiting for a command or a barrier. Dropped when the term ends.
     type Slot: Unpin + 'static;
-    /// Other leader state that lives for one term only.
+    /// The state that the logic keeps while it leads, apart from slots. Dropped when the term ends.
     type Term: Unpin + 'static;
 
     /// Returns the offset that the machine's next record gets, for the log's sparse index.
     fn offset(machine: &Self::Machine) -> u64;
 
-    /// Starts a term as leader.
+    /// Starts a term as leader, and returns the logic's state for that term.
     fn promoted(&mut self, machine: &Self::Machine, status: &Status, out: &mut Outbox<Self>) -> Self::Term;
 
     /// Handles a request as leader. The leader may not be ready yet; see `status`.
@@ -52,7 +55,7 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// Handles a request while not leading.
     fn follow(&mut self, machine: &Self::Machine, status: &Status, request: Self::Request);
 
-    /// Handles an applied entry, on any replica. The result is stored beside the entry in the log.
+    /// Handles an applied entry, on leader and followers alike. The returned data is stored beside the entry in the log.
     fn applied(&mut self, machine: &Self::Machine, entry: &Entry<'_, Self>) -> Noted;
 
     /// Reacts to the machine being replaced by a checkpoint.
@@ -64,7 +67,8 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// Reports the outcome of a command or barrier to its slot.
     fn answer(&mut self, slot: Self::Slot, outcome: Outcome<Self>, machine: &Self::Machine, status: &Status);
 
-    /// Whether the slot waits for the local flush, so that a flush must trigger a turn and [`ReplicaLogic::flushed`] at once.
+    /// Whether the slot waits for its command to be flushed to the local disk. If so, a flush triggers a turn, and with it
+    /// [`ReplicaLogic::flushed`], at once.
     fn wants_flush(slot: &Self::Slot) -> bool {
         let _ = slot;
         false
@@ -86,8 +90,8 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
         let _ = (term, machine, effects, out);
     }
 
-    /// Handles wake-ups and timers, in each turn after the acks. `term` is present while leading. Returns the time at which
-    /// the next turn is due even if no message arrives.
+    /// Wakes waiting readers and handles timers, in each turn after requests are answered. `term` is present while leading. Returns the
+    /// time at which the next turn is due even if no message arrives.
     fn settle(
         &mut self,
         term: Option<&mut Self::Term>,
@@ -106,7 +110,7 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
 pub struct Status {
     /// Whether the log is open and the machine restored from its checkpoint.
     pub open: bool,
-    /// Highest term seen.
+    /// The highest Raft term that this replica has seen.
     pub term: u64,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
@@ -134,32 +138,32 @@ impl Status {
         u32::try_from(self.members.values().filter(|(_, votes)| *votes).count()).expect("a handful")
     }
 
-    /// How many voters are a majority.
+    /// Returns the number of voters that make a majority.
     pub fn quorum(&self) -> u32 {
         self.voters() / 2 + 1
     }
 }
 
-/// An applied entry.
+/// A log entry that was just applied, with its commands and the machine's replies.
 pub struct Entry<'a, D: ReplicaLogic> {
     /// The entry's index, term and timestamp.
     pub at: At,
     /// The whole payload; the bodies of `commands` are slices of it.
     pub payload: &'a Payload,
-    /// Where in the payload each body begins.
+    /// The byte position in `payload` at which each command's body begins.
     pub positions: &'a [u32],
     /// The entry's commands.
     pub commands: &'a [Command],
-    /// The machine's replies, in the same order.
+    /// The machine's reply to each command, in the order of `commands`.
     pub replies: &'a [<D::Machine as Machine>::Reply],
 }
 
 /// Data that apply stores beside an entry in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Noted {
-    /// Highest record timestamp, milliseconds since 1970; `None` without records.
+    /// The highest timestamp of the entry's records, in milliseconds since 1970; `None` for an entry without records.
     pub max_timestamp: Option<i64>,
-    /// Bytes that the log returns with the entry when it is read.
+    /// Bytes of the logic's own, which the log returns with the entry when the entry is read. A partition lists its batches here.
     pub note: Bytes,
 }
 
@@ -167,13 +171,13 @@ pub struct Noted {
 pub enum Outcome<D: ReplicaLogic> {
     /// The command was applied, with this reply.
     Applied(At, <D::Machine as Machine>::Reply),
-    /// The barrier passed: this replica still led after the request, and has applied all entries committed before.
+    /// The barrier passed: this replica still led after the request arrived, and has applied all entries committed before then.
     Shown,
     /// The command was certainly not applied: another replica leads, or the term is over.
     NotLeader,
     /// The command was certainly not applied: no quorum answers.
     NoQuorum,
-    /// The proposal was under way when the term ended.
+    /// The command may or may not be applied: its proposal was in flight when the term ended.
     Unknown,
     /// The replica has failed or was closed.
     Gone,
@@ -205,7 +209,7 @@ impl<D: ReplicaLogic> Default for Outbox<D> {
 }
 
 impl<D: ReplicaLogic> Outbox<D> {
-    /// Proposes a command; commands keep their order.
+    /// Queues a command to be proposed; `slot` gets its outcome. Commands are applied in the order of these calls.
     pub fn propose(&mut self, command: Command, slot: D::Slot) {
         self.commands.push((command, slot));
     }

@@ -1,5 +1,5 @@
-//! The common core of all replicated actors: a [`Replica`] around a state machine, the leader and follower actors that hold
-//! it in turn, and the proposal queue in front of Raft.
+//! The common core of all replicated actors: a [`Replica`] around a state machine, the leader and follower actors that hold the replica,
+//! and the proposal queue in front of Raft.
 //!
 //! ```text
 //!  requests ─▶ mailbox ─────────┐                         ┌─▶ marks ─▶ acks ─▶ wake-ups ─▶ done
@@ -8,13 +8,17 @@
 //! ```
 //! A [`ReplicaLogic`] (partition, coordinator, controller) supplies the machine and its specific behaviour.
 //!
+//! A *turn* is one pass of the actor over its pending events and requests. A *barrier* is a read-index round, in which a quorum confirms
+//! that this replica still leads. *Marks* are the positions published to readers, such as the high watermark. An *arbiter* is a thread that
+//! runs actors.
+//!
 //! **Invariants**
 //! - A replica is held by exactly one actor: `LeaderActor` for one term, or the follower. A change of role
 //!   hands it over on the same arbiter; the state of a term is dropped with its leader actor.
-//! - Everything is decided in apply: an entry counts when its `n` is the next of its own term ([`ProposalSequence`]). Skipped or
-//!   refused proposals are proposed again in order, after the outcomes of all others are known.
+//! - Everything is decided in apply: an entry takes effect only if its proposal number `n` is the next of its term ([`ProposalSequence`]).
+//!   Skipped or refused proposals are proposed again in order, after the outcomes of all others are known.
 //! - At most one proposal per group is not yet handed to the log.
-//! - Raft's events survive a hand-over: their queue belongs to the replica.
+//! - Raft's events survive a change of actor: their queue belongs to the replica.
 //! - The node is told of every failure of the actor: a replica without an actor would silently hold up Raft.
 
 mod address;
@@ -54,9 +58,9 @@ use std::{
 
 /// The operations of a Raft group that the proposal queue needs.
 pub trait Consensus: Send + Sync + 'static {
-    /// See [`Group::propose`].
+    /// Proposes an entry for `term`; the outcome comes as events under the number `proposal`. See [`Group::propose`].
     fn propose(&self, proposal: u64, term: u64, payload: Payload);
-    /// See [`Group::barrier`].
+    /// Confirms with a quorum that this replica still leads, and waits until earlier commits are applied. See [`Group::barrier`].
     fn barrier(&self) -> Pin<Box<dyn Future<Output = Result<u64, BarrierError>> + Send>>;
 }
 
@@ -71,10 +75,10 @@ impl Consensus for Group {
     }
 }
 
-/// A callback for a replica's failure: a panic in its turn, or a failure of Raft.
+/// A callback that gets the reason for a replica's failure: a panic in the replica's turn, or a failure of Raft.
 pub type OnFailed = Rc<dyn Fn(String)>;
 
-/// A replica of a group, as the broker sees it.
+/// This node's replica of a Raft group, above Raft itself: the state machine, the logic around it, and its role.
 pub struct Replica<D: ReplicaLogic> {
     logic: D,
     machine: D::Machine,
@@ -82,7 +86,7 @@ pub struct Replica<D: ReplicaLogic> {
     status: Status,
     /// Whether Raft considers this replica a ready leader: the first entry of the term is applied.
     is_sure: bool,
-    /// The term in which this replica, as leader, hears no majority of the voters.
+    /// The term in which this replica, as leader, hears no majority of the voters; `None` while it hears one.
     deaf: Option<u64>,
     proposals: u64,
     /// The number of barrier rounds started, over all terms.
@@ -139,7 +143,7 @@ impl ReplicaHandle {
     }
 }
 
-/// Starts the actor of a replica on the current arbiter, as a follower that waits for its checkpoint.
+/// Starts the actor of a replica on the current arbiter, as a follower that waits for Raft to restore its machine from a checkpoint.
 pub fn start<D: ReplicaLogic>(
     env: &Env,
     address: ActorAddress<D::Request>,

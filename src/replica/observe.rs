@@ -15,7 +15,7 @@ pub(super) fn applied(identity: &ReplicaIdentity, entry: &Committed) {
     }
 }
 
-/// Traces the machine's state at a segment boundary, which has the same index on every replica.
+/// Traces a digest of the machine's state at the end of a log segment. Segments end at the same index on every replica.
 #[inline]
 pub(super) fn boundary(identity: &ReplicaIdentity, index: u64, state: &[u8]) {
     if highwater_raft::observe::is_on() {

@@ -1,12 +1,15 @@
 //! The proposal queue in front of Raft, for one term. At most one proposal is not yet handed to the log; commands that arrive
 //! meanwhile join the next entry. Proposals that were refused or skipped are proposed again in order.
 //!
+//! Each entry carries a number `n` that counts the term's proposals; apply skips an entry whose `n` is not the next. A *slot* is the
+//! request that waits for a command's outcome. A *barrier* is a read-index round, in which a quorum confirms that this replica still leads.
+//!
 //! ```text
 //!  waiting ──▶ flying (n, n+1, …) ──applied──▶ slots answered
 //!     ▲            │ refused, or skipped because one before it was refused
 //!     └── mend ◀───┘ once every flying one has its outcome, and a barrier showed that this replica still leads
 //! ```
-//! **Invariant:** `flying` holds consecutive numbers from the sequence's `last + 1` on, in order.
+//! **Invariant:** `flying` holds consecutive numbers `n` in order, beginning after the last one that apply accepted.
 //! **Invariant:** nothing is proposed again while the outcome of any proposal is open.
 
 use super::logic::ReplicaLogic;
@@ -23,7 +26,7 @@ pub(super) struct ProposalQueue<D: ReplicaLogic> {
     waiting: VecDeque<(Command, D::Slot)>,
     flying: VecDeque<Flying<D>>,
     mending: bool,
-    /// Whether a proposal's outcome is unknown. The term is then over, as Raft will report.
+    /// Whether a proposal's outcome is unknown. Nothing more is proposed then: the term is over, as Raft will soon report.
     over: bool,
 }
 
@@ -55,7 +58,8 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.waiting.push_back((command, slot));
     }
 
-    /// Builds the next proposal, if the queue is open and commands wait. `last` is the last proposal number applied in this term.
+    /// Builds the next entry from the waiting commands; `None` if none waits or proposing is held up. `proposal` is the id under which Raft
+    /// will report on the entry, and `last` is the last `n` that apply accepted in this term.
     pub(super) fn next(&mut self, proposal: u64, last: u64) -> Option<Proposal> {
         let mending = self.mending && !sabotage::on(Bug::Unfenced);
         let open = !mending && !self.over && self.flying.back().is_none_or(|flying| flying.handed_over);
@@ -100,7 +104,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// Iterates over the slots of the entries up to `index`, which are now on this replica's disk. No slot is returned twice.
+    /// Iterates over the slots of the entries up to `index`, which are now on this replica's disk. No later call returns them again.
     pub(super) fn flushed(&mut self, index: u64) -> impl Iterator<Item = &mut D::Slot> {
         let newly = move |flying: &mut Flying<D>| {
             let is_new = !flying.flushed && flying.index.is_some_and(|at| at <= index);
@@ -133,7 +137,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// Whether other proposals are in flight beside this one.
+    /// Whether `proposal` is in flight together with at least one other proposal.
     pub(super) fn is_amid(&self, proposal: u64) -> bool {
         self.flying.len() > 1 && self.flying.iter().any(|flying| flying.proposal == proposal)
     }
@@ -158,7 +162,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.mending && !self.over && self.flying.iter().all(known)
     }
 
-    /// Requeues all failed commands ahead of later ones, once leadership is confirmed.
+    /// Puts the commands of all failed proposals back at the front of the queue. Called once a barrier has confirmed leadership.
     pub(super) fn mend(&mut self) {
         if !self.wants_barrier() {
             return;
@@ -174,7 +178,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// Empties the queue. Returns the slots of commands that were certainly not applied, and of those that may have been.
+    /// Empties the queue. Returns two lists of slots: for commands that were certainly not applied, and for commands that may have been.
     pub(super) fn drain(&mut self) -> (Vec<D::Slot>, Vec<D::Slot>) {
         let (failed, open): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.flying).into_iter().partition(|flying| flying.failed);

@@ -107,7 +107,7 @@ impl ReplicaLogic for Diary {
     }
 }
 
-/// A mock Raft that collects proposals and barriers; the test decides their outcomes.
+/// A mock Raft that collects proposals and read barriers (checks of leadership); the test decides their outcomes.
 #[derive(Default)]
 struct Planted {
     proposed: Mutex<Vec<(u64, u64, Payload)>>,

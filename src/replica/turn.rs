@@ -1,6 +1,9 @@
-//! A turn, one pass of a replica's actor: takes the pending events and requests, applies, decides, then acts once.
+//! A turn, which is one pass of a replica's actor: it takes the pending events and requests, applies committed entries, then acts once.
 //!
-//! Order within a turn: events and requests → publish marks → acks → wake-ups → one proposal → the answers to Raft.
+//! Order within a turn: events and requests → publish the new state → answer requests → wake readers → one proposal → answer Raft.
+//!
+//! A *barrier* is a read-index round, in which a quorum confirms that this replica still leads. A *slot* is a request that waits for the
+//! outcome of a command or a barrier.
 
 use super::{
     Replica,
@@ -19,8 +22,8 @@ use highwater_raft::{
 use std::{collections::VecDeque, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// Pause between a failed barrier and the next one. Without a majority Raft refuses proposals and barriers at once, so logic that
-/// proposes again when it is refused would spin.
+/// Pause between a failed barrier and the next one. Without a majority, Raft refuses proposals and barriers at once, so a caller that
+/// retries every refused proposal would spin.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
 /// A leader's state for one term.
@@ -28,7 +31,7 @@ pub(super) struct Leading<D: ReplicaLogic> {
     pub(super) term: u64,
     pub(super) state: D::Term,
     pub(super) proposals: ProposalQueue<D>,
-    /// Whether any request wanted its answer at the local flush. Stays set, since more such requests are likely.
+    /// Whether any request in this term asked to be answered at the local flush. Stays set, since more such requests are likely.
     flush_wanted: bool,
     /// The last index flushed locally in this term; entries flushed in another term may have been truncated since.
     flushed: Option<u64>,
@@ -38,15 +41,15 @@ pub(super) struct Leading<D: ReplicaLogic> {
 struct Barriers<D: ReplicaLogic> {
     round: u64,
     running: bool,
-    /// The end of the [`REFUSED_PAUSE`], if the last barrier round failed and refused proposals were given up with it.
+    /// The end of the [`REFUSED_PAUSE`]. Set when a barrier fails that refused proposals were waiting for; those fail with it.
     not_before: Option<Instant>,
-    /// The barriers that the running round will answer.
+    /// The slots that the running barrier will answer.
     asked: Vec<D::Slot>,
-    /// The barriers that arrived after the round began.
+    /// The slots that asked for a barrier after the running one began; the next barrier answers them.
     waiting: Vec<D::Slot>,
 }
 
-/// How a turn ended.
+/// The result of a turn: when the next turn is due at the latest, and whether the replica stays with its actor.
 pub(super) struct After {
     pub(super) next: Option<Instant>,
     pub(super) then: Then,
@@ -55,18 +58,18 @@ pub(super) struct After {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Then {
     Stay,
-    /// The role or the term has changed.
+    /// The role or the term has changed, so the replica goes to a new actor.
     HandOver,
     /// The node closed the replica.
     Close,
-    /// Raft reported this replica as failed, with the reason.
+    /// The replica has failed, for this reason: Raft reported a failure, or the turn panicked.
     Failed(String),
 }
 
 type Answers<D> = Vec<(<D as ReplicaLogic>::Slot, Outcome<D>)>;
 type Dones = Vec<(oneshot::Sender<AppliedAnswer>, AppliedAnswer)>;
 
-/// The work that a turn collects before it acts.
+/// The answers, side effects and proposals that a turn collects before it carries them out.
 struct Work<D: ReplicaLogic> {
     answers: Answers<D>,
     effects: Vec<<D::Machine as Machine>::Effect>,
@@ -103,7 +106,7 @@ impl<D: ReplicaLogic> Leading<D> {
         self.barriers.waiting.extend(out.barriers);
     }
 
-    /// Takes all waiting slots at the end of the term, each with its outcome.
+    /// Takes all waiting slots at the end of the term. Slots of commands that may be applied get the outcome `maybe`, all others `not`.
     fn drain(&mut self, not: impl Fn() -> Outcome<D>, maybe: impl Fn() -> Outcome<D>) -> Answers<D> {
         let (surely_not, open) = self.proposals.drain();
         let barriers = self.barriers.asked.drain(..).chain(self.barriers.waiting.drain(..));
@@ -252,7 +255,7 @@ impl<D: ReplicaLogic> Replica<D> {
         }
     }
 
-    /// Whether the leader may serve. If it hears no majority, it may have been replaced.
+    /// Whether this leader may serve: its term's first entry is applied, and it hears a majority. Otherwise it may have been replaced.
     fn is_ready(&self) -> bool {
         self.is_sure && self.deaf != Some(self.status.term)
     }

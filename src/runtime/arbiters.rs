@@ -1,5 +1,5 @@
-//! Arbiters: the threads that run actors. A real node has its own; in simulation everything runs on the current thread. Work is placed on
-//! them through [`Arbiters::run`] only.
+//! Arbiters: the threads that run actors. A real node has threads of its own; in simulation everything runs on the current thread. Work is
+//! placed on them through [`Arbiters::run`] only.
 
 use super::guard;
 use crate::{
@@ -22,7 +22,7 @@ use tokio::{
     time::Instant,
 };
 
-/// The actor threads (arbiters) of one node. Clones share.
+/// The actor threads (arbiters) of one node. Clones refer to the same threads.
 #[derive(Clone)]
 pub struct Arbiters(Arc<Kind>);
 
@@ -34,17 +34,17 @@ enum Kind {
 /// The callback for an arbiter that ends unexpectedly.
 type Ended = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
 
-/// A thread of actors.
+/// A thread that runs actors, held as the queue through which it gets work; `None` once it is stopped.
 struct Arbiter(Mutex<Option<mpsc::UnboundedSender<Begin>>>);
 
 /// A closure that starts work on the arbiter thread it is sent to.
 type Begin = Box<dyn FnOnce() + Send>;
 
-/// When each arbiter last ran a task, microseconds since the start.
+/// The instant at which the arbiters started, and the time of each one's last heartbeat in microseconds since then.
 #[derive(Clone)]
 struct Beats(Arc<(Instant, Vec<AtomicU64>)>);
 
-/// The interval between an arbiter's heartbeats.
+/// The interval between an arbiter's heartbeats, which show that its thread is not stuck.
 const BEAT: Duration = Duration::from_millis(250);
 
 impl Beats {
@@ -56,7 +56,7 @@ impl Beats {
         u64::try_from(self.0.0.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Runs on arbiter `n` until its thread ends.
+    /// Records a heartbeat for arbiter `n` every `BEAT`. Runs on that arbiter until its thread ends.
     async fn run(self, n: usize) {
         loop {
             self.0.1[n].store(self.now(), Relaxed);
@@ -96,7 +96,7 @@ impl Advice for ArbitersError {
 }
 
 impl Arbiters {
-    /// Runs everything on the current thread, which must be in a `LocalSet`; for the simulation and tests.
+    /// Creates a single arbiter that is the current thread, which must be in a `LocalSet`; for the simulation and tests.
     pub fn here() -> Self {
         Self(Arc::new(Kind::Here))
     }
@@ -140,14 +140,14 @@ impl Arbiters {
         }
     }
 
-    /// Returns the arbiter for `key`; the mapping never changes.
+    /// Returns the index of the arbiter to which `key`, such as a Raft group's id, is assigned; the mapping never changes.
     pub fn of(&self, key: u64) -> usize {
         let len = u64::try_from(self.len()).expect("a count of threads");
         // Fibonacci hashing: neighbouring groups of a topic land on different arbiters whatever their stride.
         usize::try_from((key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % len).expect("below len")
     }
 
-    /// Runs `start` on the arbiter and gives its result. The future stays on that thread.
+    /// Calls `start` on the given arbiter, runs the resulting future on that thread, and returns the future's output.
     pub async fn run<T, F, S>(&self, env: &Env, arbiter: usize, start: S) -> Result<T, ArbitersError>
     where
         T: Send + 'static,
@@ -214,7 +214,7 @@ impl Arbiter {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a closure for the thread. Returns false if it has stopped.
+    /// Queues a closure for the thread. Returns `false` if the thread has stopped.
     fn begin(&self, begin: impl FnOnce() + Send + 'static) -> bool {
         self.queue().as_ref().is_some_and(|queue| queue.send(Box::new(begin)).is_ok())
     }

@@ -6,15 +6,15 @@ use futures_util::FutureExt as _;
 use highwater_raft::env::Env;
 use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
 
-/// The pause before the first restart; doubled each time.
+/// The pause before a task that panicked is restarted for the first time; the pause doubles with each further panic.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The longest pause. A task that ran for longer than this resets the back-off.
+/// The longest pause before a restart. A task that ran for longer than this resets the back-off.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Runs a task to its end, catching a panic.
 ///
 /// # Errors
-/// The panic's message.
+/// Returns the task's name, `what`, and the panic's message if the task panicked.
 pub async fn guard<T>(what: &'static str, task: impl Future<Output = T>) -> Result<T, String> {
     #[cfg(test)]
     let task = testing::mortal(what, task);
@@ -60,7 +60,7 @@ pub fn words(panic: &(dyn Any + Send)) -> String {
     text.unwrap_or_else(|| "without words".into())
 }
 
-/// Hooks by which tests kill guarded tasks.
+/// Hooks by which tests make tasks panic that run under `guard`.
 #[cfg(test)]
 pub mod testing {
     use std::{cell::RefCell, collections::BTreeMap};
@@ -71,7 +71,7 @@ pub mod testing {
         static GUARDED: RefCell<BTreeMap<&'static str, (usize, usize)>> = const { RefCell::new(BTreeMap::new()) };
     }
 
-    /// Returns, by name, how many tasks have started on this thread and how many still run.
+    /// Returns, by task name, how many guarded tasks have started on this thread and how many still run.
     pub fn guarded() -> BTreeMap<&'static str, (usize, usize)> {
         GUARDED.with_borrow(Clone::clone)
     }

@@ -14,31 +14,31 @@ use std::time::Duration;
 pub enum Service {
     /// Run a command of the controller.
     Execute = 1,
-    /// Gossip about the groups that a node leads.
+    /// Exchange gossip: the Raft groups that each of the two nodes leads, and their health.
     Leaders = 2,
-    /// Ask a seed whether it is empty and has the same `[cluster]` section.
+    /// Ask a seed (a founding node listed in the config) whether it belongs to a cluster yet, and whether its config matches the asker's.
     Seed = 3,
-    /// Fetch applied entries of a group, to repair a damaged segment.
+    /// Fetch applied log entries of a Raft group, to repair a damaged segment.
     Entries = 4,
     /// Read the peer's wall clock.
     Clock = 5,
     /// Append a batch to a partition that the peer leads.
     Append = 6,
-    /// Give log start and high watermark of partitions.
+    /// Read the log starts and high watermarks of partitions that the peer hosts.
     Marks = 7,
 }
 
 impl Service {
-    /// The service of this number.
+    /// Returns the service that has the number `n` on the wire, if there is one.
     pub fn from_u8(n: u8) -> Option<Self> {
         let all = [Self::Execute, Self::Leaders, Self::Seed, Self::Entries, Self::Clock, Self::Append, Self::Marks];
         all.into_iter().find(|service| *service as u8 == n)
     }
 }
 
-/// Carries broker-to-broker requests.
+/// A client that sends broker-to-broker requests and knows which nodes are alive.
 pub trait PeerClient: Send + Sync + 'static {
-    /// Asks the broker of node `to`; a request to this node is served here.
+    /// Sends a request to node `to` and returns its answer, waiting at most `deadline`. A request to this node itself is served locally.
     fn ask(
         &self,
         to: NodeId,
@@ -46,7 +46,7 @@ pub trait PeerClient: Send + Sync + 'static {
         request: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerClientError>>;
-    /// The other nodes that are alive, as far as this one knows, ascending.
+    /// Returns the ids of the other nodes that this node considers alive, in ascending order.
     fn others(&self) -> Vec<NodeId>;
 }
 
@@ -64,7 +64,7 @@ pub enum PeerClientError {
     NoAnswer {
         /// The node's id.
         node: NodeId,
-        /// The cause.
+        /// A description of why no answer came.
         why: String,
     },
 }

@@ -10,18 +10,18 @@ use std::sync::{
 };
 use tokio::sync::Semaphore;
 
-/// A pool of bytes. Clones share.
+/// A budget of bytes from which requests take permits, which bounds their memory. Clones draw on the same budget.
 #[derive(Clone)]
 pub struct BytePool {
     pool: Arc<Pool>,
-    /// A single user's share of the pool.
+    /// The separate limit of the single user, such as a connection, that this handle belongs to; `None` for a handle to the whole pool.
     share: Option<Arc<Share>>,
 }
 
 struct Pool {
     name: &'static str,
     limit: u64,
-    /// The free bytes. Fair: returned bytes go to the longest waiter, never to a later arrival.
+    /// The free bytes, one semaphore permit each. The semaphore is fair: returned bytes go to the longest waiter, never to a later arrival.
     free: Semaphore,
     refused: AtomicU64,
 }
@@ -38,9 +38,9 @@ struct Share {
 pub struct PoolFull {
     /// The pool's name.
     pub pool: &'static str,
-    /// Bytes wanted.
+    /// The number of bytes that the request asked for.
     pub wanted: u64,
-    /// Bytes taken.
+    /// The number of bytes that were already taken from the pool or share.
     pub taken: u64,
     /// The limit of the pool or share, in bytes.
     pub limit: u64,
@@ -57,7 +57,7 @@ impl Advice for PoolFull {
 }
 
 impl BytePool {
-    /// A pool of `limit` bytes; `name` is for messages and metrics.
+    /// Creates a pool of `limit` bytes; `name` is for messages and metrics.
     pub fn new(name: &'static str, limit: u64) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS as u64);
         let free = Semaphore::new(usize::try_from(limit).expect("bounded above"));
@@ -120,13 +120,13 @@ impl BytePool {
         self.pool.limit
     }
 
-    /// Requests refused so far.
+    /// Returns the number of requests that the pool and its shares have refused so far.
     pub fn refused(&self) -> u64 {
         self.pool.refused.load(Relaxed)
     }
 }
 
-/// Bytes of a pool; given back when dropped.
+/// A reservation of bytes from a pool, which are given back when the permit is dropped.
 pub struct BytePermit {
     pool: Option<BytePool>,
     bytes: u64,
@@ -138,12 +138,12 @@ impl BytePermit {
         Self { pool: None, bytes: 0 }
     }
 
-    /// Bytes held.
+    /// Returns the number of bytes that this permit holds.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Gives back all but `bytes`.
+    /// Shrinks the permit to at most `bytes`, and gives the rest back to the pool.
     pub fn shrink(&mut self, bytes: u64) {
         let back = self.bytes.saturating_sub(bytes);
         self.bytes -= back;

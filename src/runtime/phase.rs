@@ -1,9 +1,9 @@
-//! The phases of a node's life, which only ever advance.
+//! The lifecycle phases of a node, which only ever advance.
 
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// A phase of a node's life.
+/// A lifecycle phase of a node, ordered from start to stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// The node recovers its log and connects to its peers.
@@ -18,7 +18,7 @@ pub enum Phase {
     Stopped,
 }
 
-/// The phase of one node. Clones share.
+/// The current phase of one node, which tasks can read, advance and wait for. Clones share the same state.
 #[derive(Clone)]
 pub struct Phases(Arc<watch::Sender<Phase>>);
 
@@ -29,7 +29,7 @@ impl Default for Phases {
 }
 
 impl Phases {
-    /// The phase now.
+    /// Returns the current phase.
     pub fn now(&self) -> Phase {
         *self.0.borrow()
     }
@@ -45,7 +45,7 @@ impl Phases {
         });
     }
 
-    /// Waits until `phase` or a later one.
+    /// Waits until the node has reached `phase` or a later one.
     pub async fn reached(&self, phase: Phase) {
         // The sender is in `self`: it cannot be gone while this waits.
         let _ = self.0.subscribe().wait_for(|now| *now >= phase).await;

@@ -1,4 +1,4 @@
-//! Reply slots, which answer their request even when dropped.
+//! Reply slots: one-shot reply channels that answer their request even when they are dropped.
 
 use tokio::sync::oneshot;
 
@@ -31,7 +31,7 @@ impl<T: Lost> ReplySlot<T> {
 }
 
 impl<T: Lost + Send + 'static> ReplySlot<T> {
-    /// A slot, and the future of its answer.
+    /// Creates a slot, and a future that resolves to the slot's answer.
     pub fn channel() -> (Self, impl Future<Output = T> + Send + 'static) {
         let (sender, receiver) = oneshot::channel();
         let slot = Self::new(move |answer| {

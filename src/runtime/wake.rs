@@ -1,4 +1,5 @@
-//! Scheduling of an actor's turns, with at most one `Turn` pending.
+//! Scheduling of an actor's *turns*, the passes in which it does all its pending work. At most one `Turn` message is pending. To *arm* a
+//! turn is to request one.
 
 use actix::{Message, Recipient};
 use arc_swap::ArcSwapOption;
@@ -17,7 +18,7 @@ impl Message for Turn {
 }
 
 /// A scheduler of at most one pending [`Turn`], for use from any thread. It outlives the actors that it targets: a turn armed for the old
-/// actor is armed again for the new one. Clones share.
+/// actor is armed again for the new one. Clones share the same state.
 ///
 /// ```text
 ///  resting ──arm──▶ armed ──taken──▶ turning ──arm──▶ turning, and again after it
@@ -61,12 +62,13 @@ impl Wake {
         }
     }
 
-    /// Marks the start of a turn: work that arrives from now on needs another.
+    /// Marks the start of a turn: work that arrives from now on needs another turn.
     pub fn taken(&self) {
         self.0.state.swap(TURNING, Ordering::AcqRel);
     }
 
-    /// Marks the end of a turn whose actor stays. The next turn, if wanted, runs after the thread's other tasks.
+    /// Marks the end of a turn after which the actor keeps running. The next turn, if one was armed meanwhile, runs after the thread's
+    /// other tasks.
     pub fn over(&self, env: &Env) {
         let rests = self.0.state.compare_exchange(TURNING, RESTING, Ordering::AcqRel, Ordering::Acquire);
         if rests == Err(AGAIN) {

@@ -1,4 +1,9 @@
-//! The actor of a connection: drives the session's state machine, reads records and answers. Handlers only enqueue and schedule a turn.
+//! The actor of a connection: drives the session's state machine, reads records and answers. Handlers only enqueue their message and
+//! schedule a turn, in which the actor works through the queue.
+//!
+//! A link is one ordered stream of requests within the connection. A parked fetch waits for records. Credit is the number of records and
+//! bytes that a subscriber allows the node to push to it. The response pool bounds the memory of answers. An arbiter is a thread that runs
+//! actors.
 
 use super::{
     fill::{Delivery, Found, dismissal, fill, pull},
@@ -26,7 +31,7 @@ use tokio::{
     time::Instant,
 };
 
-/// Limit on inputs per turn, after which the arbiter's other tasks run.
+/// Maximum inputs handled in one turn; the actor then yields to the other tasks of its thread.
 const INPUTS_PER_TURN: usize = 128;
 
 /// An answer to a fetch; `permit` is held until the answer is sent.
@@ -56,12 +61,12 @@ fn ended() -> Refused {
     Refused::new(Code::ShuttingDown, "the session ended before an answer: connect again")
 }
 
-/// A delivery pushed to a subscriber. Bounded by credit; `permit` is held until it is sent.
+/// Records pushed to a subscriber, within its credit; `permit` is held until they are sent.
 #[derive(Debug)]
 pub struct Push {
     /// The correlation id of the request that began the subscription.
     pub correlation: u32,
-    /// The partition and the number of records.
+    /// The delivery's message: the partition and the number of records.
     pub delivery: api::Delivery,
     /// The record batches of the delivery.
     pub body: Vec<Bytes>,
@@ -69,11 +74,11 @@ pub struct Push {
     pub permit: Option<BytePermit>,
 }
 
-/// A handle to the actor that holds a connection's fetches and subscriptions. Clones share; may be used from any thread.
+/// A handle to the actor that holds a connection's fetches and subscriptions. Clones address the same actor, from any thread.
 #[derive(Clone)]
 pub struct Session {
     actor: Addr<ConsumerSession>,
-    /// The reason why the session ended. A dropped sender means that it failed without giving one.
+    /// The reason why the session ended. If the sender is dropped without a reason, the session has failed.
     ended: watch::Receiver<Option<&'static str>>,
 }
 
@@ -118,7 +123,7 @@ impl Session {
         self.actor.do_send(Request::Unsubscribe { link, unsubscribe, slot });
     }
 
-    /// Reports that a delivery was sent.
+    /// Reports that `bytes` bytes of deliveries were written to the link.
     pub fn written(&self, link: u64, bytes: u64) {
         self.actor.do_send(Request::Written { link, bytes });
     }
@@ -214,7 +219,7 @@ pub(super) struct ConsumerSession {
     waits: Waits,
 }
 
-/// This session's share of the node's gauges; subtracted on drop.
+/// This session's contribution to the node's gauges of parked fetches and of subscriptions; it is subtracted on drop.
 struct Waits {
     metrics: Metrics,
     parked: i64,

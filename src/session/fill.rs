@@ -1,4 +1,5 @@
-//! Reads for fetches and subscriptions. Cached batches are used as they are, disk reads are awaited; bytes count against the response pool.
+//! Reads of record batches for fetches and subscriptions. Cached batches are used as they are, and disk reads are awaited. All bytes count
+//! against the response pool, which bounds the memory of the node's answers.
 
 use super::{
     machine::{Filled, Pulled, Standing, standing},
@@ -16,8 +17,8 @@ use crate::{
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
 
-/// The longest an answer waits for the response pool before it is refused. Shorter than the grace that clients add to their
-/// requested wait; otherwise they would retry, and the first request's read would be wasted.
+/// Longest wait for room in the response pool before a read is refused. It is shorter than the margin that clients add to their requested
+/// wait; otherwise they would retry, and the first request's read would be wasted.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Time after which an answer that already has records is sent without further reads. Reading many partitions from disk, one after the
 /// other, may outlast the client's timeout, and the client would repeat the same fetch.
@@ -32,14 +33,15 @@ pub(super) struct Found {
     pub(super) permit: Option<BytePermit>,
 }
 
-/// Bytes of the response pool for one answer.
+/// Reservation in the response pool that grows as one answer is read.
 struct Room {
     pool: BytePool,
     held: Option<BytePermit>,
 }
 
 impl Room {
-    /// Takes more bytes. Waits only if it holds none yet, since two holders waiting for each other would deadlock.
+    /// Reserves more bytes; returns false if they do not fit. Waits for room only while nothing is reserved yet, since two answers that
+    /// each hold bytes and wait for more could deadlock.
     async fn take(&mut self, bytes: u64) -> Result<bool, Refused> {
         let more = match (self.pool.take(bytes), &self.held) {
             (Ok(more), _) => more,
@@ -63,7 +65,7 @@ impl Room {
     }
 }
 
-/// A partition of a fetch while it is read.
+/// Progress of the reading of one partition for a fetch.
 struct Cursor {
     place: usize,
     seen: Seen,
@@ -76,7 +78,8 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Ends the reading of this partition. Returns the bytes that the last read added: none.
+    /// Ends the reading of this partition, with a refusal if one is given. Returns 0, the number of bytes added, for `read_some` to pass
+    /// on.
     fn end(&mut self, refused: Option<Refused>) -> u64 {
         (self.done, self.refused) = (true, refused);
         0
@@ -241,7 +244,7 @@ fn entry(want: &FetchPartition, seen: Option<Seen>, refused: Option<Refused>, by
     }
 }
 
-/// A delivery that is ready to be sent.
+/// Records that were read for a push subscription and are ready to be sent.
 #[derive(Debug)]
 pub(super) struct Delivery {
     pub(super) delivery: api::Delivery,
@@ -254,7 +257,7 @@ pub(super) fn dismissal(broker: &Broker, want: &FetchPartition, refused: Refused
     api::Delivery { partition: entry(want, broker.see(want).ok(), Some(refused), 0), records: 0 }
 }
 
-/// Reads records for a subscription, within its reserved credit.
+/// Reads records for a subscription, up to `records_max` and `bytes_max`: the part of the subscriber's credit reserved for this read.
 pub(super) async fn pull(
     broker: Broker,
     want: FetchPartition,

@@ -1,5 +1,9 @@
 //! The waiting fetches and subscriptions of one connection: a local state machine without clock, actors or data.
 //!
+//! A link is one ordered stream of requests within the connection. To park is to leave a waiter, identified by a token, at a partition;
+//! the waiter is woken when records arrive. A fill is a read for a fetch, a pull is a read for a subscription. Credit is the number of
+//! records and bytes that a subscriber allows the node to push to it.
+//!
 //! **Invariants**
 //! - After each step, no parked fetch has enough data for an answer: a fetch parks beyond the watermarks up to which it counted the
 //!   available data, and counts again at each wake-up.
@@ -30,7 +34,7 @@ use tokio::time::Instant;
 
 /// The id of a fetch within this session.
 pub(super) type FetchId = u64;
-/// The id of a subscription within this session; never reused, unlike its link's id.
+/// The id of a subscription within this session. Successive subscriptions on the same link get different ids.
 pub(super) type SubscriptionId = u64;
 /// The id of a waiter parked at a partition.
 pub(super) type Token = u64;
@@ -77,7 +81,7 @@ pub(super) enum Input {
         place: usize,
         pulled: Pulled,
     },
-    /// A delivery was sent.
+    /// A delivery of `bytes` bytes was written to the link.
     Written {
         link: LinkId,
         bytes: u64,
@@ -98,18 +102,18 @@ pub(super) struct Filled {
     pub(super) records: u64,
     /// Whether a partition was refused, which the client must be told at once.
     pub(super) refused: bool,
-    /// There is more below the watermark than the answer may hold.
+    /// Whether records below the high watermark were left out because of the answer's limits.
     pub(super) more: bool,
-    /// Each partition's marks up to which data was counted, in the order of the request. Complete unless `refused`.
+    /// Each partition's watermarks at the time of the count, in the order of the request. The list is complete unless `refused` is set.
     pub(super) seen: Vec<Seen>,
 }
 
 /// The result of a read for a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Pulled {
-    /// Whole batches; the last one may be taken in part.
+    /// Batches were read. They are sent whole, but if the credit in records ends within the last one, `records` counts only up to there.
     Batches { records: u64, bytes: u64 },
-    /// The first batch needs more credit in bytes.
+    /// The first batch has `bytes` bytes, which is more than the credit reserved for the read.
     TooLarge { bytes: u64 },
     /// No records are available at the offset.
     Nothing,
@@ -130,7 +134,7 @@ pub(super) enum Effect {
         token: Token,
         partition: TopicPartition,
     },
-    /// Read for this fetch, beginning with its partition `first`.
+    /// Read records for this fetch, beginning with the partition at index `first` of its list.
     Fill {
         id: FetchId,
         first: usize,
@@ -183,7 +187,7 @@ pub(super) struct Machine {
     token_last: Arc<AtomicU64>,
     /// The number of partitions in all fetches and subscriptions.
     pub(super) partitions: usize,
-    /// Fetches that wait for records.
+    /// The number of fetches that are parked to wait for records.
     pub(super) parked: usize,
     /// Rotation counter of each link, which selects the partition that the link's next fetch reads first.
     pub(super) turns: BTreeMap<LinkId, usize>,
@@ -315,7 +319,7 @@ fn shutting_down() -> Refused {
     Refused::new(Code::ShuttingDown, "this node is shutting down: ask for metadata at another one")
 }
 
-/// A reader's position relative to a partition's watermark.
+/// A reader's position relative to a partition's high watermark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Refused(Refused),
@@ -327,8 +331,8 @@ pub(super) enum Standing {
     Ahead(Seen),
 }
 
-/// Compares a reader's offset with the partition's marks. Only an offset below the log start is out of range; for one beyond
-/// the leader's watermark the client is told to retry.
+/// Compares a reader's offset with the partition's log start and high watermark. Only an offset below the log start is out of range; for an
+/// offset beyond the leader's high watermark the client is told to retry.
 pub(super) fn standing(want: &FetchPartition, seen: Result<Seen, Refused>) -> Standing {
     let seen = match seen {
         Ok(seen) => seen,

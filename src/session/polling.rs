@@ -1,4 +1,5 @@
-//! Long-poll fetches: counting the available data, parking at partitions until there is enough, and answering.
+//! Long-poll fetches: counting the available data, parking at partitions until there is enough, and answering. To park is to leave a waiter
+//! at a partition, which wakes the fetch once the partition has grown to a given byte count or offset.
 //!
 //! A fetch that lacks `missing` bytes parks a waiter at each of its n partitions, `max(1, missing / 2n)` bytes beyond the data counted so
 //! far. When a waiter wakes, its partition is counted and parked again at the same distance. Once half of the missing bytes have arrived, a
@@ -35,9 +36,9 @@ enum State {
 /// The state of a fetch's wait for more data, measured in bytes or in records.
 struct Waiters {
     unit: Unit,
-    /// The amount still missing, as far as counted.
+    /// Bytes or records (see `unit`) that the fetch still lacks, by the last count.
     missing: u64,
-    /// The missing amount at or below which a new round begins.
+    /// Value of `missing` at or below which a new round begins, with the waiters parked at a shorter distance.
     round_until: u64,
     distance: u64,
     places: Vec<Place>,
@@ -68,7 +69,8 @@ impl Unit {
 struct Place {
     token: Token,
     epoch: u64,
-    /// The mark up to which the partition was counted; `None` for a follower that has not reached the requested offset.
+    /// Byte count or high watermark up to which the partition's data was counted; `None` at a follower that has not reached the requested
+    /// offset.
     counted: Option<u64>,
 }
 
@@ -237,7 +239,7 @@ impl Machine {
         self.next_round(id, view, effects);
     }
 
-    /// Counts all partitions and parks them at a shorter distance.
+    /// Recounts the data of all the fetch's partitions, and parks their waiters again at a shorter distance.
     fn next_round(&mut self, id: FetchId, view: &impl View, effects: &mut Vec<Effect>) {
         let Some(polling) = self.fetches.get_mut(&id) else { return };
         let fetch = polling.fetch.clone();

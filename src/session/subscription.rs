@@ -1,4 +1,5 @@
-//! A push subscription: its credit, its partitions, and the order in which they are read.
+//! A push subscription: its credit, its partitions, and the order in which they are read. Credit is the number of records and bytes that
+//! the client allows the node to push; a link is the ordered stream of frames that carries the subscription.
 //!
 //! ```text
 //!   granted ───────────────────────────────────────────────►
@@ -21,10 +22,10 @@ use crate::{
 };
 use std::collections::{BTreeSet, VecDeque};
 
-/// Bytes of deliveries of one subscription that may wait for its link.
+/// Bytes of a subscription's deliveries that may wait to be written to its link; at this limit no more records are read.
 const UNWRITTEN_BYTES_MAX: u64 = 2 * limits::FETCH_PARTITION_BYTES_MAX as u64;
 
-/// A subscription.
+/// State of one push subscription.
 pub(super) struct Subscription {
     link: LinkId,
     credit: Credit,
@@ -57,7 +58,7 @@ struct Credit {
     granted: Amount,
     delivered: Amount,
     reserved: Amount,
-    /// The most byte credit that was ever free at once; a larger batch may never get enough.
+    /// The most byte credit that was ever free at once. No credit is saved up for a larger batch, which might never get enough.
     bytes_free_max: u64,
 }
 
@@ -252,7 +253,8 @@ impl Machine {
         self.advance(id, view, effects);
     }
 
-    /// Reads the next partition that has data, if credit allows; parks those that have none.
+    /// Starts a read of the next partition that has data, if credit allows. At each partition without data, leaves a waiter for new
+    /// records.
     fn advance(&mut self, id: SubscriptionId, view: &impl View, effects: &mut Vec<Effect>) {
         let Some(subscription) = self.subscriptions.get(&id) else { return };
         // Reserve credit for a batch that needs more than is free, by holding back later partitions: small batches would starve it.

@@ -1,4 +1,5 @@
-//! Tests of the session's state machine against model partitions: no fetch is answered late or early, and credit is never exceeded.
+//! Tests of the session's state machine against model partitions: no fetch is answered late or early, and no subscription gets more than
+//! its credit (the records and bytes that the client has granted).
 
 mod elected;
 mod follower;
@@ -27,7 +28,7 @@ fn want(partition: u32, offset: u64) -> FetchPartition {
     FetchPartition { topic: TOPIC, partition, offset, bytes_max: 0, from_follower: false }
 }
 
-/// A model partition: its batches and its parked waiters.
+/// A model partition: its batches, and the waiters that fetches and subscriptions have left there to be woken by new records.
 #[derive(Default)]
 struct Part {
     /// End offset and size in bytes of each batch.
@@ -65,7 +66,7 @@ struct World {
     dismissed: Vec<(u32, Code)>,
     parks: usize,
     looked: Cell<usize>,
-    /// Cold reads: pulls that are answered later.
+    /// Reads for subscriptions that stay pending, like reads from disk, until the test completes them.
     pulls: VecDeque<Effect>,
 }
 
@@ -149,7 +150,7 @@ impl World {
         self.settle();
     }
 
-    /// Runs until nothing is left to do.
+    /// Feeds queued inputs and wake-ups to the state machine until none is left.
     fn settle(&mut self) {
         loop {
             let input = match self.inputs.pop_front() {
@@ -257,7 +258,7 @@ impl World {
         }
     }
 
-    /// Checks the wake-up rule at the end of a step.
+    /// Asserts that no unanswered fetch has enough data, an expired deadline or a refused partition, and that no waiter has leaked.
     fn check(&self) {
         let mut waiters = 0;
         for (id, (fetch, deadline)) in &self.fetches {

@@ -1,4 +1,4 @@
-//! A session's view of partitions.
+//! The state of partitions as a consumer session reads it: watermarks, leader epoch and leadership.
 
 use crate::{
     api::{FetchPartition, Refused},
@@ -7,12 +7,12 @@ use crate::{
     types::{NodeId, TopicPartition},
 };
 
-/// A partition's marks at one moment.
+/// Snapshot of a partition's watermarks and leadership, as this node's replica has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Seen {
     pub(super) log_start: u64,
     pub(super) high_watermark: u64,
-    /// Bytes of all batches below the watermark, from an arbitrary origin: only differences matter.
+    /// Running total of the bytes of the batches below the high watermark. It starts at an arbitrary value: only differences matter.
     pub(super) bytes: u64,
     pub(super) epoch: u64,
     pub(super) leading: bool,
@@ -21,9 +21,9 @@ pub(super) struct Seen {
     pub(super) leader: Option<NodeId>,
 }
 
-/// A source of partitions' marks.
+/// A source of snapshots of partitions: the broker, or a model in tests.
 pub(super) trait View {
-    /// The partition's marks, or why it cannot be read here at all.
+    /// Returns a snapshot of the partition, or the reason why this node cannot serve it at all.
     fn see(&self, want: &FetchPartition) -> Result<Seen, Refused>;
 }
 

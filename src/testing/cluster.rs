@@ -25,9 +25,9 @@ use std::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-/// Wall-clock time at which clusters begin: 2026-01-01.
+/// Wall-clock time at which clusters begin, in milliseconds since 1970: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
-/// Deadline for awaited conditions; after it the test panics and names the condition.
+/// Virtual time for which the cluster's helpers wait for a condition; after that the test panics and names the condition.
 const BOUND: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// Latency between a client and the nodes, each way.
@@ -44,7 +44,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Sets the number of nodes, 1 to 7; an even number survives no more failures than one node less. Default: 3.
+    /// Sets the number of nodes, 1 to 7; an even number of nodes tolerates no more failures than the odd number below it. Default: 3.
     pub fn nodes(mut self, nodes: u16) -> Self {
         self.nodes = nodes;
         self
@@ -56,7 +56,8 @@ impl Builder {
         self
     }
 
-    /// Sets the size of write-ahead log files. With small ones, files are recycled and segments sealed within a short test.
+    /// Sets the size in bytes of write-ahead log files and segments. With a small size, files are recycled and segments sealed within a
+    /// short test.
     pub fn log_file_bytes(mut self, bytes: u64) -> Self {
         self.log_file_bytes = Some(bytes);
         self
@@ -96,7 +97,7 @@ impl fmt::Display for Builder {
 }
 
 impl Builder {
-    /// Describes the cluster and, if this build cannot replay it, how to enable that.
+    /// Describes the cluster. Unless `replays` (a seed reproduces a run exactly in this build), adds how to enable exact replay.
     pub(super) fn says(&self, replays: bool) -> String {
         let cluster = format!("a simulated cluster of {} nodes from seed {}", self.nodes, self.seed);
         match replays {
@@ -106,7 +107,7 @@ impl Builder {
     }
 }
 
-/// Stops all nodes, however the test ended.
+/// A guard that stops all nodes when dropped, however the test ended.
 struct End(Weak<Inner>);
 
 impl Drop for End {
@@ -133,7 +134,7 @@ struct Inner {
     begun: Instant,
     config: Builder,
     places: RefCell<BTreeMap<NodeId, Place>>,
-    /// Dialers of the live clients; a cut applies to all of them.
+    /// Dialers of the live clients, kept so that a fault can break or delay the connections of all clients.
     dialers: RefCell<Vec<sync::Weak<SimDialer>>>,
 }
 
@@ -141,7 +142,7 @@ struct Place {
     server: Server,
     /// Guard of a node's start in progress; dropping it cancels the start.
     starting: Option<oneshot::Sender<()>>,
-    /// The reason, if the node last stopped by itself.
+    /// The error with which the node stopped by itself, if that is how its last run ended.
     stopped: Option<String>,
 }
 
@@ -192,7 +193,7 @@ impl TestCluster {
         leader
     }
 
-    /// Ends a node's process.
+    /// Kills a node's process. Its unsynced writes survive, as they would in the operating system's cache.
     pub fn kill(&self, node: NodeId) {
         self.0.end(node, Outage::Killed);
     }
@@ -222,7 +223,7 @@ impl TestCluster {
         self.nodes().filter(|other| *other != node).for_each(|other| self.partition(node, other));
     }
 
-    /// Cuts all clients off from all nodes for a while.
+    /// Cuts all clients off from all nodes for the duration `time`.
     pub fn deafen_clients(&self, time: Duration) {
         self.0.dialers().iter().for_each(|dialer| dialer.deafen(time));
     }
@@ -238,7 +239,7 @@ impl TestCluster {
         self.0.hub.heal();
     }
 
-    /// The wall clock of nodes and clients, milliseconds since 1970: it begins with the year 2026.
+    /// Returns the simulated wall clock of nodes and clients, in milliseconds since 1970. The clock starts at 2026-01-01.
     pub fn now_ms(&self) -> u64 {
         self.0.env.now_ms()
     }
@@ -248,7 +249,7 @@ impl TestCluster {
         self.0.places.borrow()[&node].server.disk.clone()
     }
 
-    /// Why a node stopped by itself, if it did and was not started again: after a storage error, for example.
+    /// Returns the reason, such as a storage error, if a node stopped by itself and was not started again.
     pub fn stopped(&self, node: NodeId) -> Option<String> {
         self.0.places.borrow()[&node].stopped.clone()
     }
@@ -308,7 +309,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Records that a node stopped by itself. Ignored if that boot was already ended, since another may have begun.
+    /// Records that a node stopped by itself. Does nothing if `life`, the instance that stopped, was already ended: a newer one may be
+    /// running.
     fn gave_up(&self, id: NodeId, life: &Weak<Node>, why: String) {
         let is_it = |known: &Rc<Node>| std::ptr::eq(Rc::as_ptr(known), life.as_ptr());
         if !self.places.borrow()[&id].server.node.as_ref().is_some_and(is_it) {
@@ -373,7 +375,7 @@ async fn within<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     found.unwrap_or_else(|_| panic!("waited {} virtual s for {what}", BOUND.as_secs()))
 }
 
-/// The host of a client. It is outside the nodes, so an outage does not affect it.
+/// The clock, randomness and task spawner of a client. They belong to no node, so a node's outage does not affect them.
 struct Outside {
     env: Env,
 }

@@ -1,4 +1,5 @@
-//! Client connections: links in memory over the client's [`Line`], cut when the node dies or the client is partitioned from it.
+//! Simulated client connections, which break when the node dies or the client is partitioned from it. A connection carries *links*, ordered
+//! in-memory streams of frames, at the latency and bandwidth of the client's [`Line`].
 
 use crate::{
     client::Dialer,
@@ -43,7 +44,7 @@ pub fn set_door(node: u32, door: Option<Door>) {
 pub struct Line {
     /// Latency of each frame, each way, and of a dial.
     pub delay: Duration,
-    /// Extra latency to and from individual nodes.
+    /// Latency added to `delay`, each way, for individual nodes, by node id.
     pub farther: BTreeMap<u32, Duration>,
     /// Bytes per second each way, shared by all connections; unlimited if absent.
     pub rate: Option<NonZeroU64>,
@@ -77,7 +78,7 @@ impl Direction {
     }
 }
 
-/// Size up to which a send does not queue behind others on the line.
+/// Size in bytes up to which a send does not queue behind others on the line.
 const SMALL: usize = 4 << 10;
 
 /// Bytes of overhead per frame, besides its body.
@@ -105,13 +106,13 @@ impl SimDialer {
         Self::over(Line { delay, ..Line::default() })
     }
 
-    /// Creates a dialer with its own line.
+    /// Creates a dialer whose connections have the latency and bandwidth of `line`.
     pub fn over(line: Line) -> Self {
         let direction = || Direction { rate: line.rate, ..Direction::default() };
         Self { directions: [direction(), direction()], line: line.into(), ..Self::default() }
     }
 
-    /// Breaks all connections to a node, and makes no others until it is [joined](Self::join).
+    /// Breaks all connections to a node, and makes no new ones until the node is [joined](Self::join).
     pub fn part(&self, node: u32) {
         self.parted.lock().unwrap_or_else(PoisonError::into_inner).insert(node);
         self.cut(node);
@@ -122,7 +123,7 @@ impl SimDialer {
         self.parted.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
     }
 
-    /// Cuts the client off from all nodes for a while. Frames in flight to it are lost.
+    /// Cuts the client off from all nodes for the duration `time`. Frames in flight to the client are lost.
     pub fn deafen(&self, time: Duration) {
         *self.deaf_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + time);
         let open = std::mem::take(&mut *self.open.lock().unwrap_or_else(PoisonError::into_inner));
@@ -137,7 +138,7 @@ impl SimDialer {
         }
     }
 
-    /// Breaks all connections to a node. Frames in flight from it are lost.
+    /// Breaks all connections to a node. Frames in flight from the node are lost.
     pub fn cut(&self, node: u32) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|(to, connection)| {
@@ -247,8 +248,8 @@ impl LinkSender for LateSender {
     }
 }
 
-/// A receiver that delivers a frame `delay` after taking it from the node's end, which for a waiting client is when it was sent.
-/// Frames that are sent together arrive together.
+/// A receiver that delivers a frame `delay` after taking it from the node's end of the link. If the client is waiting, that is `delay`
+/// after the node sent the frame. Frames that are sent together arrive together.
 struct LateReceiver {
     inner: Box<dyn LinkReceiver>,
     delay: Duration,
@@ -304,7 +305,7 @@ impl LinkReceiver for LateReceiver {
         self.under_way.front().is_some_and(|(comes, _)| comes.start <= Instant::now())
     }
 
-    /// Sets the gate on the inner link; it does not apply to frames already in flight.
+    /// Sets the gate (the admission check of incoming frames) on the inner link; it does not apply to frames already in flight.
     fn set_gate(&mut self, gate: Gate) {
         self.inner.set_gate(gate);
     }
@@ -415,7 +416,8 @@ mod tests {
         assert!(!link.receiver.is_arriving());
     }
 
-    /// Small frames must not queue behind large ones, or a member that is catching up would lose its session.
+    /// Small frames must not queue behind large ones, or a consumer that fetches a backlog would miss heartbeats and lose its group
+    /// session.
     #[tokio::test(start_paused = true)]
     async fn a_small_frame_does_not_wait_for_the_large_one_of_another_link() {
         let direction = Direction { rate: NonZeroU64::new(1_000), ..Direction::default() };

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-/// Validity of the certificates: long enough that no simulated clock jump expires them.
+/// Validity of the certificates in days: long enough that no simulated clock jump expires them.
 const FOR_DAYS: u32 = 100 * 365;
 
 /// The certificates of a simulated cluster.
@@ -55,10 +55,11 @@ impl Certificates {
         &self.ca
     }
 
-    /// Creates a dialer for a client on a simulated host. Its tasks belong to `env`, its one socket is from `host`.
+    /// Creates a dialer for a client on a simulated host. The dialer's tasks run in `env`, and its only socket is bound on `host` at
+    /// `address`.
     ///
     /// # Panics
-    /// When the host has no such address.
+    /// If `address` is not an address of `host`.
     pub fn dialer(&self, env: &Env, host: &dyn Datagrams, address: IpAddr) -> Arc<QuicDialer> {
         let socket = host.bind(SocketAddr::new(address, 0)).expect("the address of the host");
         let mut config = EndpointConfig::default();

@@ -20,7 +20,7 @@ fn orders() -> TopicName {
     "orders".parse().unwrap()
 }
 
-/// Creates the topic, and returns a client, its producer, and the leader of the only partition.
+/// Creates the topic `orders`, and returns a client, its producer, and the leader of the only partition.
 async fn begin(cluster: &TestCluster) -> (Client, Producer, NodeId) {
     let client = cluster.client().await;
     client.admin().create_topic(NewTopic::new(orders())).await.unwrap();

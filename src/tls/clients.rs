@@ -36,17 +36,17 @@ impl Revoked {
 /// A listener's policy for client certificates.
 #[derive(Clone, Debug)]
 pub struct Clients {
-    /// The cluster. Certificates of the same CA that name another one are refused.
+    /// The cluster's name. A certificate that names only other clusters is refused, even if a trusted CA signed it.
     pub cluster: String,
     /// The trusted CAs.
     pub roots: Roots,
     /// The revoked certificates.
     pub revoked: Revoked,
-    /// Whether certificates that name no cluster are admitted too: for a CA that signs for these clients alone.
+    /// Whether certificates that name no cluster are admitted too. Meant for a CA that signs only for this listener's clients.
     pub unnamed: bool,
 }
 
-/// Builds the TLS config of a listener that admits only `clients`, or everybody if `None`.
+/// Builds the TLS config of a listener that admits only certificates that satisfy `clients`; with `None` it asks for no certificate.
 pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result<ServerConfig, TlsError> {
     let verifier = clients.map(|clients| {
         let builder = WebPkiClientVerifier::builder_with_provider(clients.roots.0.clone(), provider())
@@ -59,7 +59,8 @@ pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result
     server_config_with(identity, verifier.transpose()?)
 }
 
-/// The name in a client's or node's certificate, without the scheme: `orders/client/shop`. For other certificates, the serial number.
+/// Returns the name in a client's or node's certificate, without the URI scheme: `orders/client/shop`. For a certificate without such a
+/// name, returns its serial number.
 pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let ours = certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(SCHEME));
@@ -68,13 +69,13 @@ pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
 }
 
 impl Identity {
-    /// Returns the earliest expiry in the chain, in seconds of the wall clock.
+    /// Returns the earliest expiry in the certificate chain, in seconds since 1970.
     pub fn ends_s(&self) -> Option<u64> {
         self.chain.iter().filter_map(ends_s).min()
     }
 }
 
-/// Returns a certificate's expiry, taken from the error of verifying it at the latest possible time.
+/// Returns a certificate's expiry in seconds since 1970, taken from the error of verifying it at the latest possible time.
 fn ends_s(certificate: &CertificateDer<'_>) -> Option<u64> {
     let at_the_end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let usage = webpki::KeyUsage::client_auth();
@@ -94,7 +95,7 @@ struct Named {
     unnamed: bool,
 }
 
-/// A rejection message for the client, for which TLS has no error of its own.
+/// Error that says why a client's certificate was refused, for reasons that rustls has no error variant for.
 #[derive(thiserror::Error)]
 #[error("{0}")]
 struct NotLetIn(String);

@@ -6,7 +6,7 @@ use crate::{
 };
 use thiserror::Error;
 
-/// Why certificates cannot be read, made or used. A handshake that fails is the connection's error, not this one.
+/// Why certificates cannot be read, made or used. A failed handshake is reported as an error of the connection, not by this type.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum TlsError {
@@ -26,10 +26,10 @@ pub enum TlsError {
         /// The operating system's error message.
         why: String,
     },
-    /// A file does not hold what it should.
+    /// A file does not hold the expected PEM content: a certificate, a key or a revocation list.
     #[error("{file} holds no usable {what}: {why}")]
     Pem {
-        /// Path of the file, or a description of it.
+        /// Path of the file; for PEM text that came from no file, a description such as "the CA".
         file: String,
         /// The kind of content expected.
         what: &'static str,
@@ -45,29 +45,29 @@ pub enum TlsError {
     /// The directory already holds a CA, which is never overwritten.
     #[error("{file} is there already")]
     AuthorityExists {
-        /// The file of the certificate or the key.
+        /// Path of the existing CA certificate or key.
         file: String,
     },
     /// The CA is another cluster's, was not made by `highwater cert`, or does not match its private key.
     #[error("{file} was not made by `highwater cert` for a cluster named {cluster:?}, or its key is another's")]
     OtherAuthority {
-        /// The CA's certificate.
+        /// Path of the CA's certificate.
         file: String,
-        /// The cluster that was asked for.
+        /// Name of the cluster that the CA was expected to belong to.
         cluster: String,
     },
-    /// A cluster's or client's name that no certificate can carry.
+    /// A cluster's or client's name is not valid in a certificate.
     #[error("{name:?} cannot be a {what} name in a certificate")]
     Name {
-        /// The kind of name.
+        /// The kind of name: `cluster` or `client`.
         what: &'static str,
-        /// The name.
+        /// The refused name.
         name: String,
     },
-    /// A host that no certificate can carry.
+    /// A host for a node's certificate is neither a DNS name nor an IP address.
     #[error("{host:?} is neither a host name nor an IP address")]
     Host {
-        /// The host.
+        /// The refused host.
         host: String,
     },
 }

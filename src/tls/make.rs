@@ -37,7 +37,7 @@ pub struct Issued {
 }
 
 impl Issued {
-    /// Writes `<stem>.pem` and, readable by the owner alone, `<stem>.key` into `directory`, over what is there.
+    /// Writes `<stem>.pem` and `<stem>.key` into `directory`, replacing existing files. Only the owner can read the key.
     pub fn write(&self, directory: &Path, stem: &str) -> Result<(PathBuf, PathBuf), TlsError> {
         let (certificate, key) = files(directory, stem);
         make_directory(directory)?;
@@ -58,7 +58,7 @@ impl std::fmt::Debug for Issued {
     }
 }
 
-/// The names under which a cluster's certificates are known.
+/// Namespace for the functions that format the DNS names and URIs in a cluster's certificates.
 pub struct Names;
 
 impl Names {
@@ -91,14 +91,14 @@ pub struct Authority {
 enum Keys {
     /// The system's entropy.
     Random,
-    /// A seed and the number of keys made: the same keys, and so the same certificates, in each run of a simulation.
+    /// Keys derived from a seed and a count of the keys made so far, so that each run of a simulation gets the same certificates.
     #[cfg(any(test, feature = "testing"))]
     Seeded(u64, std::sync::atomic::AtomicU64),
 }
 
 impl Keys {
     fn next(&self) -> Result<KeyPair, TlsError> {
-        // RFC 8410: an Ed25519 key in PKCS#8 version 1 is this prefix and 32 bytes that may be any.
+        // RFC 8410: an Ed25519 key in PKCS#8 version 1 is this prefix followed by any 32 bytes.
         let mut der = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20".to_vec();
         match self {
             Keys::Random => {
@@ -118,12 +118,12 @@ impl Keys {
 }
 
 impl Authority {
-    /// Makes a CA, in memory. `now_ms` by the wall clock.
+    /// Makes a CA in memory. `now_ms` is the wall clock's time, in milliseconds since 1970.
     pub fn create(cluster: &str, for_days: u32, now_ms: u64) -> Result<Self, TlsError> {
         Self::create_with(cluster, for_days, now_ms, Keys::Random)
     }
 
-    /// Makes a CA whose keys and certificates are a function of the seed: worth nothing outside of a simulation.
+    /// Makes a CA whose keys and certificates are derived from the seed. The keys are predictable, so use it only in simulations.
     #[cfg(any(test, feature = "testing"))]
     pub fn seeded(cluster: &str, for_days: u32, seed: u64) -> Result<Self, TlsError> {
         Self::create_with(cluster, for_days, 0, Keys::Seeded(seed, Default::default()))
@@ -160,7 +160,7 @@ impl Authority {
         }
     }
 
-    /// Writes `ca.pem` and, readable by the owner alone, `ca.key` into `directory`; refuses when one is there.
+    /// Writes `ca.pem` and `ca.key` into `directory`; fails if either exists. Only the owner can read the key.
     pub fn write(&self, directory: &Path) -> Result<(PathBuf, PathBuf), TlsError> {
         let (certificate, key) = files(directory, "ca");
         make_directory(directory)?;
@@ -256,7 +256,7 @@ impl Authority {
         let mut texts = Vec::new();
         for file in files {
             let file = file.map_err(|error| cannot_read(&kept, &error))?.path();
-            // A crash may leave half a file under another name.
+            // A crash may leave a half-written temporary file, which has another extension.
             if file.extension().is_some_and(|extension| extension == "pem") {
                 texts.push(fs::read_to_string(&file).map_err(|error| cannot_read(&file, &error))?);
             }
@@ -303,7 +303,8 @@ impl Authority {
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// Checks that the CA's certificate verifies a newly signed one: false if its name or key differs.
+    /// Checks that a certificate signed with this CA's key and cluster name verifies against the CA's certificate. Returns false if that
+    /// certificate is for another key or cluster.
     fn signs_what_it_believes(&self) -> Result<bool, TlsError> {
         let issued = self.issue_node(NodeId(1), &[], 1)?;
         let leaf = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes())
@@ -361,7 +362,8 @@ enum Over {
     Refuse,
 }
 
-/// Writes a file atomically: to a temporary file, which is then renamed (or linked, which never replaces).
+/// Writes a file atomically through a temporary file. That file is renamed for `Over::Replace`, and hard-linked for `Over::Refuse`, since a
+/// link never replaces an existing file.
 fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");

@@ -6,14 +6,15 @@
 //!                            └─ client-<name>.pem, .key  URI  highwater://<cluster>/client/<name>
 //! ```
 //!
-//! Peers of the cluster check the URI and dial the first DNS name; clients dial a host and check that.
+//! Nodes check each other's URI and connect under the first DNS name. Clients connect to a host name or address, and check that the
+//! certificate has it. A *gateway* is a node's listener for clients; *native* is Highwater's own protocol.
 //!
 //! **Invariants**
 //! - Only TLS 1.3, only `ring`; no resumption (it would skip the check of certificates), no early data.
 //! - A private key's file is readable by its owner alone, from its first byte.
 //! - A CA is never overwritten: all certificates that it signed would be worthless.
 //!
-//! Not here: what peers check of each other (`highwater-raft`), who may do what (`auth`).
+//! Not here: the checks between nodes (`highwater-raft`), and authorization (`auth`).
 
 #[cfg(feature = "node")]
 mod clients;
@@ -51,7 +52,7 @@ pub const ALPN_NATIVE: &[u8] = b"highwater/1";
 pub enum ClientCertificates {
     /// The gateway does not ask clients for certificates.
     Ignored,
-    /// Refuses clients without a certificate of the cluster's CA.
+    /// The gateway refuses clients without a certificate that the cluster's CA signed.
     Required,
 }
 
@@ -79,12 +80,12 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads two PEM files.
+    /// Reads a certificate chain and its private key from PEM files.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         Self::parse(&read(certificate)?, &certificate.display().to_string(), &read(key)?, &key.display().to_string())
     }
 
-    /// Parses two PEM texts.
+    /// Parses a certificate chain and its private key from PEM texts.
     pub fn from_pem(certificate: &str, key: &str) -> Result<Self, TlsError> {
         Self::parse(certificate.as_bytes(), "the certificate", key.as_bytes(), "the private key")
     }
@@ -198,7 +199,7 @@ pub fn client_config(roots: &Roots, identity: Option<&Identity>) -> Result<Clien
     Ok(config)
 }
 
-/// Whether certificates can carry this as a cluster's or client's name: a label of a DNS name in lower case.
+/// Whether `name` is valid as a cluster's or client's name in a certificate: a lower-case DNS label of limited length.
 pub fn is_cluster_name(name: &str) -> bool {
     let letters = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
     letters

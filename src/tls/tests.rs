@@ -16,7 +16,7 @@ fn authority(cluster: &str) -> Authority {
     Authority::create(cluster, 10, now_ms()).unwrap()
 }
 
-/// Runs a handshake in memory; the first side that refuses says why.
+/// Runs a handshake in memory. The error names the side that refused first, and its reason.
 fn handshake(server: ServerConfig, client: ClientConfig, dialled: &str) -> Result<(), String> {
     handshake_kind(server, client, dialled).map(|_| ())
 }
@@ -203,7 +203,7 @@ fn a_certificate_says_when_it_ends_and_whose_it_is() {
     assert_eq!(name_in(&identity.chain[0]).unwrap(), "orders/client/shop");
 }
 
-/// A CA shared by two clusters, as is common in companies.
+/// When two clusters share a CA, as is common in companies, a listener refuses certificates that name the other cluster.
 #[test]
 fn a_listener_lets_in_the_clients_of_its_own_cluster() {
     let ca = authority("a");

@@ -1,4 +1,4 @@
-//! The watch over certificate files, which listeners and peers read again when they change.
+//! Detection of changes to certificate files, so that client listeners and connections between nodes can reload them.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -13,7 +13,8 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Reads the files at once; otherwise a change made before the watching task first runs would be mistaken for the contents in use.
+    /// Creates a watcher and reads the files immediately. Otherwise a change made before the watching task first runs would be mistaken for
+    /// the contents in use.
     pub(crate) fn new(files: Vec<PathBuf>) -> Self {
         let used = files.iter().map(|file| std::fs::read(file).unwrap_or_default()).collect();
         Self { files, used }
@@ -74,7 +75,7 @@ mod tests {
             }
         };
         let written = async {
-            // Halfway between two looks: the files are read on another thread, which would race with a write at the same instant.
+            // Writes happen halfway between two checks: the files are read on another thread, which would race with a simultaneous write.
             tokio::time::sleep(LOOK_AGAIN / 2).await;
             for (certificate, key) in [("a", "a"), ("b", "a"), ("b", "b")] {
                 tokio::time::sleep(LOOK_AGAIN).await;

@@ -1,4 +1,4 @@
-//! Names of topics, groups and members: checked when they are parsed or decoded, or as constants by the compiler.
+//! Names of topics, groups and members. They are validated when parsed or decoded, and constant names at compile time.
 
 use serde::{Deserialize, Serialize};
 use std::{
@@ -12,10 +12,10 @@ use std::{
 /// Longest name of a topic, group, member or client, in bytes (Kafka's limit for topics).
 pub const NAME_BYTES_MAX: usize = 249;
 
-/// Error of text that cannot be a name.
+/// Why a text is not a valid name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// The name has no character.
+    /// The name is empty.
     #[error("a {what} name needs at least one character")]
     Empty {
         /// Kind of the name: `topic`, `group` or `member`.
@@ -51,7 +51,7 @@ const fn is_allowed(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
 }
 
-/// Checks like [`check_name`], without the reason: a constant cannot make a [`NameError`].
+/// Validates a name like [`check_name`], but returns only a `bool`: a `const fn` cannot build a [`NameError`].
 const fn is_name(name: &str) -> bool {
     let mut rest = name.as_bytes();
     while let [first, others @ ..] = rest {
@@ -128,10 +128,10 @@ macro_rules! name {
         pub struct $name(Text);
 
         impl $name {
-            /// Makes a name of a literal, for use in a `const`.
+            /// Makes a name from a string literal, for use in a `const`.
             ///
             /// # Panics
-            /// When the text is no name. In a `const` that is an error of the compiler.
+            /// When the text is not a valid name. In a `const` that is a compile error.
             pub const fn from_static(name: &'static str) -> Self {
                 assert!(is_name(name), "a name has 1 to 249 letters, digits, '.', '_' and '-', and is neither . nor ..");
                 Self(Text::Constant(name))

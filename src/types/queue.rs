@@ -1,4 +1,5 @@
-//! Settings of work queues: a queue gives the records of a topic one by one to the workers of a group.
+//! Settings of work queues: a queue leases the records of a topic one by one to the workers of a group. A record is *settled* once it has
+//! left the queue, and *dead* once the queue has given it up for the dead-letter topic.
 
 use super::{GroupName, NameError, Position, TopicName};
 use serde::{Deserialize, Serialize};
@@ -10,28 +11,28 @@ pub const QUEUE_SETTING: &str = "queue.";
 pub const SCHEDULE_HEADER: &str = "deliver-at-ms";
 /// Upper limit of a queue's attempts per record: a job that needs more will never succeed.
 pub const QUEUE_ATTEMPTS_MAX: u32 = 1_000;
-/// Shortest lease, in milliseconds: a renewal has to get through in a third of it.
+/// Shortest lease, in milliseconds: a worker's renewal must reach the leader within a third of the lease.
 pub const QUEUE_LEASE_MS_MIN: u64 = 1_000;
 /// Longest lease, in milliseconds: the loss of a worker is noticed within half a day.
 pub const QUEUE_LEASE_MS_MAX: u64 = 12 * 3_600_000;
-/// Longest pause after a first failure, in milliseconds.
+/// Upper limit of a queue's `backoff` (the pause after a record's first failure), in milliseconds.
 pub const QUEUE_BACKOFF_MS_MAX: u64 = 3_600_000;
 
 /// Mode of a queue: which of its records may be with workers at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub enum QueueMode {
-    /// All records, in no order.
+    /// Any records may be with workers at the same time; no order is kept.
     #[default]
     #[serde(rename = "a")]
     Any,
-    /// At most one record of each key, in the key's order, through retries and changes of leader.
+    /// At most one record of each key is with a worker. A key's records keep their order, even across retries and leader changes.
     #[serde(rename = "k")]
     Keyed,
-    /// At most one record of each partition, in the partition's order.
+    /// At most one record of each partition is with a worker, in the partition's order.
     #[serde(rename = "e")]
     Exclusive,
-    /// As [`Exclusive`](Self::Exclusive), and all records of a partition go to the same client. Others stand by until it disconnects, is
-    /// silent for the lease, or leaves a record waiting for as long.
+    /// Like [`Exclusive`](Self::Exclusive), but all records of a partition go to the same client. Other clients stand by until that client
+    /// disconnects, is silent for the lease duration, or leaves a record waiting for that long.
     #[serde(rename = "f")]
     Failover,
     /// No records go to workers: each is moved to another topic at the time that its header [`SCHEDULE_HEADER`] says.
@@ -70,15 +71,15 @@ impl FromStr for QueueMode {
     }
 }
 
-/// Settings of a queue, as the topic's setting `queue.GROUP` has them: `mode=any attempts=5 backoff=1s lease=30s start=earliest`. Those
-/// left out have their defaults.
+/// Settings of a queue, parsed from the topic setting `queue.GROUP`, such as `mode=any attempts=5 backoff=1s lease=30s start=earliest`.
+/// Omitted settings have their defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueSpec {
-    /// Id of the queue, given by the controller (0 before that). A queue that is removed and made again has another.
+    /// Id of the queue, assigned by the controller (0 until then). A queue that is removed and created again gets a new id.
     pub id: u64,
-    /// Which records may be with workers at the same time.
+    /// The mode, which decides which records may be with workers at the same time.
     pub mode: QueueMode,
-    /// Attempts after which a record is dead.
+    /// Number of failed attempts after which a record is dead.
     pub attempts_max: u32,
     /// Pause after the first failure of a record, in milliseconds; it doubles with each further one.
     pub backoff_ms: u64,
@@ -93,7 +94,7 @@ pub struct QueueSpec {
 }
 
 impl TopicName {
-    /// Returns the name of the topic in which this one's scheduled records wait.
+    /// Returns the name of the topic in which records that are scheduled for this topic wait until they are due: `TOPIC.later`.
     pub(crate) fn schedule(&self) -> Result<Self, NameError> {
         format!("{self}.later").parse()
     }
@@ -178,7 +179,7 @@ impl fmt::Display for QueueSpec {
 
 const UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
-/// Parses `30s`, or a bare number of milliseconds.
+/// Parses a duration such as `30s`, or a bare number of milliseconds, into milliseconds.
 fn ms(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let unit = if unit.is_empty() { 1 } else { UNITS.iter().find(|(name, _)| *name == unit)?.1 };

@@ -1,28 +1,28 @@
-//! A frame: fixed header, head, body.
+//! Frames of the native protocol. A frame has a fixed-size header, a head (the encoded message) and a body (raw record batches).
 
 use super::{Kind, Message};
 use crate::{advice::Advice, limits};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Version of the frame header. Heads evolve by fields, so this changes only with the header itself.
+/// Version of the frame header. Messages evolve by adding fields, so this number changes only with the layout of the header itself.
 pub const VERSION: u8 = 1;
 /// Bytes of the fixed header.
 pub const HEADER_LEN: usize = 16;
-/// Longest head of a request, bytes: bounds what a decoder allocates for names and lists.
+/// Size limit of a request's head, in bytes: it bounds what a decoder allocates for names and lists.
 pub const HEAD_BYTES_MAX: u32 = limits::FRAME_HEAD_BYTES_MAX;
-/// Longest body, bytes: one answer of a fetch, or the batches of one produce.
+/// Size limit of a body, in bytes: the batches of one fetch answer or of one produce.
 pub const BODY_BYTES_MAX: u32 = limits::FRAME_BODY_BYTES_MAX;
 
-/// The fixed header.
+/// The fixed-size header at the start of each frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The kind of message in the head.
     pub kind: Kind,
     /// The correlation id, chosen by the requester and repeated in the answer.
     pub correlation: u32,
-    /// Bytes of the head.
+    /// Length of the head, in bytes.
     pub head_len: u32,
-    /// Bytes of the body.
+    /// Length of the body, in bytes.
     pub body_len: u32,
 }
 
@@ -37,7 +37,7 @@ pub struct Frame {
     pub body: Vec<Bytes>,
 }
 
-/// A malformed frame. The connection that sent it is closed with this text.
+/// A malformed frame. The connection that carried it is closed, with this error's message as the reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The header has an unsupported version.
@@ -46,23 +46,23 @@ pub enum FrameError {
         /// The version received.
         found: u8,
     },
-    /// A kind that this side does not know.
+    /// The header names a kind of message that this side does not know.
     #[error("unknown frame kind {found}")]
     UnknownKind {
         /// The kind received.
         found: u8,
     },
-    /// Head or body over the limit.
+    /// The head or the body is longer than its limit.
     #[error("{what} of {len} bytes, at most {max} are allowed")]
     TooLong {
         /// The part that is too long: head or body.
         what: &'static str,
-        /// The length that the header announces.
+        /// The length that the header announces, in bytes.
         len: u32,
         /// The limit on that part's length, in bytes.
         max: u32,
     },
-    /// Fewer bytes than the header says.
+    /// The frame ends before its header is complete, or before the length that the header announces.
     #[error("frame cut off: {found} of {expected} bytes")]
     CutOff {
         /// Bytes received.
@@ -129,7 +129,7 @@ impl Header {
 }
 
 impl Frame {
-    /// A frame without a body.
+    /// Creates a frame without a body.
     pub fn new(correlation: u32, message: impl Into<Message>) -> Self {
         Self { correlation, message: message.into(), body: Vec::new() }
     }
@@ -170,7 +170,7 @@ impl Frame {
         Ok(Self { correlation: header.correlation, message, body })
     }
 
-    /// The body as one slice.
+    /// Returns the body as one slice, concatenating its parts if there are several.
     pub fn body(&self) -> Bytes {
         match self.body.as_slice() {
             [] => Bytes::new(),

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use std::{ops::Range, time::Duration};
 use tokio::sync::mpsc;
 
-/// The other side is gone, or the connection broke. The text says why, as far as known.
+/// Error of a link whose peer is gone, or whose connection broke. The text gives the reason, as far as it is known.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("connection closed: {0}")]
 pub struct LinkClosed(pub String);
@@ -28,11 +28,11 @@ pub trait Connection: Send + Sync + 'static {
     fn open(&self) -> BoxFuture<'_, Result<Link, LinkClosed>>;
     /// Waits for a link that the other side opened (broker side).
     fn accept(&self) -> BoxFuture<'_, Result<Link, LinkClosed>>;
-    /// Closes with a reason that the other side is told.
+    /// Closes the connection, and sends `reason` to the other side.
     fn close(&self, reason: &str);
 }
 
-/// Two directions of one ordered stream of frames.
+/// An ordered, bidirectional stream of frames within a connection.
 pub struct Link {
     /// Sender of frames to the other side.
     pub sender: Box<dyn LinkSender>,
@@ -43,24 +43,24 @@ pub struct Link {
 /// The time after which a peer that reads nothing more is disconnected, however much it read before.
 pub(super) const WRITE_STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Sends frames.
+/// The sending half of a link.
 pub trait LinkSender: Send + 'static {
     /// Sends all frames in one write. Returns once they are handed to the transport, which bounds what it buffers; fails if the other side
     /// reads nothing for a minute.
     fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), LinkClosed>>;
 }
 
-/// Receives frames.
+/// The receiving half of a link.
 pub trait LinkReceiver: Send + 'static {
-    /// The next frame. A frame that does not decode closes the connection.
+    /// Waits for the next frame. A frame that does not decode closes the connection.
     fn receive(&mut self) -> BoxFuture<'_, Result<Frame, LinkClosed>>;
     /// Whether part of the next frame has arrived, however long the rest takes. Always false on transports that deliver whole frames.
     fn is_arriving(&self) -> bool {
         false
     }
-    /// Installs an admission check, called for each frame in order before its first bytes are kept, and again before more
-    /// are. A refused frame is discarded as it comes in and arrives as [`Done`] without a body; the caller must track
-    /// which frames those are.
+    /// Installs an admission check. It is called for each frame, in order, before the frame's first bytes are buffered, and again each time
+    /// the buffer must grow. A refused frame is discarded as it comes in, and `receive` returns [`Done`] without a body in its place; the
+    /// caller must track which frames were refused.
     fn set_gate(&mut self, gate: Gate);
 }
 
@@ -68,14 +68,14 @@ pub trait LinkReceiver: Send + 'static {
 /// bytes arrive, never for the whole length that a header announces.
 pub type Gate = Box<dyn FnMut(&Header, Range<usize>) -> bool + Send>;
 
-/// A side of a connection in memory.
+/// Either end of an in-memory connection.
 pub struct MemoryConnection {
     opened: mpsc::Sender<Link>,
     accepted: tokio::sync::Mutex<mpsc::Receiver<Link>>,
     closed: std::sync::Arc<tokio::sync::watch::Sender<Option<String>>>,
 }
 
-/// Frames that may wait in one direction of a link in memory.
+/// Maximum frames queued in one direction of an in-memory link.
 const FRAMES_WAITING_MAX: usize = 64;
 
 /// Creates an in-memory connection and returns both of its ends.

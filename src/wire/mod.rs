@@ -1,4 +1,5 @@
-//! The native protocol: its frames, and the links that carry them. Shared by client and gateway; only `quic` uses sockets.
+//! The native protocol: its frames, and the links (ordered streams) that carry them. Client and gateway share it;
+//! only `quic` uses sockets.
 //!
 //! ```text
 //! 0        1        2        4               8           12          16
@@ -10,7 +11,7 @@
 //! A client opens a QUIC connection (ALPN `highwater/1`), then streams. The first frame of a connection's first stream
 //! is [`Hello`]; requests may follow on any stream. **Answers of one stream come in the order of its requests**, so
 //! produce, each long poll and each subscription have streams of their own. After [`Subscribe`] the broker sends
-//! [`Delivery`] frames on that stream within the credit that was granted.
+//! [`Delivery`] frames on that stream within the credit (records and bytes) that the client granted.
 
 mod frame;
 mod link;

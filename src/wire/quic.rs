@@ -1,4 +1,5 @@
-//! Links over QUIC, each a bidirectional stream. Used by both client and gateway.
+//! Links over QUIC. A link is an ordered stream of frames, carried by one bidirectional QUIC stream. Used by both client and gateway.
+//! A frame has a fixed-size header, a head (the encoded message) and a body (record batches).
 //!
 //! Invariants:
 //! - no buffer is larger than its frame, or than twice what has arrived, whatever a header claims;
@@ -8,7 +9,7 @@
 //! - a send that is cancelled in the middle of a frame resets its link; the connection's other links go on;
 //! - small pieces are copied into contiguous buffers for sending, large ones are sent without a copy.
 //!
-//! Not here: certificates (`tls`), and who may connect (`gateway`).
+//! Not here: certificates (`tls`), and the admission of clients (`gateway`).
 
 use super::{
     Connection, Done, Frame, FrameError, Gate, HEADER_LEN, Header, Link, LinkClosed, LinkReceiver, LinkSender,
@@ -36,29 +37,29 @@ pub const IDLE_MAX: Duration = Duration::from_secs(10);
 pub const KEEP_ALIVE: Duration = Duration::from_secs(3);
 /// The time after which a partly received frame is abandoned if no more of it arrives.
 pub const FRAME_STALL_MAX: Duration = Duration::from_secs(10);
-/// Links of one connection that may be open at a time.
+/// Maximum number of links that one connection may have open at a time.
 pub const LINKS_MAX: u32 = 256;
 
 /// The receive window of one link: the most bytes that may be in flight to a receiver that does not read.
 const LINK_WINDOW: u32 = 2 << 20;
-/// The receive window for all links of a connection together.
+/// The receive window for all links of a connection together, in bytes.
 const CONNECTION_WINDOW: u32 = 16 << 20;
-/// Size below which buffers are copied together before they are written.
+/// Size in bytes below which buffers are copied together before they are written.
 const PIECE_BYTES_MIN: usize = 16 << 10;
-/// Bytes read at a time.
+/// Maximum bytes taken from a stream in one read.
 const CHUNK_BYTES: usize = 64 << 10;
-/// First buffer for a frame, bytes; it grows only as bytes arrive.
+/// Initial size of a frame's receive buffer, in bytes; the buffer grows only as bytes arrive.
 const FIRST_BUFFER: usize = 16 << 10;
 
-/// Bytes of a socket's buffers: with the usual 208 KiB a burst of large frames loses packets in the kernel.
+/// Requested size of a UDP socket's send and receive buffers: with the usual 208 KiB a burst of large frames loses packets in the kernel.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Packet size on the loopback interface, in bytes. Segmentation offload loses larger packets: ten must fit into one datagram.
+/// Packet size on the loopback interface, in bytes. Segmentation offload sends ten packets as one datagram, so larger ones would be lost.
 pub const LOOPBACK_MTU: u16 = 6500;
-/// The initial congestion window on loopback. quinn's default of 12,000 B sends nothing at all with a large MTU.
+/// The initial congestion window on loopback, in bytes. With quinn's default of 12,000 B and a large MTU, nothing is sent at all.
 const LOOPBACK_WINDOW: u64 = 1 << 20;
 /// Packets that may be received before an ACK is due. Most ACKs then travel with an answer and need no packet of their own.
 const PACKETS_PER_ACK: u32 = 8;
-/// The longest delay of an acknowledgement.
+/// The longest time for which a QUIC ACK may be delayed.
 const ACK_DELAY: Duration = Duration::from_millis(5);
 
 /// QUIC error code for a deliberate close.
@@ -69,9 +70,9 @@ const MALFORMED: VarInt = VarInt::from_u32(1);
 /// The kind of network path between the two sides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// The same machine: packets of [`LOOPBACK_MTU`].
+    /// Both sides are on the same machine: packets have [`LOOPBACK_MTU`] bytes.
     Loopback,
-    /// A network: packets of 1,200 B, or as large as path MTU discovery allows.
+    /// The path crosses a network: packets have 1,200 B, or as many as path MTU discovery allows.
     Network,
 }
 
@@ -109,7 +110,7 @@ fn transport(way: Way) -> TransportConfig {
     transport
 }
 
-/// QUIC's settings for a client. Sets the protocol's name ([`ALPN_NATIVE`]).
+/// Builds the QUIC config of a client, with [`ALPN_NATIVE`] as the ALPN protocol name.
 pub fn client_config(mut tls: rustls::ClientConfig, way: Way) -> Result<quinn::ClientConfig, NoInitialCipherSuite> {
     tls.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
     let mut config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls)?));
@@ -119,7 +120,7 @@ pub fn client_config(mut tls: rustls::ClientConfig, way: Way) -> Result<quinn::C
     Ok(config)
 }
 
-/// QUIC's settings for a gateway. Sets the protocol's name ([`ALPN_NATIVE`]).
+/// Builds the QUIC config of a gateway, with [`ALPN_NATIVE`] as the ALPN protocol name.
 pub fn server_config(mut tls: rustls::ServerConfig, way: Way) -> Result<quinn::ServerConfig, NoInitialCipherSuite> {
     tls.alpn_protocols = vec![ALPN_NATIVE.to_vec()];
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?));
@@ -127,7 +128,7 @@ pub fn server_config(mut tls: rustls::ServerConfig, way: Way) -> Result<quinn::S
     Ok(config)
 }
 
-/// Accepts packets as large as those sent over loopback.
+/// Configures an endpoint to accept packets as large as those sent over loopback.
 pub fn take_large_packets(config: &mut EndpointConfig) {
     config.max_udp_payload_size(LOOPBACK_MTU).expect("between QUIC's bounds");
 }
@@ -161,7 +162,7 @@ pub async fn connect(
 #[derive(Clone)]
 pub struct QuicConnection {
     connection: quinn::Connection,
-    /// The longest head accepted from the other side: answers may be longer than requests.
+    /// Size limit of a received frame's head, in bytes. A client's limit is higher than a node's, as answers may be longer than requests.
     head_bytes_max: u32,
 }
 
@@ -226,7 +227,7 @@ impl Connection for QuicConnection {
     }
 }
 
-/// The error message when a listener with `client_certificates` was shown none.
+/// The error message for a client that presented no certificate to a listener with `client_certificates`.
 pub const NEEDS_CERTIFICATE: &str = "the node lets in only who shows a certificate of the cluster's CA";
 /// Number of the TLS alert `certificate_required` (RFC 8446), which QUIC carries as in RFC 9001, section 4.8.
 const CERTIFICATE_REQUIRED: u8 = 116;
@@ -409,7 +410,7 @@ impl QuicReceiver {
         true
     }
 
-    /// Reads until the chunk holds something.
+    /// Reads from the stream into `chunk`, unless `chunk` still has unconsumed bytes.
     async fn more(&mut self) -> Result<(), LinkClosed> {
         if !self.chunk.is_empty() {
             return Ok(());

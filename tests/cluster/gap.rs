@@ -176,7 +176,7 @@ fn the_kill_of_a_leader_holds_up_its_writers_for_a_moment() {
             seconds(ready),
             second.as_millis(),
             of_day(said),
-            if returned { "" } else { "; leaderships did not go home" },
+            if returned { "" } else { "; leaderships did not return" },
         );
         at_kill.push(first);
         at_return.push(second);

@@ -3,6 +3,8 @@
 //! Availability is derived from [`What::Reach`] and from the nodes' reports on their replicas. A partition can take records while the same
 //! majority of its voters is up and connected; a client can progress while it reaches all of those. A wait counts from when the last of
 //! these conditions became true. If no voters were reported, all nodes are needed.
+//!
+//! A fault is a failure that the run injects. A process is a client, by its id in the history. Times are microseconds since the run began.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, Partition, Value, What};
@@ -14,11 +16,11 @@ const READ_US: u64 = 5_000_000;
 const GROUP_US: u64 = 30_000_000;
 /// Longest time without an acknowledgement while a producer's records wait for one.
 const WRITE_US: u64 = 10_000_000;
-/// Bound on a record's wait while nothing is wrong and the partition acknowledges the records of others.
+/// Longest wait of a record for its acknowledgement while no fault is active and the partition acknowledges other producers' records.
 const BEHIND_US: u64 = 2_000_000;
-/// Slack for a record's outcome beyond its producer's delivery timeout.
+/// Time by which a record's outcome (acknowledgement or failure) may come later than its producer's delivery timeout.
 const OUTCOME_US: u64 = 1_000_000;
-/// Interval within which failures count as those of one batch, whose timeout runs from its first record.
+/// Failures of sends that are at most this far apart count as those of one batch, whose timeout runs from its first record.
 const TOGETHER_US: u64 = 10_000;
 /// Time after a fault during which sends may fail.
 const FAULT_US: u64 = 5_000_000;
@@ -44,11 +46,11 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
 struct Ages {
     reach: Reach,
     votes: Votes,
-    /// Cache of the time since which a process can progress in a partition; valid until something changes.
+    /// Cached results of `since`, by process and partition; cleared when reachability or voters change.
     known: BTreeMap<(u32, Partition), Option<u64>>,
     /// Whether retention may delete records during the run.
     retention: bool,
-    /// Per process: a producer's delivery timeout, or a reader's allowed extra delay.
+    /// Per process, in microseconds: a producer's delivery timeout, or the time by which a reader may exceed `READ_US`.
     patience: BTreeMap<u32, u64>,
     producers: BTreeMap<(u32, Partition), Producer>,
     readers: BTreeMap<(u32, Partition), Reader>,
@@ -60,7 +62,7 @@ struct Ages {
 
 #[derive(Default)]
 struct Producer {
-    /// Records without an outcome, each with the time of its send.
+    /// Records that have neither been acknowledged nor failed yet, each with the time of its send.
     open: BTreeMap<Value, u64>,
     /// Time of the producer's last acknowledgement.
     last: u64,
@@ -205,7 +207,8 @@ impl Ages {
         }
     }
 
-    /// Whether a wait from `from` to `now` saw no fault, yet others' records were acknowledged in each quarter of its last [`BEHIND_US`].
+    /// Whether a producer that waited from `from` to `now` was passed over: no fault was active, and other producers' records were
+    /// acknowledged in each quarter of the wait's last [`BEHIND_US`].
     fn is_left_behind(&self, partition: Partition, from: u64, now: u64) -> bool {
         let acked = self.acked.get(&partition).map_or(&[][..], Vec::as_slice);
         let count = |quarters| acked.partition_point(|(_, at)| *at < now - quarters * BEHIND_US / 4);
@@ -312,7 +315,7 @@ impl Ages {
     }
 }
 
-/// Returns an anomaly if a record's outcome came too late, or is overdue.
+/// Returns an anomaly if a record's `age` exceeds its producer's delivery timeout, `patience`, by more than `OUTCOME_US`.
 fn late_outcome(age: u64, patience: u64, process: u32, partition: Partition) -> Option<Anomaly> {
     let is_late = age > patience.saturating_add(OUTCOME_US);
     let text = || format!("process {process}: a record that had {} had no outcome for {}", secs(patience), secs(age));
@@ -333,7 +336,8 @@ struct Reach {
     apart: BTreeSet<(u32, u32)>,
     parted: BTreeSet<u32>,
     deaf: BTreeSet<u32>,
-    /// Times at which connectivity returned: between two nodes, from clients to a node, from a client to the nodes.
+    /// Times at which the link from one node to another was restored; `unparted` has them for clients' access to a node, `heard` for a
+    /// client's access to all nodes.
     joined: BTreeMap<(u32, u32), u64>,
     unparted: BTreeMap<u32, u64>,
     heard: BTreeMap<u32, u64>,
@@ -420,10 +424,10 @@ struct Place {
 #[derive(Default)]
 struct Votes {
     groups: Vec<u64>,
-    /// Per group, the index and voter sets of the newest membership entry.
+    /// Per Raft group, the log index and voter sets (two during a membership change) of the newest membership entry.
     voters: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
     opened: BTreeMap<(u64, u64), (Place, u64)>,
-    /// The newest boot of each node.
+    /// Per node, the number of the latest boot (run of its process) that opened a replica.
     lives: BTreeMap<u32, u64>,
 }
 

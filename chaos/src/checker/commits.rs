@@ -36,7 +36,7 @@ fn logged(events: &[Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// Checks the answers to clients, in real-time order.
+/// Checks the committed offsets that queries returned to clients against the commits and resets that came before.
 fn told<'h>(events: &'h [Event], found: &mut Vec<Anomaly>) {
     let mut known: BTreeMap<(u32, Partition), Told> = BTreeMap::new();
     let mut newest: BTreeMap<(&'h str, Partition), Newest> = BTreeMap::new();
@@ -79,7 +79,7 @@ fn told<'h>(events: &'h [Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// The newest coordinator entry that any replica reported.
+/// The newest commit or reset of a group's partition that any replica of the coordinator's log reported.
 #[derive(Default)]
 struct Newest {
     index: u64,
@@ -98,13 +98,13 @@ impl Newest {
 /// The known bounds on a group's committed offset in one partition.
 #[derive(Default)]
 struct Told {
-    /// Lower bounds since the last reset.
+    /// Lower bounds on the committed offset, learnt since the last reset.
     rising: Rising,
-    /// End of the last reset: answers to earlier requests are not checked.
+    /// Time in microseconds at which the last reset was acknowledged: answers to earlier queries are not checked.
     since: u64,
     /// The exact offset after a reset, until the next commit.
     exact: Option<u64>,
-    /// Target offsets of unanswered resets, by process; `lowest` has them sorted by offset.
+    /// Target offsets of unanswered resets, by the id of the requesting client; `lowest` has the same pairs sorted by offset.
     open: BTreeMap<u32, u64>,
     lowest: BTreeSet<(u64, u32)>,
     /// The lowest target of resets with an unknown outcome, which may take effect at any time.
@@ -121,7 +121,7 @@ impl Told {
         self.lowest.insert((offset, process));
     }
 
-    /// Closes a process's pending reset and returns its target offset.
+    /// Removes the pending reset of client `process` and returns its target offset.
     fn answered(&mut self, process: u32) -> Option<u64> {
         let offset = self.open.remove(&process)?;
         self.lowest.remove(&(offset, process));
@@ -155,7 +155,8 @@ impl Told {
         }
     }
 
-    /// Checks an answer; returns the anomaly's kind and evidence, if any.
+    /// Checks the `offset` that a query made at time `asked` returned; returns the anomaly's kind and evidence, if any. `moved` says
+    /// whether a member has committed since the last reset was requested.
     fn answer(&mut self, at: u64, asked: u64, offset: u64, moved: bool) -> Option<(&'static str, String)> {
         if asked < self.since {
             return None;

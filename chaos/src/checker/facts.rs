@@ -1,4 +1,6 @@
 //! Indexes over a history, built once for several families of checks.
+//!
+//! A value is the unique number that a test record carries. The final read is the read of all partitions at the end of a run.
 
 use crate::history::{Event, Partition, Value, What};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +20,7 @@ pub(super) struct Sent {
     pub(super) at: u64,
 }
 
-/// Latency from which a send counts as late.
+/// Time from send to acknowledgement, in microseconds, from which a send counts as late.
 const LATE_US: u64 = 5_000_000;
 
 #[derive(Default)]
@@ -28,30 +30,30 @@ pub(super) struct Facts {
     /// Number of sends without an acknowledgement; `sends_late` counts those acknowledged after [`LATE_US`] or more.
     pub(super) sends_failed: u64,
     pub(super) sends_late: u64,
-    /// Order in which each producer sent, per partition.
+    /// The values in the order in which they were sent, by producer id and partition.
     pub(super) order: BTreeMap<(u32, Partition), Vec<Value>>,
     /// When each value was handed to its producer, and for which partition.
     pub(super) sent_to: BTreeMap<Value, Sent>,
     pub(super) acked: BTreeMap<Value, (Partition, u64)>,
     pub(super) failed: BTreeSet<Value>,
-    /// Every value ever known at an offset.
+    /// All values that any acknowledgement or read showed at an offset, by partition and offset.
     pub(super) seen: BTreeMap<(Partition, u64), BTreeSet<Value>>,
     /// The first evidence that each value is in the log.
     pub(super) known: BTreeMap<Value, Known>,
-    /// Groups that have members.
+    /// Ids of the consumer groups that had a member.
     pub(super) groups: BTreeSet<u32>,
     /// The leader epochs that deliveries reported, by partition and offset.
     pub(super) epochs: BTreeMap<(Partition, u64), BTreeSet<u64>>,
-    /// The leader epoch that each acknowledgement reported.
+    /// The leader epoch that each acknowledgement reported, by partition and offset.
     pub(super) acked_in: BTreeMap<(Partition, u64), u64>,
     /// Whether retention may delete records during the run.
     pub(super) retention: bool,
-    /// Minimum age of deleted records in microseconds, if the history gives one.
+    /// The topic's retention time in microseconds, if the history gives one; the shortest, if it gives several.
     pub(super) keeps_us: Option<u64>,
     /// Log start of each partition in the final read.
     pub(super) starts: BTreeMap<Partition, u64>,
     pub(super) finals: BTreeMap<Partition, BTreeMap<u64, Value>>,
-    /// Served batches that failed verification.
+    /// The partition and error text of each batch that a broker served and that failed verification.
     pub(super) damaged: Vec<(Partition, String)>,
 }
 

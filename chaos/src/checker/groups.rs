@@ -35,19 +35,19 @@ pub(super) fn number(place: &str) -> Partition {
     place.rsplit_once('/').and_then(|(_, number)| number.parse().ok()).unwrap_or(0)
 }
 
-/// Partition ownership in one group, from assignment until the member reports otherwise. The cost of a fact depends on the partitions that
-/// it names and that its member holds, not on the group's total.
+/// Partition ownership in one consumer group: a member owns a partition from its assignment until the member reports that it gave the
+/// partition up. An event costs time in proportion to the partitions that it names and that its member holds, not to the group's total.
 #[derive(Default)]
 struct Ownership<'h> {
-    /// Each member's partitions, with the generation in which each was revoked.
+    /// Each member's partitions; for a partition that was revoked but not given up yet, the generation that revoked it.
     held: BTreeMap<&'h str, BTreeMap<&'h str, Option<u64>>>,
     /// The members that hold each partition.
     holders: BTreeMap<&'h str, BTreeSet<&'h str>>,
     /// The newest generation sent to each member.
     told: BTreeMap<&'h str, u64>,
-    /// Departures already seen: every replica reports each one.
+    /// Removals of members that were already processed, as log index and member: every replica reports each removal.
     gone: BTreeSet<(u64, &'h str)>,
-    /// Number of partitions examined.
+    /// Number of partitions examined so far: a measure of this check's work, for the test that it scales linearly.
     looked: u64,
 }
 

@@ -1,6 +1,10 @@
 //! Finds anomalies in a history, in linear passes over its events. Uses no product code, only what clients observed and what nodes
 //! reported about themselves. Names follow Jepsen's Kafka workload where it has one.
 //!
+//! A value is the unique number that a test record carries. The final read is the read of all partitions at the end of a run, after healing
+//! (the end of all injected faults). A boot is one run of a node's process. A waiter is a fetch that is parked until its partition reaches
+//! a mark (an offset or a byte count); a turn is one round in which a replica handles its pending messages.
+//!
 //! | family | anomaly | definition |
 //! |---|---|---|
 //! | `writes` | lost write | a value that was acknowledged, or read despite an unknown outcome, is missing at or below the last offset of the final read |
@@ -84,31 +88,31 @@ pub use queues::jobs_done;
 use crate::history::{History, Partition};
 use facts::Facts;
 
-/// A violation found in a history, with the shortest evidence.
+/// A violation of a guarantee, found in a history, with the evidence for it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 pub struct Anomaly {
-    /// The anomaly's name.
+    /// The name of the broken rule, as in the table of this module.
     pub kind: &'static str,
-    /// The partition, or the Raft group if no partition of the run's topic is concerned.
+    /// The number of the affected partition, or the id of the Raft group if no partition of the run's topic is concerned.
     pub partition: Partition,
     /// The evidence, as text.
     pub evidence: String,
 }
 
-/// The verdict on a history.
+/// The result of checking a history: counts of records, and the anomalies found.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct Verdict {
-    /// Values handed to producers.
+    /// Number of values handed to producers.
     pub sent: u64,
-    /// Values acknowledged.
+    /// Number of values that were acknowledged.
     pub acked: u64,
-    /// Values that failed, or whose outcome is unknown.
+    /// Number of sends that failed, or whose outcome is unknown.
     pub failed: u64,
-    /// Values acknowledged after 5 s or more.
+    /// Number of values that were acknowledged 5 s or more after their send.
     pub late: u64,
-    /// Values in the final read.
+    /// Number of values in the final read.
     pub read: u64,
-    /// Deliveries to groups that were marked as redelivered.
+    /// Number of deliveries to consumer groups that were marked as redelivered.
     pub redelivered: u64,
     /// The anomalies, by kind; the shortest evidence of each kind first.
     pub anomalies: Vec<Anomaly>,
@@ -125,7 +129,7 @@ impl Verdict {
         self.anomalies.iter().filter(|a| a.kind == kind).count()
     }
 
-    /// Returns one line per kind: how many, and the shortest evidence.
+    /// Returns one line of text per kind of anomaly, with its count and its shortest evidence.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         let kinds = self.anomalies.chunk_by(|a, b| a.kind == b.kind);
         kinds.map(|some| {
@@ -134,7 +138,7 @@ impl Verdict {
     }
 }
 
-/// Judges a history.
+/// Runs all checks on a history and returns the verdict.
 pub fn check(history: &History) -> Verdict {
     let events = &history.events;
     let facts = Facts::gather(events);

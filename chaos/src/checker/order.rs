@@ -69,8 +69,8 @@ fn polls(events: &[Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// Checks that within one poll of a member a partition's offsets rise and skip nothing acknowledged. Between polls the partition may move
-/// to other members, or be read again.
+/// Checks that within one poll of a group member a partition's offsets rise and skip no acknowledged record. Between polls the partition
+/// may move to other members, or be read again.
 fn member_polls(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
     let mut polls: BTreeMap<(u32, u32), BTreeMap<Partition, u64>> = BTreeMap::new();
     for event in events {
@@ -103,7 +103,7 @@ fn acked_between(facts: &Facts, partition: Partition, from: u64, end: u64) -> Op
     acked.next().map(|((_, offset), _)| *offset)
 }
 
-/// Checks, from the end of each log, that no value was acknowledged or read before one at a lower offset was sent.
+/// Checks, from the end of each log, that no value was acknowledged or read before a value at a lower offset was sent.
 fn cycles(facts: &Facts, found: &mut Vec<Anomaly>) {
     for (partition, log) in &facts.finals {
         let mut earliest: Option<(Known, Value, u64)> = None;

@@ -1,11 +1,11 @@
-//! Durability checks: data that a replica reported as synced is there when it starts again, its state does not hold more than its
-//! log, and a loss of power damages nothing. A node with a sound disk does not stop.
+//! Durability checks: entries that a replica reported as synced are there when it restarts, its state machine is not ahead of its log, and
+//! a power loss damages no file. Also checks that a node whose disk has not failed does not stop by itself.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, What};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The end of the entries that a replica reported durable, and its node.
+/// A replica's durability promise: the node that hosts it, and the index below which it reported all entries as synced.
 struct Promise {
     node: u32,
     end: u64,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type Place = (Partition, u64);
 
-/// A job that a worker has, or had.
+/// A delivery of a job to a worker: the job's partition and offset, and the times at which the work began and ended.
 struct Work {
     place: Place,
     begun: u64,
@@ -17,7 +17,7 @@ struct Work {
 struct Seen {
     /// The lease time in microseconds, if the queue keeps each key in order.
     keyed_us: Option<u64>,
-    /// Jobs of each key, in the order in which they began.
+    /// Deliveries by partition and job key, in the order in which they began.
     of_key: BTreeMap<(Partition, u64), Vec<Work>>,
     keys: BTreeMap<Place, u64>,
     /// Time at which each job's completion was acknowledged.
@@ -28,7 +28,7 @@ struct Seen {
     credit: usize,
     /// Number of jobs that each worker is processing.
     working: BTreeMap<u32, usize>,
-    /// Numbers of the scheduled jobs that arrived in the queue's topic.
+    /// Sequence numbers of the scheduled (delayed) jobs that arrived in the queue's topic.
     released: BTreeSet<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Checks that replicas agree in final content, applied entries and state at boundaries, and that a term has one leader.
+//! Checks that replicas agree in final content, applied entries and checkpoints at segment boundaries, and that a term has one leader.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::history::{Event, Fact, Partition, What};
@@ -41,7 +41,7 @@ fn served(events: &[Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// The first node and digest reported per group and index. Later digests must match, also after restarts.
+/// Per Raft group and log index, the first node that reported a digest, and that digest. Later digests must match, also after restarts.
 type First = BTreeMap<(u64, u64), (u32, u64)>;
 
 fn same_at_index(events: &[Event], found: &mut Vec<Anomaly>) {

@@ -1,4 +1,4 @@
-//! Tests of the checker on small constructed histories: a clean one, and each anomaly planted once.
+//! Tests of the checker on small constructed histories: a clean history (without anomalies), and variants that each contain an anomaly.
 
 mod ages;
 mod queues;

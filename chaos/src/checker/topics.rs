@@ -61,7 +61,7 @@ struct Topic {
     /// Whether the topic may exist; `absent` may be true at the same time.
     present: bool,
     absent: bool,
-    /// Unanswered requests by process, with the value of `answers` when each was made.
+    /// Unanswered requests by client id, each with the number of requests that had been answered (`answers`) when it was made.
     open: BTreeMap<u32, (Wish, u64)>,
     /// Numbers of creations and deletions that may still take effect: unanswered, or with an unknown outcome.
     creations: u64,
@@ -111,7 +111,7 @@ impl Topic {
         self.may();
     }
 
-    /// Adjusts the count of requests of this kind that may still take effect.
+    /// Applies `change` to the count of creations or of deletions that may still take effect, whichever `wish` is.
     fn count(&mut self, wish: Wish, change: impl FnOnce(u64) -> u64) {
         match wish {
             Wish::Create(_) => self.creations = change(self.creations),
@@ -121,13 +121,13 @@ impl Topic {
         }
     }
 
-    /// Widens the possible states by the requests that may still take effect.
+    /// Marks the topic as possibly present if a creation may still take effect, and as possibly absent if a deletion may.
     fn may(&mut self) {
         self.present |= self.absent && self.creations > 0;
         self.absent |= self.present && self.deletions > 0;
     }
 
-    /// Closes a process's request; returns whether no other was answered since it was made.
+    /// Removes the pending request of client `process`; returns whether no other request was answered since this one was made.
     fn answered(&mut self, process: u32) -> bool {
         let Some((wish, since)) = self.open.remove(&process) else { return false };
         self.count(wish, |wishes| wishes - 1);
@@ -135,7 +135,8 @@ impl Topic {
         since + 1 == self.answers
     }
 
-    /// Records that the topic existed, or did not, at some moment since `process` asked; returns the kind of anomaly, if any.
+    /// Records that the topic existed (`there`), or did not, at some moment since client `process` made its request; returns the kind of
+    /// anomaly, if any.
     fn is(&mut self, process: u32, there: bool) -> Option<&'static str> {
         let alone = self.answered(process);
         let wrong = match there {
@@ -179,7 +180,7 @@ impl Topic {
         self.count(wish, |wishes| wishes + 1);
     }
 
-    /// Checks the final listing: the partition count, or `None` for an absent topic.
+    /// Checks the topic's partition count in the run's last topic listing (`None`: not listed); returns the kind of anomaly, if any.
     fn listed(&self, partitions: Option<u32>) -> Option<&'static str> {
         match partitions {
             None if !self.absent => Some("topic lost"),

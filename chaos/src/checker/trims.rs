@@ -10,7 +10,7 @@ use std::{
     ops::Range,
 };
 
-/// Bound on the skew between clocks of producers and nodes that do not jump.
+/// Allowance for clock skew between producers and nodes when no clock jumps, in microseconds.
 const SLACK_US: u64 = 1_000_000;
 /// Clock difference above which a node distrusts another clock, in milliseconds.
 const BELIEVED_MS: i64 = 61_000;

@@ -1,13 +1,16 @@
-//! Checks that a waiter is woken in the replica's turn in which its mark is reached: in virtual time, at the same instant.
+//! Checks that parked fetches are woken on time. A waiter is a fetch that is parked until its partition reaches a mark: a high watermark or
+//! a byte count. It must be woken in the turn (one round of the replica's message handling) in which its mark is reached: in a simulation's
+//! virtual time, at the same instant. A token identifies a waiter.
 //!
 //! In real time a thread may stall between the mark and the wake-up, so turns are counted: a replica reports its marks at most once per
-//! turn, and wakes at its end. A waiter parked in a turn may see that turn's marks first, so it is late at the second report.
+//! turn, and wakes waiters at the turn's end. A waiter parked in a turn may see that turn's marks first, so it is late at the second
+//! report.
 
 use super::{Anomaly, anomaly};
 use crate::history::{Event, Fact, Partition, What};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A replica's waiters, during one boot of its node.
+/// A replica's waiters, during one run of its node's process.
 #[derive(Default)]
 struct Replica {
     bytes: u64,
@@ -99,7 +102,7 @@ impl Replica {
         }
     }
 
-    /// Removes a waiter; if it was due, returns its partition, its mark and since when.
+    /// Removes a waiter; if its mark was reached, returns its partition, its mark and when the mark was reached.
     fn end(&mut self, token: u64) -> Option<(Partition, u64, Due)> {
         let Waiter { partition, unit, at, due } = self.places.remove(&token)?;
         self.waiting[unit].remove(&(at, token));

@@ -1,4 +1,5 @@
-//! Checks of each sent value's fate, and that all requests were served after healing.
+//! Checks that sent records are not lost, duplicated or invented, and that requests are served in time after healing (the end of all
+//! injected faults). A value is the unique number that a test record carries; the final read is the read of all partitions at the end.
 
 use super::{Anomaly, anomaly, facts::Facts};
 use crate::history::{Event, Partition, Value, What};

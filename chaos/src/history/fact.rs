@@ -1,4 +1,8 @@
 //! Internal events of nodes, which no client sees. The product's `observe.rs` modules emit them on one `tracing` target.
+//!
+//! A partition's marks are its log start, high watermark and byte count. A waiter is a fetch that is parked until the high watermark or the
+//! byte count reaches a given value; a token identifies it. A boot is one run of a node's process. A session is a node's state for one
+//! client's fetches and subscriptions; a link is one stream of a client's connection.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,11 +18,11 @@ pub enum Fact {
         partition: u32,
         /// The replica.
         replica: u64,
-        /// First offset.
+        /// The offset of the first record that retention has left.
         log_start: u64,
-        /// Next offset.
+        /// The offset after the last committed record.
         high_watermark: u64,
-        /// Total bytes of the batches below the high watermark, from an arbitrary origin per boot.
+        /// Total bytes of the batches below the high watermark. Only differences within one boot have a meaning.
         bytes: u64,
         /// Whether the replica leads.
         leads: bool,
@@ -33,7 +37,7 @@ pub enum Fact {
         token: u64,
         /// Whether the waiter waits for bytes rather than for an offset.
         by_bytes: bool,
-        /// The mark at which the waiter wants to be woken.
+        /// The byte count or high watermark (see `by_bytes`) at which the waiter wants to be woken.
         mark: u64,
     },
     /// A waiter left without being woken.
@@ -52,7 +56,7 @@ pub enum Fact {
         /// Whether the waiter was woken because its mark was reached.
         ready: bool,
     },
-    /// A replica leads from now on.
+    /// A replica became the leader of its Raft group.
     Leads {
         /// The Raft group.
         group: u64,
@@ -70,7 +74,7 @@ pub enum Fact {
         /// Entries below this index are durable.
         end: u64,
     },
-    /// A group's voters, as of an applied entry.
+    /// A replica applied a membership entry, which names the Raft group's voters.
     Voters {
         /// The Raft group.
         group: u64,
@@ -79,7 +83,7 @@ pub enum Fact {
         /// Voter ids, as `1,2,3`; during a membership change, the old set and the new one: `1,2,3 1,2,4`.
         sets: String,
     },
-    /// A replica truncated its log for a new leader.
+    /// A replica truncated its log, to remove entries that conflict with a new leader's.
     Cut {
         /// The Raft group.
         group: u64,
@@ -96,7 +100,7 @@ pub enum Fact {
         replica: u64,
         /// Index after the last entry of the replica's log.
         end: u64,
-        /// Index after the last entry that the replica's state includes.
+        /// Index after the last entry that the replica's state machine has applied.
         state: u64,
     },
     /// A node found a replica's files damaged.
@@ -132,9 +136,9 @@ pub enum Fact {
         /// A hash over the checkpoint.
         digest: u64,
     },
-    /// A group's coordinator sent a member its assignment.
+    /// A consumer group's coordinator sent a member its assignment.
     Told {
-        /// The group.
+        /// The consumer group's name.
         of: String,
         /// The member.
         member: String,
@@ -145,7 +149,7 @@ pub enum Fact {
     },
     /// A member reported the partitions that it consumes.
     Said {
-        /// The group.
+        /// The consumer group's name.
         of: String,
         /// The member.
         member: String,
@@ -154,9 +158,9 @@ pub enum Fact {
         /// The consumed partitions, each as `topic/partition`, separated by spaces.
         partitions: String,
     },
-    /// A member left or expired.
+    /// A member left its consumer group, or its session expired.
     Gone {
-        /// The group.
+        /// The consumer group's name.
         of: String,
         /// The member.
         member: String,
@@ -165,15 +169,15 @@ pub enum Fact {
         /// Index of the log entry that removed the member.
         index: u64,
     },
-    /// An offset was committed.
+    /// A consumer group's offset was committed in the coordinator's log.
     Committed {
-        /// The group.
+        /// The consumer group's name.
         of: String,
         /// Index of the log entry that committed the offset.
         index: u64,
         /// The partition, as `topic/partition`.
         place: String,
-        /// The offset.
+        /// The committed offset.
         offset: u64,
         /// Whether this is a reset of the group, which may move offsets back.
         reset: bool,
@@ -182,7 +186,7 @@ pub enum Fact {
     Granted {
         /// The session's id, unique on the node.
         session: u64,
-        /// The subscription's link.
+        /// Id of the link that carries the subscription.
         link: u64,
         /// Whether this is the subscription's first grant.
         fresh: bool,
@@ -195,14 +199,14 @@ pub enum Fact {
     Delivered {
         /// The session's id, unique on the node.
         session: u64,
-        /// The subscription's link.
+        /// Id of the link that carries the subscription.
         link: u64,
         /// Number of records.
         records: u64,
         /// Size of the delivered batches, in bytes.
         bytes: u64,
     },
-    /// A coverage point was reached: a state that at least one of a set of runs must reach.
+    /// The code reached a coverage point: a rare state that at least one run in a set of simulations must reach.
     Reached {
         /// The state's name.
         what: String,

@@ -2,6 +2,9 @@
 //!
 //! Outcomes follow Jepsen's: `ok` surely happened, `fail` surely did not, `info` is unknown. `fail` is written only when it is certain.
 //! Times are microseconds since the start of the run (virtual in simulation); a sequence number orders events of one instant.
+//!
+//! A process is a client or a node, by its numeric id. A fault is a failure that the run injects; healing is the end of all faults. "At the
+//! end" marks events of the last phase of a run, after healing.
 
 mod fact;
 mod operation;
@@ -12,12 +15,12 @@ pub use operation::{Because, Operation};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A partition of the run's one topic, by number.
+/// The number of a partition of the run's main topic.
 pub type Partition = u32;
 /// A record's value, unique in the run: the producer's id in the upper 32 bits, its record counter in the lower.
 pub type Value = u64;
 
-/// The value of a record that no producer could have made. No producer sends it.
+/// The value that stands for a record whose bytes no producer could have made. No producer sends this value.
 pub const GARBAGE: Value = 0;
 
 /// An event of a history.
@@ -25,7 +28,7 @@ pub const GARBAGE: Value = 0;
 pub struct Event {
     /// Time at which the event was recorded, in microseconds.
     pub at: u64,
-    /// The client process or node that acted.
+    /// Id of the client or node that acted.
     pub process: u32,
     /// The event's kind and data.
     #[serde(flatten)]
@@ -36,7 +39,7 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "e", rename_all = "snake_case")]
 pub enum What {
-    /// A producer hands a value to its client. A producer's values for one partition are sent in the order of these events.
+    /// A producer hands a record to the client library. A producer's values for one partition are sent in the order of these events.
     Send {
         /// The partition.
         partition: Partition,
@@ -72,7 +75,7 @@ pub enum What {
     Poll {
         /// The partition.
         partition: Partition,
-        /// `(offset, value)` in the order given.
+        /// The records as `(offset, value)`, in the order of delivery.
         records: Vec<(u64, Value)>,
         /// Whether the reader consumes assigned partitions without a group; such a reader may not skip records.
         assigned: bool,
@@ -86,7 +89,7 @@ pub enum What {
     OutOfRange {
         /// The partition.
         partition: Partition,
-        /// The offset.
+        /// The offset that the consumer asked for.
         offset: u64,
     },
     /// A client queried the high watermark.
@@ -98,9 +101,9 @@ pub enum What {
         /// The high watermark in the answer.
         offset: u64,
     },
-    /// A member of a group started: the group must receive every record.
+    /// A member of a consumer group started: the group must receive every record.
     Joined {
-        /// The group.
+        /// The consumer group's id in this history.
         group: u32,
     },
     /// An administrator asks for a change.
@@ -117,7 +120,7 @@ pub enum What {
     AdminFail {
         /// The requested change.
         operation: Operation,
-        /// The reason.
+        /// The reason for the refusal.
         because: Because,
     },
     /// The outcome of an administrator's change is unknown; it may still take effect.
@@ -129,12 +132,12 @@ pub enum What {
     Topics {
         /// Number of partitions of each topic, by name.
         topics: BTreeMap<String, u32>,
-        /// Whether this is the final listing, from an up-to-date node after healing; others may be stale.
+        /// Whether this is the run's final listing, from an up-to-date node after healing; earlier listings may be stale.
         last: bool,
     },
     /// A client queried a group's committed offset.
     Committed {
-        /// The group.
+        /// The consumer group's id in this history.
         group: u32,
         /// The partition.
         partition: Partition,
@@ -145,32 +148,32 @@ pub enum What {
     },
     /// A member's commit was acknowledged.
     CommitOk {
-        /// The group.
+        /// The consumer group's id in this history.
         group: u32,
         /// The partition.
         partition: Partition,
         /// Time at which the member requested the commit, in microseconds.
         asked: u64,
-        /// The offset.
+        /// The committed offset.
         offset: u64,
     },
-    /// A commit's outcome is unknown: even a refused one may have been accepted in an earlier attempt.
+    /// A commit's outcome is unknown. This includes refused commits, since an earlier attempt may have been accepted.
     CommitInfo {
-        /// The group.
+        /// The consumer group's id in this history.
         group: u32,
         /// The partition.
         partition: Partition,
-        /// The offset.
+        /// The offset that the member tried to commit.
         offset: u64,
     },
-    /// A member's poll returned records: the process's `Given` events for this group, up to its next `Polled`.
+    /// A group member's poll returned records. They follow as the member's `Given` events for this group, up to its next `Polled`.
     Polled {
-        /// The group.
+        /// The consumer group's id in this history.
         group: u32,
     },
     /// A record was delivered to a group member.
     Given {
-        /// The group.
+        /// The consumer group's id in this history.
         group: u32,
         /// The partition.
         partition: Partition,
@@ -185,13 +188,13 @@ pub enum What {
     },
     /// A summary of one replica's whole partition, read at the end of the run, after healing.
     Replica {
-        /// The node.
+        /// Id of the node that hosts the replica.
         node: u32,
         /// The partition.
         partition: Partition,
-        /// First offset.
+        /// The offset of the first record that the replica served.
         log_start: u64,
-        /// Next offset.
+        /// The offset after the last record that the replica served.
         high_watermark: u64,
         /// A hash over all served bytes.
         digest: u64,
@@ -205,7 +208,7 @@ pub enum What {
     },
     /// A node did something that clients do not see. `process` is the node.
     Saw {
-        /// Number of the node's boot.
+        /// Number that identifies the run of the node's process; it changes with each restart.
         life: u64,
         /// The internal event.
         #[serde(flatten)]
@@ -215,16 +218,16 @@ pub enum What {
     Final {
         /// The partition.
         partition: Partition,
-        /// The log start: records below it were removed on purpose.
+        /// The log start: retention removed the records below this offset.
         start: u64,
         /// The records read, as `(offset, value)`.
         records: Vec<(u64, Value)>,
     },
-    /// Time passes while code runs (real nodes, uneven simulations): a node's single turn may take arbitrarily long.
+    /// Declares that time passes while code runs (real nodes, `--uneven` simulations), so a node's reaction to an event may take any time.
     RealTime,
-    /// A node's files were changed from outside, which voids its durability promises. `process` is the node.
+    /// A node's files were changed by a fault, so the node may lack data that it had reported as synced. `process` is the node.
     Tampered,
-    /// The run's topic was made.
+    /// The run's topic was created.
     Topic {
         /// Whether retention may delete records during the run.
         retention: bool,
@@ -239,8 +242,8 @@ pub enum What {
         /// The ids of the Raft groups.
         groups: Vec<u64>,
     },
-    /// Health and reachability from here on. Healthy, connected nodes and clients must make progress; before the first of these events no
-    /// latency is checked.
+    /// The health and reachability of nodes and clients from here on. Healthy, connected nodes and clients must make progress; before the
+    /// first of these events no latency is checked.
     Reach {
         /// Nodes that run, and that no fault slows.
         well: BTreeSet<u32>,
@@ -248,10 +251,11 @@ pub enum What {
         apart: BTreeSet<(u32, u32)>,
         /// Nodes that no client reaches.
         parted: BTreeSet<u32>,
-        /// Processes that reach no node.
+        /// Ids of the clients that reach no node.
         deaf: BTreeSet<u32>,
     },
-    /// A producer's delivery timeout, counted from when its client took a record; or a reader's allowed extra delay.
+    /// Declares how long `process` may wait. For a producer: its delivery timeout, counted from when the client library took a record. For
+    /// a reader: the time by which a delivery may exceed the checker's usual limit.
     Patience {
         /// Duration in milliseconds.
         ms: u64,
@@ -276,7 +280,7 @@ pub enum What {
         partition: Partition,
         /// The record's offset.
         offset: u64,
-        /// The key.
+        /// The job's key.
         key: u64,
         /// Number of deliveries of the job, this one included.
         attempt: u32,
@@ -302,41 +306,41 @@ pub enum What {
         /// The record's offset.
         offset: u64,
     },
-    /// At the end: a job that was scheduled is in the queue's topic.
+    /// At the end: a job that was scheduled for later delivery was found in the queue's topic.
     JobReleased {
         /// Partition that holds the job.
         partition: Partition,
-        /// Number of the job.
+        /// The sequence number that the job's producer gave it.
         job: u64,
     },
-    /// At the end: the schedule's own count.
+    /// At the end: the broker's own count of the jobs that the schedule (the topic of delayed jobs) released into the queue.
     ScheduleLeft {
         /// Number of jobs that the schedule released.
         released: u64,
     },
-    /// At the end: a job is a dead letter.
+    /// At the end: a job was found in the dead-letter topic.
     DeadLetter {
-        /// The partition.
+        /// The job's partition in the queue's topic.
         partition: Partition,
-        /// The record's offset.
+        /// The job's offset in the queue's topic.
         offset: u64,
     },
-    /// At the end: the queue's own counts of how a partition's jobs left it.
+    /// At the end: the broker's own counts of the ways in which a partition's jobs left the queue.
     QueueLeft {
         /// The partition.
         partition: Partition,
         /// Total number of jobs.
         end: u64,
-        /// Numbers of jobs that were accepted, dead, expired and purged.
+        /// Numbers of jobs that were accepted (done), dead-lettered, expired and purged, in this order.
         settled: [u64; 4],
     },
     /// A reader stops reading until its next `Seek`.
     Rests,
-    /// The node's disk was replaced by an empty one.
+    /// A node's disk was replaced by an empty one. `process` is the node.
     Wiped,
     /// The last fault is over and all nodes run: from here on every request must be served.
     Healed,
-    /// A request was served.
+    /// A request that probes availability after healing succeeded.
     Served {
         /// Description of the request.
         what: String,
@@ -345,10 +349,10 @@ pub enum What {
     },
     /// A node's wall clock is wrong from now on. `process` is the node.
     Clock {
-        /// The clock's offset from the true time; negative when it is behind.
+        /// Milliseconds by which the clock is ahead of the true time; negative when it is behind.
         ahead_ms: i64,
     },
-    /// A node ended without being told to. `process` is the node.
+    /// A node stopped without being told to. `process` is the node.
     Stopped {
         /// The reason that the node gave.
         why: String,
@@ -362,10 +366,10 @@ pub enum What {
     },
 }
 
-/// Events in the order in which they were written.
+/// The history of a run: its events, in the order in which they were recorded.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// The events.
+    /// The events, oldest first.
     pub events: Vec<Event>,
 }
 

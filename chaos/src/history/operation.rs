@@ -26,20 +26,20 @@ pub enum Operation {
         /// The topic's name.
         topic: String,
     },
-    /// Reset a group's committed offset.
+    /// Reset a consumer group's committed offset in one partition.
     Reset {
-        /// The group.
+        /// The consumer group's id in the history.
         group: u32,
         /// The group's name.
         of: String,
         /// The partition.
         partition: Partition,
-        /// The offset.
+        /// The offset to reset to.
         offset: u64,
     },
 }
 
-/// The reason for a refusal.
+/// The reason why an administrative operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Because {

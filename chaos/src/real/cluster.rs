@@ -23,20 +23,20 @@ use tokio::{
     time::Instant,
 };
 
-/// How long a node may take to be ready.
+/// Time limit for a started or killed node to come up.
 const READY_MAX: Duration = Duration::from_secs(60);
-/// How long a node whose disk fails may take to end.
+/// Time limit for a node to exit after its disk has failed.
 const END_MAX: Duration = Duration::from_secs(30);
 /// Time that a process may take to stop after SIGSTOP.
 const FREEZES: Duration = Duration::from_secs(1);
-/// Size of each node's port range; the first seven are used.
+/// Number of ports reserved for each node; the first seven are used.
 const STEP: u16 = 10;
 
 /// The cluster that faults are injected into.
 pub(super) enum Target {
-    /// Nodes of `highwater dev`, which restarts them.
+    /// Nodes of `highwater dev`, which restarts them; with the path of the cluster file, if one was given.
     Dev(Option<PathBuf>),
-    /// Nodes that run from config files on this machine, under a supervisor.
+    /// Nodes that run from config files on this machine, under a supervisor such as systemd.
     Listed(RefCell<ClusterFile>),
     /// Nodes that this run started.
     Own(Box<Own>),
@@ -100,7 +100,7 @@ impl Target {
         Ok(self.file()?.nodes.iter().map(|node| node.id).collect())
     }
 
-    /// Sends a signal; `false` when the node is down.
+    /// Sends a signal to a node's process; returns `false` when the node is down.
     pub(super) fn signal(&self, node: u32, signal: Signal) -> anyhow::Result<bool> {
         let file = self.file()?;
         if file.nodes.iter().all(|node| node.pid.is_none()) && matches!(self, Self::Dev(_)) {
@@ -123,7 +123,7 @@ impl Target {
     }
 }
 
-/// Node processes of one run.
+/// A cluster of node processes that the run starts itself, with their network and disks.
 pub(super) struct Own {
     folder: PathBuf,
     configs: Vec<Config>,
@@ -132,7 +132,7 @@ pub(super) struct Own {
     pub(super) disks: Option<Disks>,
     pub(super) facts: Option<Facts>,
     clocks: Option<PathBuf>,
-    /// Per node, the time until which a full disk explains an exit.
+    /// Per node, the time until which its exit is expected, because a fault filled its disk.
     excused: RefCell<BTreeMap<u32, Instant>>,
 }
 
@@ -140,7 +140,7 @@ pub(super) struct Own {
 pub(super) struct Ended {
     pub(super) node: u32,
     pub(super) status: ExitStatus,
-    /// Whether an injected disk fault explains it: a storage error ends a node by design.
+    /// Whether an injected disk fault explains the exit: a storage error ends a node by design.
     pub(super) is_explained: bool,
 }
 
@@ -150,19 +150,19 @@ pub(super) fn fake_clock() -> Option<PathBuf> {
     places.map(|folder| folder.join("faketime/libfaketime.so.1")).find(|path| path.exists())
 }
 
-/// Makes the command read its wall-clock offset from `file`.
+/// Makes the command run under libfaketime (`library`) and read its wall-clock offset from `file`.
 pub(super) fn with_clock(command: &mut Command, library: &Path, file: &Path) {
     command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", file);
     command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_NO_CACHE", "1");
 }
 
-/// Writes a wall-clock offset to `file`.
+/// Writes a wall-clock offset of `by_s` seconds to `file`, for libfaketime.
 pub(super) fn set_clock(file: &Path, by_s: i64) -> anyhow::Result<()> {
     Ok(std::fs::write(file, format!("{by_s:+}s\n"))?)
 }
 
 impl Own {
-    /// Makes certificates and configs in the folder, and proxies.
+    /// Writes the nodes' certificates and config files into `folder`, and opens their proxies if the network uses any. Starts no node.
     pub(super) async fn make(
         folder: &Path,
         (scenario, port): (&Scenario, u16),
@@ -280,7 +280,7 @@ impl Own {
         self.folder.join(format!("clock-{node}"))
     }
 
-    /// Sets the offset of a node's wall clock.
+    /// Shifts a node's wall clock to `by_s` seconds ahead of the true time.
     pub(super) fn set_clock(&self, node: u32, by_s: i64) -> anyhow::Result<()> {
         set_clock(&self.clock_of(node), by_s)
     }
@@ -313,7 +313,7 @@ impl Own {
         }
     }
 
-    /// Allows the node to exit during `time`, in which its disk is full, and a little longer.
+    /// Marks an exit of the node as expected during `time`, in which its disk is full, and for `END_MAX` longer.
     pub(super) fn excuse(&self, node: u32, time: Duration) {
         self.excused.borrow_mut().insert(node, Instant::now() + time + END_MAX);
     }
@@ -369,7 +369,7 @@ impl Own {
         Ok(true)
     }
 
-    /// Restarts the nodes that ended by themselves.
+    /// Restarts the nodes that exited by themselves, and returns their exits.
     pub(super) fn revive(&self) -> anyhow::Result<Vec<Ended>> {
         let mut revived = Vec::new();
         for node in self.ids() {

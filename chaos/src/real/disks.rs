@@ -1,4 +1,4 @@
-//! A file system per node that can lose what was not synced, fail, and be full. Root alone can do that.
+//! A file system per node, for injecting disk faults: loss of unsynced data, I/O errors, and a full disk. Needs root.
 //!
 //! ```text
 //!  ext4 of the node ─ loop device ─ disk.ext4 on ext4 ─ loop device ─ medium-N.ext4
@@ -16,15 +16,15 @@ use std::{
 };
 use tokio::process::Command;
 
-/// Size of a node's file system; the image is sparse.
+/// Size of a node's file system in bytes; the image is sparse.
 const SIZE: u64 = 2 << 30;
-/// Size of the underlying file system, the medium.
+/// Size in bytes of the medium: the lower file system, which holds the image of the node's.
 const MEDIUM_SIZE: u64 = SIZE + SIZE / 4;
-/// `EXT4_IOC_SHUTDOWN`, `_IOR('X', 125, u32)`: from then on nothing reaches the device, and every call fails.
+/// The ioctl `EXT4_IOC_SHUTDOWN`, `_IOR('X', 125, u32)`: after it nothing reaches the device, and every call on the file system fails.
 const SHUTDOWN: rustix::ioctl::Opcode = 0x8004_587d;
 /// Shutdown flag that skips flushing the journal, so that unsynced data is lost.
 const WITHOUT_LOG: u32 = 2;
-/// `LOOP_GET_STATUS64` and `LOOP_SET_STATUS64`.
+/// The ioctls `LOOP_GET_STATUS64` and `LOOP_SET_STATUS64`, which read and write a loop device's settings.
 const LOOP_STATUS: (rustix::ioctl::Opcode, rustix::ioctl::Opcode) = (0x4c05, 0x4c04);
 /// `struct loop_info64`, 232 bytes; the word at index [`SHOWN`] is the device's size limit in bytes.
 type Loop = [u64; 29];
@@ -101,7 +101,7 @@ impl Disks {
             .with_context(|| format!("could not shrink the device of {}", self.medium(node).display()))
     }
 
-    /// Restores the power by remounting the device. No file may be open on it.
+    /// Brings the node's disk back after `cut` or `fail`, by remounting both file systems. No file may be open on them.
     pub(super) async fn restore(&self, node: u32) -> anyhow::Result<()> {
         run("umount", &[self.at(node).as_ref()]).await?;
         run("umount", &[self.medium(node).as_ref()]).await?;
@@ -109,7 +109,7 @@ impl Disks {
         mount(&self.image(node), &self.at(node)).await
     }
 
-    /// Fills the node's file system with a filler file.
+    /// Fills the node's file system with a filler file; returns that file's size in bytes.
     pub(super) fn fill(&self, node: u32) -> anyhow::Result<u64> {
         let path = self.at(node).join("filler");
         let file = File::create(&path)?;

@@ -1,4 +1,5 @@
-//! Facts of real nodes: a file per boot of a node, merged into the history of the run.
+//! Facts (internal events, which no client sees) of real nodes. Each boot (run of a node's process) writes them to a file of its own; the
+//! files are merged into the history of the run.
 //!
 //! - Times of all files, and of clients' events, are those of one clock ([`machine_us`](crate::observe::machine_us)).
 //! - After SIGKILL a file may lack the end of its last line; any other line that is not a fact is an error.
@@ -18,7 +19,7 @@ use std::{
 /// The fact files of one run.
 pub(super) struct Facts {
     folder: PathBuf,
-    /// The node of each boot.
+    /// The node id of each boot, indexed by the boot's number.
     lives: RefCell<Vec<u32>>,
 }
 
@@ -31,7 +32,7 @@ struct Said {
 }
 
 impl Facts {
-    /// Creates the folder, removing an earlier run's files: they concern other data, or predate the machine's start.
+    /// Creates the folder for fact files and removes an earlier run's: those concern other data, or have times from before a reboot.
     pub(super) fn make(folder: &Path) -> anyhow::Result<Self> {
         let folder = folder.join("facts");
         match fs::remove_dir_all(&folder) {
@@ -52,11 +53,11 @@ impl Facts {
         self.folder.join(format!("life-{life}-of-node-{node}.jsonl"))
     }
 
-    /// Merges the nodes' facts into the clients' history in time order, and returns their number. `begun` is the history's time origin;
-    /// earlier facts get time 0.
+    /// Merges the nodes' facts into the clients' history in time order, and returns the number of facts. `begun` is the history's time
+    /// origin in microseconds; earlier facts get time 0.
     ///
     /// # Errors
-    /// When a file is not what a node writes, or a node said nothing; the history is as it was.
+    /// When a file cannot be read or parsed, or a node wrote no fact at all; the history is then unchanged.
     pub(super) fn merge_into(&self, history: &mut History, begun: u64) -> anyhow::Result<u64> {
         let lives = self.lives.borrow();
         let mut facts = Vec::new();

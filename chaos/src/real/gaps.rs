@@ -5,19 +5,19 @@ use super::load::Ack;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// Time after a node's failure within which a new gap is attributed to it: acknowledgements may still be in flight, and the node's return
-/// may cost another election.
+/// Time after a node's failure within which a new gap is attributed to that failure: acknowledgements may still be in flight, and the
+/// node's return may cost another election.
 const WINDOW: Duration = Duration::from_secs(5);
-/// Time before a fault within which a new gap is attributed to that fault.
+/// A gap that begins less than this before the next fault is not attributed to the previous failure.
 const SHORTLY: Duration = Duration::from_millis(100);
-/// Limit on a record's total wait outside of faults.
+/// Limit on a record's total wait for its acknowledgement, counting only time in which no fault is active.
 pub(super) const CALM_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The times of faults and of the node failures that they caused.
 pub(super) struct Gaps {
     begun: Instant,
     faults: Vec<Instant>,
-    /// The ends of those faults that are over.
+    /// End times of the faults that are over, in the order of `faults`.
     heals: Vec<Instant>,
     /// Time of each node failure, and the partitions that the node led.
     falls: Vec<(Instant, Vec<u32>)>,
@@ -38,7 +38,7 @@ impl Gaps {
         self.heals.push(at);
     }
 
-    /// Returns the end of the last fault, or the start of the load.
+    /// Returns the time at which the last fault ended, or at which the load began if none has.
     pub(super) fn calm_since(&self) -> Instant {
         self.heals.last().copied().unwrap_or(self.begun)
     }
@@ -55,7 +55,7 @@ impl Gaps {
         acks.iter().map(calm).max_by_key(|(_, wait)| *wait)
     }
 
-    /// Records that the leader of these partitions stopped serving.
+    /// Records that a node stopped serving at `at`, while it led the partitions `led`.
     pub(super) fn fell(&mut self, at: Instant, led: Vec<u32>) {
         self.falls.push((at, led));
     }
@@ -65,8 +65,8 @@ impl Gaps {
         self.falls.iter().filter(|(_, led)| !led.is_empty()).count() as u64
     }
 
-    /// Returns the median and maximum, over node failures, of the longest gap in a partition that the node led, in milliseconds. The load
-    /// ended at `end`.
+    /// Returns the median and the maximum of the node failures' write gaps, in milliseconds. A failure's gap is the longest among the
+    /// partitions that the node led. `end` is the time at which the load ended.
     pub(super) fn summary(&self, acks: &[Ack], end: Instant) -> (u64, u64) {
         let mut times: BTreeMap<u32, Vec<Instant>> = BTreeMap::new();
         for partition in self.falls.iter().flat_map(|(_, led)| led) {
@@ -86,7 +86,8 @@ impl Gaps {
         (gaps.get(gaps.len() / 2).copied().unwrap_or(0), gaps.last().copied().unwrap_or(0))
     }
 
-    /// Returns the longest interval between acknowledgements that overlaps the window after a failure; the next fault ends the window.
+    /// Returns the longest interval, in milliseconds, between consecutive acknowledgement `times` that overlaps the `WINDOW` after the
+    /// failure at `at`. The next fault ends that window early.
     fn gap(&self, at: Instant, times: &[Instant]) -> u64 {
         let next = self.faults.iter().copied().find(|fault| *fault > at);
         let until = next.map_or(at + WINDOW, |next| (at + WINDOW).min(next - SHORTLY).max(at));
@@ -111,7 +112,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Builds an acknowledgement for every 10 ms of `times`.
+    /// Builds an acknowledgement for a record sent every 10 ms within `times`, which are milliseconds since `begun`.
     fn acks(partition: u32, begun: Instant, times: std::ops::Range<u64>) -> impl Iterator<Item = Ack> {
         times.step_by(10).map(move |at| Ack { partition, sent: begun + ms(at), at: begun + ms(at + 5) })
     }

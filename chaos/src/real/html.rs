@@ -4,17 +4,17 @@ use super::Report;
 use crate::history::{History, What};
 use std::{fmt::Write as _, time::Duration};
 
-/// When a record was acknowledged, and how long that took.
+/// The time of a record's acknowledgement since the start of the run, and its latency.
 pub(super) type Acked = (Duration, Duration);
 
 const WIDTH: f64 = 1_060.0;
 const HEIGHT: f64 = 220.0;
-/// Room for the axes.
+/// Margin left of a plot for the axis labels, in SVG units; `BELOW` and `ABOVE` are the other margins.
 const LEFT: f64 = 64.0;
 const BELOW: f64 = 24.0;
 const ABOVE: f64 = 14.0;
 
-/// Endings of the fault descriptions that mark the end of a fault.
+/// Suffixes by which a fault event's text is recognised as the end of a fault rather than its start.
 const ENDS: [&str; 4] = ["goes on", "is whole", "is started again", "has room again"];
 
 const STYLE: &str = "\
@@ -45,7 +45,7 @@ impl Course {
     }
 }
 
-/// Renders the page.
+/// Renders the report as an HTML page with the title `about`.
 pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
     let Course { acked, faults } = course;
     let second = |at: &Duration| usize::try_from(at.as_secs()).unwrap_or(0);
@@ -149,7 +149,7 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
     svg + "</svg></figure>"
 }
 
-/// Builds an SVG path with a piece for each run of points; a lone point is a dot.
+/// Builds an SVG path that joins consecutive points and breaks at each `None`; a lone point is a dot.
 fn path(points: impl Iterator<Item = Option<(f64, f64)>>) -> String {
     let (mut path, mut goes_on) = (String::new(), false);
     for point in points {
@@ -170,7 +170,7 @@ fn round_up(value: f64) -> f64 {
     [1.0, 2.0, 5.0, 10.0].into_iter().map(|step| step * power).find(|step| *step >= value).unwrap_or(value)
 }
 
-/// Formats a number like `12,500`; fractions only below ten.
+/// Formats a number with thousands separators, like `12,500`; only numbers below ten keep their decimals.
 fn grouped(value: f64) -> String {
     if value < 10.0 && value.fract() != 0.0 {
         return format!("{value:.2}").trim_end_matches('0').to_owned();

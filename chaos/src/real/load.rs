@@ -1,5 +1,6 @@
-//! The load on real nodes: pipelining producers and a consumer group of two, all recorded in the history. Observers are in `readers`, the
-//! final comparison in `replicas`.
+//! The load on real nodes: pipelining producers and a consumer group of two members, all recorded in the history (the list of events that
+//! the checker reads). The observers, a standalone reader and a watcher of offsets, are in `readers`; the final comparison of replicas is
+//! in `replicas`. A process is a client, by its id in the history.
 
 mod queue;
 mod readers;
@@ -35,13 +36,13 @@ pub(super) struct Load {
     topic: TopicName,
     partitions: u32,
     begun: Instant,
-    /// The start time on the clock that nodes use for their facts.
+    /// The load's start time in microseconds, on the monotonic clock with which nodes also stamp their internal events.
     begun_us: u64,
     history: RefCell<History>,
     acks: RefCell<Vec<Ack>>,
-    /// When producers were told to end.
+    /// The time at which producers were told to stop.
     over: Cell<Option<Instant>>,
-    /// Offsets that the group got, per partition.
+    /// Offsets that were delivered to the consumer group, per partition.
     got: RefCell<Got>,
     /// The next offset of the standalone reader, which follows one partition.
     followed: Cell<u64>,
@@ -59,7 +60,7 @@ pub(super) struct Ack {
 
 type Got = BTreeMap<u32, BTreeSet<u64>>;
 
-/// A record without an outcome.
+/// A record that was sent and has neither been acknowledged nor failed yet.
 struct Open {
     partition: u32,
     value: Value,
@@ -67,23 +68,23 @@ struct Open {
     receipt: highwater::client::producer::Receipt,
 }
 
-/// How often producers look for outcomes.
+/// Interval at which producers check their pending sends for outcomes.
 const LOOK: Duration = Duration::from_millis(1);
 /// Pause after a failed poll.
 const AGAIN: Duration = Duration::from_millis(50);
 /// The producers' delivery timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Records of one producer that may be unacknowledged.
+/// Maximum number of unacknowledged records per producer.
 const OPEN_MAX: usize = 2_000;
 /// The consumer group's id in the history.
 const GROUP: u32 = 1;
-/// The history's process id for creating and deleting the topic.
+/// Id in the history of the client that creates, lists and deletes the topic.
 const ADMIN: u32 = 203;
-/// Time for which a node's topic list may be stale after healing.
+/// Time for which a node's topic list may be stale after the last fault.
 const LISTED_MAX: Duration = Duration::from_secs(20);
-/// Time limit for removing the run's topic and group: longer than the sessions of members that are gone.
+/// Time limit for removing an interrupted run's topic and group: longer than the session timeout of the group's departed members.
 const ABANDON_MAX: Duration = Duration::from_secs(15);
-/// How long readers may need to see everything once the load is over.
+/// Time limit for readers to receive all records once producers have stopped.
 const CATCH_UP: Duration = Duration::from_secs(120);
 
 impl Load {
@@ -110,7 +111,7 @@ impl Load {
         }
     }
 
-    /// Makes the topic. The run's first operation.
+    /// Creates the load's topic, as the run's first operation.
     pub(super) async fn create(&self) -> anyhow::Result<()> {
         let operation = Operation::Create { topic: self.topic.to_string(), partitions: self.partitions };
         let topic = NewTopic::new(self.topic.clone()).partitions(self.partitions);
@@ -138,7 +139,7 @@ impl Load {
     }
 
     /// Records whether the run's topic exists, and with how many partitions; other topics are ignored. A node may lag, so the listing is
-    /// repeated until `expected` accepts it or the time is up.
+    /// repeated until `expected`, given whether the topic exists, returns true or `LISTED_MAX` has passed.
     async fn list(&self, expected: impl Fn(bool) -> bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + LISTED_MAX;
         loop {
@@ -192,7 +193,7 @@ impl Load {
         self.acks().iter().rev().take_while(|ack| now - ack.at < Duration::from_secs(1)).count()
     }
 
-    /// Tells producers to end.
+    /// Tells the producers to stop sending.
     pub(super) fn stop(&self) {
         self.over.set(Some(Instant::now()));
     }
@@ -218,7 +219,7 @@ impl Load {
         self.history.borrow_mut().push(at, process, what);
     }
 
-    /// Microseconds since the load began.
+    /// Returns the microseconds since the load began.
     fn now_us(&self) -> u64 {
         observe::machine_us() - self.begun_us
     }
@@ -238,7 +239,7 @@ impl Load {
         Ok(leaders.collect())
     }
 
-    /// Sends at the given rate until the load is over, then one more to each partition, and waits for every outcome.
+    /// Sends `rate` records per second until told to stop, then one more record to each partition, and waits for every outcome.
     pub(super) async fn produce(self: Rc<Self>, process: u32, rate: u32) -> anyhow::Result<()> {
         let producer = self.client.producer().linger(Duration::from_millis(2)).delivery_timeout(PATIENCE).build();
         self.note(process, What::Patience { ms: u64::try_from(PATIENCE.as_millis()).unwrap_or(u64::MAX) });
@@ -304,7 +305,7 @@ impl Load {
         });
     }
 
-    /// Runs a group member until it has caught up.
+    /// Runs a member of the consumer group until `catch_up` stops the readers.
     pub(super) async fn consume(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
         let builder = self.client.consumer().start(Position::Earliest);
         let mut consumer = builder.subscribe(self.group()?, [self.topic.clone()]).await?;
@@ -336,7 +337,7 @@ impl Load {
         self.note(process, What::Given { group: GROUP, partition, offset, value, epoch, redelivered });
     }
 
-    /// Once producers have stopped, waits for all readers to catch up and stops them. After a timeout, returns what they still miss.
+    /// Waits, once producers have stopped, for all readers to catch up, and stops them. After a timeout, returns a description of each lag.
     pub(super) async fn catch_up(&self) -> anyhow::Result<Vec<String>> {
         let (group, ends) = (self.group()?, ends(&self.client, &self.topic).await?);
         let deadline = Instant::now() + CATCH_UP;

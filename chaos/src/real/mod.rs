@@ -1,4 +1,7 @@
-//! Real nodes: a load, faults, and a verdict.
+//! Chaos runs on real nodes: puts a cluster under load, injects faults, and reports what the checker finds.
+//!
+//! A scenario describes the cluster, the load and the faults; the storm injects those faults in turn. The history lists what clients saw;
+//! facts are the nodes' internal events. An ability is a feature that some faults need from the machine, such as loop devices.
 //!
 //! ```text
 //!  scenario ─▶ storm ─▶ target: nodes that `highwater dev` runs, or our own: behind proxies or in
@@ -56,55 +59,55 @@ use tokio::time::Instant;
 /// Arguments of a run on real nodes.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// A file of faults, done to a cluster of its own [default: kills, as the options say, of a cluster that runs]
+    /// A file of faults to inject into newly started nodes [default: kill nodes of a running cluster]
     #[arg(value_name = "SCENARIO")]
     pub scenario: Option<PathBuf>,
-    /// How long, in minutes [default: what the scenario says]
+    /// Duration of the run in minutes [default: the scenario's]
     #[arg(long, value_name = "M", requires = "scenario")]
     pub minutes: Option<f64>,
-    /// Fail when the machine does not allow these, or the run did not come to them
+    /// Fail if the machine lacks one of these abilities, or no fault used it
     #[arg(long, value_enum, value_delimiter = ',', requires = "scenario")]
     pub require: Vec<Ability>,
-    /// Where the scenario's nodes keep everything; kept afterwards [default: a folder that goes when all is well]
+    /// Folder for the nodes' data and logs, kept afterwards [default: a temporary one, removed if the run passes]
     #[arg(long, value_name = "DIR", requires = "scenario")]
     pub dir: Option<PathBuf>,
-    /// Have the scenario's nodes write down what clients cannot see (entries, marks, leaders, what is on disk, who owns what), and judge it too
+    /// Also record and check the nodes' internal events (log entries, watermarks, leaders, syncs, partition owners)
     #[arg(long)]
     pub facts: bool,
-    /// First port of the scenario's nodes, ten each
+    /// First port for the scenario's nodes; each node takes a range of ten
     #[arg(long, default_value_t = 7620, requires = "scenario")]
     pub port: u16,
-    /// Which cluster: a dev.toml or a node's config file [default: $HIGHWATER_CLUSTER, then ./highwater-dev/dev.toml]
+    /// The running cluster: a dev.toml or a node's config file [default: $HIGHWATER_CLUSTER, then ./highwater-dev/dev.toml]
     #[arg(long, value_name = "FILE", conflicts_with = "scenario")]
     pub cluster: Option<PathBuf>,
     /// A client's certificate, for clusters that ask for one
     #[arg(long, value_name = "FILE", requires = "key", conflicts_with = "scenario")]
     pub certificate: Option<PathBuf>,
-    /// Its private key
+    /// The private key of the client's certificate
     #[arg(long, value_name = "FILE", requires = "certificate", conflicts_with = "scenario")]
     pub key: Option<PathBuf>,
-    /// Which node is killed (SIGKILL)
+    /// The node to kill (SIGKILL)
     #[arg(long, value_enum, default_value_t = Who::Leader, conflicts_with = "scenario")]
     pub kill: Who,
     /// Time between kills
     #[arg(long, default_value = "5s", value_parser = duration, conflicts_with = "scenario")]
     pub every: Duration,
-    /// How long
+    /// Duration of the run
     #[arg(long = "for", default_value = "1m", value_parser = duration, conflicts_with = "scenario")]
     pub total: Duration,
     /// Partitions of the load's topic
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..), conflicts_with = "scenario")]
     pub partitions: u32,
-    /// Producers
+    /// Number of producers
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..), conflicts_with = "scenario")]
     pub producers: u32,
-    /// Records per second and producer at most
+    /// Maximum records per second of each producer
     #[arg(long, default_value_t = 2_000, conflicts_with = "scenario")]
     pub rate: u32,
     /// Write the history here, one event per line of JSON
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
-    /// Write plots of throughput and latency with the faults in them here
+    /// Write plots of throughput and latency, with the faults marked, to this file
     #[arg(long, value_name = "FILE", default_value = "highwater-chaos.html")]
     pub html: PathBuf,
     /// Print the result as JSON
@@ -138,7 +141,7 @@ const TIME_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// report.
 ///
 /// # Errors
-/// When there is no such cluster or scenario, the machine does not allow what is required, or results cannot be written.
+/// When there is no such cluster or scenario, the machine lacks an ability named by `--require`, or results cannot be written.
 pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
     anyhow::ensure!(!args.facts || args.scenario.is_some(), FACTS_OF_SCENARIOS);
     [Some(&args.html), args.history.as_ref()].into_iter().flatten().try_for_each(|path| try_to_write(path))?;
@@ -196,10 +199,10 @@ fn try_to_write(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Name of the marker file in folders that belong to runs.
+/// Name of the marker file that identifies a folder as made by a run, so that a later run may reuse it.
 const MARK: &str = ".highwater-chaos";
 
-/// Returns the run's working folder, in which it may remove anything: new, empty, or from an earlier run.
+/// Returns the run's working folder, whose content the run may remove. The folder must be new, empty, or from an earlier run.
 fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     let Some(dir) = given else {
         let unique = highwater_raft::env::Env::real().random_u64();
@@ -218,7 +221,7 @@ fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     Ok(dir.canonicalize()?)
 }
 
-/// Runs a scenario on nodes that it starts itself. `refused` says why the machine lacks an ability.
+/// Starts a cluster and runs a scenario on it. `refused` returns the reason why the machine lacks an ability, if it does.
 async fn on_own_nodes(
     args: &Args,
     scenario: &Scenario,
@@ -255,7 +258,7 @@ async fn on_own_nodes(
     Ok((report, course))
 }
 
-/// Connects to the cluster, starting our own nodes first, and creates the load's topic.
+/// Connects to the cluster, after starting its nodes if the run owns them, and creates the load's topic.
 async fn begin(args: &Args, scenario: &Scenario, target: &Target) -> anyhow::Result<Rc<Load>> {
     if let Target::Own(own) = target {
         own.start().await?;

@@ -18,10 +18,10 @@ pub(super) struct Rule {
 /// Rules by `(from, to)`; a direction without a rule passes everything.
 pub(super) type Rules = BTreeMap<(u32, u32), Rule>;
 
-/// The id that stands for every sender that is not a node, in proxy rules.
+/// The pseudo node id that stands for all clients in a proxy rule.
 pub(super) const CLIENTS: u32 = 0;
 
-/// A cluster's network.
+/// The network between a cluster's nodes: UDP proxies, or Linux network namespaces.
 pub(super) enum Net {
     Proxies(Proxies),
     Spaces(Spaces),
@@ -72,7 +72,7 @@ impl Net {
         }
     }
 
-    /// Pulls a node's cable out, or puts it in again.
+    /// Takes a node's network interface down, as if its cable were pulled, or brings it up again (`is_in`). Fails with proxies.
     pub(super) fn plug(&self, node: u32, is_in: bool) -> anyhow::Result<()> {
         match self {
             Self::Proxies(_) => anyhow::bail!("cables can only be pulled in namespaces"),

@@ -1,4 +1,4 @@
-//! Probes for the kinds of fault that this machine supports.
+//! Probes for the abilities of this machine: the features that some faults need, such as loop devices, namespaces or libfaketime.
 
 use super::{cluster, disks::Disks, scenario::Ability, scenario::Scenario, spaces};
 use anyhow::Context as _;
@@ -65,7 +65,7 @@ async fn try_clock(library: &Path, file: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a disk, applies `harm`, and checks that it can be restored without its unsynced file.
+/// Creates a disk in the folder `probe`, applies the fault `harm`, and checks that the disk can be remounted and has no file `lost`.
 async fn try_disk(probe: &Path, harm: impl FnOnce(&Disks) -> anyhow::Result<()>) -> anyhow::Result<()> {
     std::fs::create_dir_all(probe)?;
     let disks = Disks::make(probe, 1).await?;
@@ -83,7 +83,7 @@ fn forgets(disks: &Disks) -> anyhow::Result<()> {
     disks.cut(1)
 }
 
-/// Data synced before the disk fails.
+/// Content of the probe's file, which is synced before the disk is made to fail.
 const SYNCED: [u8; 8192] = [b'.'; 8192];
 
 /// Checks that a failed disk fails syncs but not writes, on a file that does not grow, like the write-ahead log's.
@@ -130,7 +130,7 @@ mod tests {
         }
     }
 
-    /// Needs root; without it the test reports that it was skipped.
+    /// Checks that a failed disk fails syncs but not writes, and keeps only synced data. Needs root; reports that it was skipped otherwise.
     #[tokio::test]
     async fn a_disk_fails_by_its_syncs_alone() {
         let dir = tempfile::tempdir().unwrap();

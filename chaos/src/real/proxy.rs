@@ -12,7 +12,7 @@ use highwater_raft::env::Env;
 use std::{cell::RefCell, collections::BTreeMap, io, net::SocketAddr, rc::Rc, time::Duration};
 use tokio::net::UdpSocket;
 
-/// The largest datagram.
+/// Size of a receive buffer in bytes, enough for the largest UDP datagram.
 const DATAGRAM: usize = 65_536;
 
 /// All proxies of a cluster. Clones share their state.
@@ -21,7 +21,7 @@ pub(super) struct Proxies(Rc<Shared>);
 
 struct Shared {
     rules: RefCell<Rules>,
-    /// The node that owns each address.
+    /// Node ids by the address that each node listens on and sends from.
     nodes: RefCell<BTreeMap<SocketAddr, u32>>,
     env: Env,
     dropped: RefCell<u64>,
@@ -71,7 +71,7 @@ impl Proxies {
         }
     }
 
-    /// Forwards the node's answers to one source.
+    /// Forwards the datagrams that the node sends to socket `way` back to their client or peer at `source`.
     async fn back(self, way: Rc<UdpSocket>, front: Rc<UdpSocket>, direction: (u32, u32), source: SocketAddr) {
         let mut buffer = vec![0; DATAGRAM];
         loop {

@@ -1,4 +1,7 @@
-//! The report of a run, in numbers and text.
+//! The report of a chaos run on real nodes, in numbers and text.
+//!
+//! An anomaly is a violated guarantee that the checker found in the run's history. A failover is the failure of a node that led a
+//! partition; its write gap is the longest time without an acknowledgement in any partition that the node led.
 
 use super::Ability;
 use crate::checker::{Anomaly, Verdict};
@@ -7,40 +10,40 @@ use std::{collections::BTreeMap, time::Duration};
 /// The result of a run.
 #[derive(Debug, Default, serde::Serialize)]
 pub struct Report {
-    /// Records acknowledged.
+    /// Number of records that were acknowledged.
     pub acked: u64,
-    /// Records read at the end.
+    /// Number of records in the read of all partitions at the end of the run.
     pub read: u64,
-    /// Acknowledged records that are missing, including those above the last offset read.
+    /// Number of acknowledged records that are missing, including those above the last offset read.
     pub lost: usize,
-    /// Records stored twice.
+    /// Number of records that were stored more than once.
     pub duplicated: usize,
-    /// Records stored in another order than sent.
+    /// Number of cases in which a producer's records were stored in another order than they were sent.
     pub reordered: usize,
-    /// Other anomalies.
+    /// Number of anomalies other than lost, duplicated and reordered records.
     pub other: usize,
-    /// Sends that failed, or whose outcome is unknown.
+    /// Number of sends that failed, or whose outcome is unknown.
     pub failed: u64,
-    /// Sends that were acknowledged after 5 s or more.
+    /// Number of sends that were acknowledged after 5 s or more.
     pub late: u64,
     /// How long records were sent, in seconds.
     pub seconds: f64,
-    /// How often each kind of fault was done.
+    /// Number of injected faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Number of the nodes' internal facts that were checked too.
+    /// Number of the nodes' internal events that were checked along with the clients' events.
     pub facts: u64,
     /// Number of jobs that workers completed, if the run had a work queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jobs_done: Option<usize>,
-    /// Datagrams between nodes that were lost on purpose.
+    /// Number of datagrams that network faults dropped.
     pub datagrams_lost: u64,
-    /// Faults of the scenario that this machine does not support, with reasons.
+    /// Features that the scenario's faults need and this machine lacks, each with the reason.
     pub not_applied: Vec<String>,
-    /// Failures other than anomalies in the history.
+    /// Descriptions of problems other than anomalies, such as a node that exited unexpectedly.
     pub failures: Vec<String>,
-    /// Failures of nodes that led a partition of the load.
+    /// Number of failures of nodes that led a partition of the load's topic.
     pub failovers: u64,
-    /// Median over failovers of the longest time without an acknowledgement in a partition that the node led, milliseconds.
+    /// Median write gap of the failovers, in milliseconds.
     pub gap_p50_ms: u64,
     /// Longest write gap of any failover, in milliseconds.
     pub gap_max_ms: u64,
@@ -72,7 +75,7 @@ impl Report {
         Self { failures: vec![format!("{error:#}")], ..Self::default() }
     }
 
-    /// Adds a failure for each required ability that no fault used.
+    /// Adds a failure for each ability (machine feature, such as namespaces) that `--require` names and no injected fault used.
     pub(super) fn require(&mut self, required: &[Ability]) {
         let undone =
             required.iter().filter(|ability| ability.faults().iter().all(|kind| !self.faults.contains_key(kind)));

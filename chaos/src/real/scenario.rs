@@ -13,27 +13,27 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
-/// A cluster, a load, and faults.
+/// A scenario: the size of the cluster, the load on it, and the faults to inject.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Scenario {
     /// Description of the scenario.
     pub about: String,
-    /// Nodes of the cluster.
+    /// Number of nodes in the cluster.
     pub nodes: u16,
-    /// Partitions of the load's topic.
+    /// Number of partitions of the load's topic.
     pub partitions: u32,
     /// Number of producers.
     pub producers: u32,
-    /// Records per second and producer at most.
+    /// Maximum number of records that each producer sends per second.
     pub rate: u32,
-    /// Duration of the run, unless the command line gives one.
+    /// Duration of the run in minutes, unless the command line gives one.
     pub minutes: f64,
-    /// Seconds between the end of one fault and the next one.
+    /// Seconds between the end of one fault and the start of the next.
     pub pause_s: f64,
     /// The kind of network between the nodes.
     pub network: Network,
-    /// Mode of a work queue beside the topic; no queue, if absent.
+    /// Mode of a work queue that runs beside the load's topic; no queue, if absent.
     #[serde(default, with = "crate::jobs::by_name", skip_serializing_if = "Option::is_none")]
     pub queue: Option<highwater::types::QueueMode>,
     /// The faults, in their order.
@@ -62,9 +62,9 @@ impl Default for Scenario {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Network {
-    /// A UDP proxy per port.
+    /// Nodes talk through UDP proxies, one per port, which inject the network faults.
     Proxies,
-    /// A network namespace per node; proxies where that is not allowed.
+    /// Each node has a network namespace; proxies are used instead if the machine does not allow namespaces.
     Namespaces,
 }
 
@@ -72,9 +72,9 @@ pub enum Network {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Who {
-    /// The leader of a partition of the load, each time of another one
+    /// The leader of one of the load's partitions, of the next partition each time
     Leader,
-    /// One node after the other
+    /// Each node in turn
     Any,
     /// All nodes at once
     All,
@@ -84,7 +84,7 @@ pub enum Who {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Fault {
-    /// SIGKILL.
+    /// The node's process is killed with SIGKILL, and started again later.
     Kill {
         /// The target of the fault.
         who: Who,
@@ -92,14 +92,14 @@ pub enum Fault {
         #[serde(default = "second")]
         down_s: f64,
     },
-    /// SIGSTOP, then SIGCONT.
+    /// The node's process is paused with SIGSTOP, and resumed later with SIGCONT.
     Pause {
         /// The target of the fault.
         who: Who,
         /// Seconds between SIGSTOP and SIGCONT.
         for_s: f64,
     },
-    /// No datagram goes from the node to the others, or from them to it.
+    /// The node is cut off from the other nodes in both directions.
     Alone {
         /// The target of the fault.
         who: Who,
@@ -113,21 +113,21 @@ pub enum Fault {
         /// Duration in seconds.
         for_s: f64,
     },
-    /// No datagram goes from the node to the others; it still hears them.
+    /// Datagrams from the node to the other nodes are dropped; the node still receives theirs.
     Mute {
         /// The target of the fault.
         who: Who,
         /// Duration in seconds.
         for_s: f64,
     },
-    /// The other nodes are split in two halves, and only this node reaches both.
+    /// The other nodes are split into two halves, and only the target node reaches both.
     Middle {
         /// The target of the fault.
         who: Who,
         /// Duration in seconds.
         for_s: f64,
     },
-    /// The node's cable is pulled: nobody reaches it, no client either.
+    /// The node's network interface goes down: neither nodes nor clients reach it.
     Unplug {
         /// The target of the fault.
         who: Who,
@@ -159,8 +159,8 @@ pub enum Fault {
         #[serde(default = "second")]
         down_s: f64,
     },
-    /// The node's device fails: writes succeed in memory, `fdatasync` fails with `EIO` (and reads of what is not in memory). The
-    /// node ends by itself, and is started again without what could not be written.
+    /// The node's device fails: writes succeed in memory, but `fdatasync` and reads of uncached data fail with `EIO`. The node exits by
+    /// itself, and is started again without the data that could not be written.
     SyncError {
         /// The target of the fault.
         who: Who,
@@ -176,7 +176,7 @@ pub enum Fault {
     Clock {
         /// The target of the fault.
         who: Who,
-        /// Size of the shift, in seconds.
+        /// Size of the jump in seconds; negative: backwards.
         by_s: i64,
     },
 }
@@ -185,20 +185,20 @@ fn second() -> f64 {
     1.0
 }
 
-/// A capability that the host may or may not grant.
+/// A feature that some faults need from the machine, which may lack it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Ability {
     /// A file system per node that can lose what was not synced (root, loop devices, ext4)
     PowerLoss,
-    /// Syncs that fail while writes succeed (the same)
+    /// Syncs that fail while writes succeed (root, loop devices, ext4)
     FsyncError,
-    /// A file system per node that can be full (the same)
+    /// A file system per node that can be filled up (root, loop devices, ext4)
     DiskFull,
     /// A wall clock per node (libfaketime)
     Clock,
     /// A network namespace per node (root, iproute2, nftables)
     Netns,
-    /// Packets between namespaces that are late (a kernel with netem)
+    /// Delay of packets between namespaces (a kernel with netem)
     Delay,
 }
 
@@ -237,10 +237,10 @@ impl Fault {
 }
 
 impl Scenario {
-    /// Reads a file.
+    /// Reads and validates a scenario file.
     ///
     /// # Errors
-    /// When it cannot be read or is not a valid scenario.
+    /// When the file cannot be read or is not a valid scenario.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))?;
         Self::parse(&text).with_context(|| format!("{} is no scenario", path.display()))

@@ -1,4 +1,4 @@
-//! Network namespaces: one per node, and one more for the bridge and the load.
+//! Network namespaces for injecting network faults: one per node, and one more for the bridge and the clients.
 //!
 //! ```text
 //!  node 1: eth0 10.77.0.1 ──── n1 ┐
@@ -22,7 +22,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// The namespaces of one cluster. This thread is in the bridge's as long as the value lives.
+/// The namespaces of one cluster. The creating thread stays in the bridge's namespace until this value is dropped.
 pub(super) struct Spaces {
     home: File,
     hub: File,
@@ -65,7 +65,7 @@ impl Spaces {
         Ok(done)
     }
 
-    /// Replaces all rules.
+    /// Replaces all rules that drop, duplicate or delay packets between nodes.
     pub(super) fn set(&self, rules: &Rules) -> anyhow::Result<()> {
         self.dropped.set(self.dropped());
         say("nft", &["-f", "-"], &ruleset(rules))?;
@@ -89,7 +89,7 @@ impl Spaces {
         self.dropped.get() + counted(&listed.unwrap_or_default())
     }
 
-    /// Pulls the node's cable out, or puts it in again.
+    /// Takes the node's port of the bridge down, as if its cable were pulled, or brings it up again (`is_in`).
     pub(super) fn plug(&self, node: u32, is_in: bool) -> anyhow::Result<()> {
         ip(&format!("link set n{node} {}\n", if is_in { "up" } else { "down" }))
     }
@@ -120,7 +120,7 @@ pub(super) fn refused() -> Option<String> {
     tried.err().map(|error| format!("{error:#}"))
 }
 
-/// Delays all packets to the node by `delay`, plus up to `jitter`.
+/// Delays all packets to the node by the rule's `delay`, plus up to its `jitter`.
 fn delay(node: u32, rule: &Rule) -> anyhow::Result<()> {
     let half = rule.jitter / 2;
     let (mean, half) = (format!("{}us", (rule.delay + half).as_micros()), format!("{}us", half.as_micros()));
@@ -216,7 +216,7 @@ mod tests {
         assert_eq!(counted("a counter packets 3 bytes 84 drop\nb counter packets 4 bytes 9 drop\n"), 7);
     }
 
-    /// Needs root; without it the test reports that it was skipped.
+    /// Checks that a rule affects only its own direction between two nodes. Needs root; reports that it was skipped otherwise.
     #[test]
     fn each_direction_has_its_own_rule() {
         let spaces = match Spaces::make(2) {

@@ -19,12 +19,12 @@ use tokio::time::Instant;
 /// Interval of progress updates and node checks while waiting.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// The record of the injected faults.
+/// The results of fault injection so far: times, counts and unexpected failures.
 pub(super) struct Done {
     pub(super) gaps: Gaps,
-    /// How often each kind of fault was done.
+    /// Number of injected faults, by kind.
     pub(super) faults: BTreeMap<&'static str, u64>,
-    /// Failures other than anomalies in the history.
+    /// Descriptions of problems that the history's checker does not see, such as a node that exited unexpectedly.
     pub(super) failures: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct Storm<'a> {
     scenario: &'a Scenario,
     target: &'a Target,
     load: &'a Rc<Load>,
-    /// Abilities that the machine lacks.
+    /// Features that the machine lacks, such as loop devices; faults that need one are skipped.
     without: BTreeSet<Ability>,
     pub(super) done: Done,
     round: u32,
@@ -350,7 +350,7 @@ impl<'a> Storm<'a> {
         Ok(before)
     }
 
-    /// Restarts our own nodes after `down_s`; for other clusters, waits for their supervisor to do so.
+    /// Restarts the nodes after `down_s` seconds if this run owns them; otherwise waits for their supervisor to restart them.
     async fn again(&self, nodes: &[u32], down_s: f64) -> anyhow::Result<()> {
         let Target::Own(own) = self.target else { return self.target.returned(nodes).await };
         tokio::time::sleep(secs(down_s)).await;
@@ -362,7 +362,7 @@ impl<'a> Storm<'a> {
     }
 }
 
-/// Names a kill for the report; it is a "kill of all" only if all nodes were alive.
+/// Returns the report's name for a kill, or `None` if no node was killed; it is a "kill of all" only if all nodes were alive.
 fn kill_of(who: Who, victims: &[u32], killed: &[u32], led: &BTreeMap<u32, u32>) -> Option<&'static str> {
     let leads = |node: &u32| led.values().any(|leader| leader == node);
     match killed {
@@ -373,7 +373,7 @@ fn kill_of(who: Who, victims: &[u32], killed: &[u32], led: &BTreeMap<u32, u32>) 
     }
 }
 
-/// Names a power loss for the report; it is "of all" only if all nodes were up.
+/// Returns the report's name for a power loss, or `None` if no target was up; it is "of all" only if all nodes were up.
 fn loss_of(who: Who, victims: &[u32], up: &[u32]) -> Option<&'static str> {
     match up {
         [] => None,

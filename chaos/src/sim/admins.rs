@@ -1,5 +1,5 @@
-//! Simulated administrators: one creates, alters, deletes and lists topics, another resets a group. Their requests and answers are in the
-//! history.
+//! Simulated administrators: the first creates, alters, deletes and lists topics, the second resets a consumer group's offsets. Their
+//! requests and answers are recorded in the history, under the client id `process`.
 
 use super::{clients, jobs, world::World};
 use crate::{
@@ -59,7 +59,8 @@ pub(super) async fn set(world: &World, client: &Client, process: u32, name: &str
     }
 }
 
-/// Creates topics, produces a little, repeats completed requests, and deletes most of the topics.
+/// Creates short-lived topics while faults are injected: produces a little to each, then may create it again, grow it or list the topics,
+/// and deletes most of them.
 pub(super) async fn churn(world: Rc<World>, process: u32) {
     let client = clients::connect(&world, process).await;
     let mut count = 0;
@@ -105,7 +106,7 @@ pub(super) async fn list(world: &World, client: &Client, process: u32, last: boo
     true
 }
 
-/// The history's id of the group that is reset.
+/// Id in the history of the consumer group whose offsets `reset` resets.
 const GROUP: u32 = 2;
 
 /// Repeatedly lets a group's only member join, commit and leave, then resets the group and queries its offsets.
@@ -130,7 +131,7 @@ pub(super) async fn reset(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Joins the group, polls a few times, and commits each time.
+/// Joins the group, polls a few times, commits after each poll, and leaves.
 async fn consume(world: &World, client: &Client, process: u32, group: &GroupName) {
     let builder = client.consumer().start(Position::Earliest).session(Duration::from_secs(2)).auto_commit(None);
     let Ok(mut consumer) = builder.poll_records_max(50).subscribe(group.clone(), [clients::topic()]).await else {
@@ -147,7 +148,7 @@ async fn consume(world: &World, client: &Client, process: u32, group: &GroupName
     let _ = consumer.close().await;
 }
 
-/// Commits, and records the outcome for the partitions in `given`: the commit has nothing new for the others.
+/// Commits the consumer's offsets, and records the outcome for the partitions of the records in `given`: other partitions have not moved.
 async fn commit(world: &World, process: u32, consumer: &Consumer, given: &[Delivery]) {
     let ends: BTreeMap<u32, u64> = given.iter().map(|record| (record.partition, record.offset + 1)).collect();
     let asked = world.now();

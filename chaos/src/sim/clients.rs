@@ -1,5 +1,8 @@
 //! The simulated workload: pipelining producers, readers of assigned partitions, a slow push subscriber (the listener), a group whose
 //! members come and go, and a watcher that queries the watermark. Each records its operations and results. Administrators are in `admins`.
+//!
+//! The storm is the phase of a run in which faults are injected; healing ends them all. A process is a client, by its id in the history
+//! (the list of events that the checker reads). The world is the shared state of the simulation.
 
 use super::{admins, world::World};
 use crate::{
@@ -20,7 +23,7 @@ pub(super) fn topic() -> TopicName {
     "storm".parse().expect("a good name")
 }
 
-/// Connects a separate client for a process.
+/// Connects a new client with the id `process`, retrying until it succeeds.
 pub(super) async fn connect(world: &World, process: u32) -> Client {
     let delay = Duration::from_micros(world.env.random_below(2_000));
     let dialer = world.way_of(process, delay).dialer();
@@ -42,8 +45,8 @@ pub(super) async fn connect(world: &World, process: u32) -> Client {
 /// Pause before a client retries after an error.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// Returns a producer's delivery timeout. For one producer it is so short that some records are certainly never sent, but long enough for a
-/// slow disk to finish the others' writes.
+/// Returns a producer's delivery timeout. That of producer `IMPATIENT` is short, so that some records time out before they are sent and
+/// thus certainly fail; it still allows for a slow disk, so that records do not fail without a fault.
 fn patience(world: &World, process: u32) -> Duration {
     let disk = Duration::from_micros(world.options.storm.sync_us) * 40;
     if process == IMPATIENT {
@@ -55,7 +58,7 @@ fn patience(world: &World, process: u32) -> Duration {
 
 const IMPATIENT: u32 = 3;
 
-/// Sends until the storm is over, then waits for every outcome.
+/// Runs a producer: sends records to random partitions until the storm is over, then waits for every outcome.
 pub(super) async fn produce(world: Rc<World>, process: u32) {
     let client = connect(&world, process).await;
     let patience = patience(&world, process);
@@ -160,8 +163,8 @@ thread_local! {
     static LISTENS: RefCell<Option<Rc<World>>> = const { RefCell::new(None) };
 }
 
-/// Runs a slow push subscriber of all partitions, with little credit; now and then it restarts at the latest offsets. The last subscriber
-/// begins during the storm and must reach the records written after it.
+/// Runs the listener: a slow push subscriber of all partitions, with little credit, which now and then restarts at the latest offsets. Its
+/// last subscription begins during the storm and must reach the records written after the storm.
 pub(super) async fn listen(world: Rc<World>, process: u32) {
     LISTENS.set(Some(world.clone()));
     let client = connect(&world, process).await;
@@ -236,7 +239,8 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Refreshes metadata forever, as other users of a client do, so that it may learn of a new leader before the old one's last delivery.
+/// Refreshes the client's metadata forever, as other users of a shared client would, so that the client may learn of a new leader before
+/// the old leader's last delivery arrives.
 async fn ask_for_leaders(client: &Client) {
     let absent = "absent".parse().expect("a good name");
     loop {
@@ -250,7 +254,7 @@ pub(super) fn below(world: &World, limit: u64) -> u32 {
     u32::try_from(world.env.random_below(limit)).unwrap_or(0)
 }
 
-/// Retries, after healing, until every partition has accepted a record and the controller a change.
+/// Probes availability after healing: retries until every partition has accepted a record and the controller has changed a topic setting.
 pub(super) async fn ask_all(world: Rc<World>, process: u32) {
     let client = connect(&world, process).await;
     let producer = client.producer().delivery_timeout(Duration::from_secs(120)).build();
@@ -304,10 +308,10 @@ fn group() -> GroupName {
     "readers".parse().expect("a good name")
 }
 
-/// The group that members of [`join`] are in.
+/// Id in the history of the consumer group whose members [`join`] runs.
 pub(super) const GROUP: u32 = 1;
 
-/// Runs a group member that joins, consumes for a while, leaves or vanishes, and rejoins. After the storm it goes on until the run is over.
+/// Runs a group member that joins, consumes for a while, leaves or vanishes, and rejoins, until the whole run is over.
 pub(super) async fn join(world: Rc<World>, process: u32) {
     let mut client = connect(&world, process).await;
     let group = group();

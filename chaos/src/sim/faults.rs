@@ -1,4 +1,7 @@
-//! Faults as data, which a storm draws from its seed or a script lists.
+//! Faults of a simulation as data. A storm (the phase of a run in which faults are injected) draws them from its seed, or a script lists
+//! them.
+//!
+//! In frames mode the simulated network carries whole messages in memory; in full mode it carries datagrams, with QUIC and TLS on top.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,19 +15,19 @@ pub enum Who {
     Role(Role),
 }
 
-/// A node's role in a partition when roles were chosen.
+/// A node's role in a partition at the last `Fault::Choose`, by which later faults can name the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     /// The leader.
     Leader,
-    /// The first follower.
+    /// The first of the followers, in the order that `Fault::Choose` drew.
     First,
-    /// The second follower.
+    /// The second of the followers, in the order that `Fault::Choose` drew.
     Second,
 }
 
-/// How a node goes down.
+/// The way in which a node goes down, and thus the data that it loses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
@@ -38,7 +41,7 @@ pub enum Loss {
     SinceBackup,
 }
 
-/// A fault. Times are virtual milliseconds; nodes count from 1.
+/// A fault to inject. Times are virtual milliseconds; node ids count from 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Fault {
@@ -46,35 +49,35 @@ pub enum Fault {
     Crash {
         /// The target node.
         node: u32,
-        /// The downtime.
+        /// Milliseconds until the node restarts.
         down_ms: u64,
     },
-    /// A process dies: what it wrote survives, synced or not.
+    /// A node's process is killed and restarts: all that it wrote survives, synced or not.
     Kill {
         /// The node.
         node: u32,
-        /// The downtime.
+        /// Milliseconds until the node restarts.
         down_ms: u64,
     },
-    /// The node that leads a partition loses power with an unsynced tail.
+    /// The node that leads a partition loses power, if possible while it has unsynced writes, and restarts.
     CrashLeader {
         /// The partition.
         partition: u32,
-        /// The downtime.
+        /// Milliseconds until the node restarts.
         down_ms: u64,
     },
     /// All nodes lose power at once.
     Blackout {
-        /// Duration of the fault.
+        /// Milliseconds until the nodes restart.
         down_ms: u64,
     },
-    /// A node is cut off from all others, and from its clients or not.
+    /// A node is cut off from all other nodes for a while, and optionally from clients too.
     Alone {
         /// The target node.
         node: u32,
         /// Whether the node is cut off from clients too.
         clients: bool,
-        /// Duration of the fault.
+        /// Duration of the fault in milliseconds.
         ms: u64,
     },
     /// Traffic from one node to another is blocked; the reverse direction stays open.
@@ -83,37 +86,37 @@ pub enum Fault {
         from: u32,
         /// The receiving node.
         to: u32,
-        /// Duration of the fault.
+        /// Duration of the fault in milliseconds.
         ms: u64,
     },
-    /// The other nodes are split into two halves that both reach this node but not each other.
+    /// All nodes but one are split into two halves that both reach that node but not each other.
     Bridge {
         /// The node that both halves reach.
         node: u32,
-        /// Duration of the fault.
+        /// Duration of the fault in milliseconds.
         ms: u64,
     },
-    /// The connections from one node to another break, and so do those of the dialling node's clients.
+    /// The connections from one node to another break, and so do the connections of clients to node `from`.
     Break {
         /// The dialling node.
         from: u32,
         /// The dialled node.
         to: u32,
     },
-    /// The network is slow and uneven, and connections break now and then.
+    /// Messages on all links are delayed at random, and connections break now and then.
     Slow {
         /// Maximum random extra delay per message, milliseconds.
         jitter_ms: u64,
         /// A message breaks its connection with a chance of 1 in this number; 0: never.
         break_one_in: u64,
-        /// Duration of the fault.
+        /// Duration of the fault in milliseconds.
         ms: u64,
     },
     /// Links degrade: messages are delayed, and in full mode (QUIC) datagrams are also lost, duplicated and reordered.
     LinkQuality {
         /// The sending node; 0: any.
         from: u32,
-        /// The receiving node; 0: any. In frames mode a single link has no quality of its own.
+        /// The receiving node; 0: any. Frames mode ignores `from` and `to`, and degrades all links.
         to: u32,
         /// Maximum random extra delay per message, milliseconds.
         jitter_ms: u64,
@@ -123,26 +126,26 @@ pub enum Fault {
         twice: u16,
         /// Datagrams delayed by up to 300 ms, per thousand.
         late: u16,
-        /// Duration of the fault.
+        /// Duration of the fault in milliseconds.
         ms: u64,
     },
-    /// A process is paused, as by SIGSTOP: incoming messages queue up, and time passes for its timers.
+    /// A node's process is paused, as by SIGSTOP: incoming messages queue up, and time passes for its timers.
     Pause {
         /// The node.
         node: u32,
-        /// Duration of the fault.
+        /// Duration of the fault in milliseconds.
         ms: u64,
     },
     /// Several faults at once.
     Together {
-        /// Faults that begin together; the group ends with the last of them.
+        /// The faults, which begin at the same time; the next fault waits for the last of them to end.
         faults: Vec<Fault>,
     },
     /// A disk completes no I/O for a while.
     Stall {
         /// The target node.
         node: u32,
-        /// Duration of the fault.
+        /// Duration of the fault in milliseconds.
         ms: u64,
     },
     /// A disk is full for a while.
@@ -156,7 +159,7 @@ pub enum Fault {
     NoFiles {
         /// Id of the node.
         node: u32,
-        /// Duration of the shortage.
+        /// Duration of the shortage in milliseconds.
         ms: u64,
     },
     /// The next sync of a disk fails: the node stops, and is started again.
@@ -164,7 +167,7 @@ pub enum Fault {
         /// The target node.
         node: u32,
     },
-    /// The next write of a disk fails when part of it is written.
+    /// The next write to a node's disk fails after only part of its data was written.
     WriteError {
         /// The target node.
         node: u32,
@@ -174,45 +177,46 @@ pub enum Fault {
         /// The target node.
         node: u32,
     },
-    /// A wall clock jumps.
+    /// A node's wall clock jumps.
     Jump {
         /// The target node.
         node: u32,
-        /// Size of the jump.
+        /// Size of the jump in milliseconds; negative: backwards.
         by_ms: i64,
     },
     /// A bit of a file flips; then the node loses power, so that it reads its files again.
     Flip {
         /// The target node.
         node: u32,
-        /// Only files whose path contains this.
+        /// Text that the path of the damaged file must contain.
         within: String,
         /// Random number that selects the file, byte and bit.
         draw: u64,
-        /// The downtime.
+        /// Milliseconds until the node restarts.
         down_ms: u64,
     },
     /// A node loses its disk and comes back with an empty one.
     Wipe {
         /// The target node.
         node: u32,
-        /// The downtime.
+        /// Milliseconds until the node restarts.
         down_ms: u64,
     },
-    /// Another node loses its disk as soon as Raft has replaced the voters of the last lost disk, whether or not that was reported.
+    /// A second disk loss: another node loses its disk as soon as Raft has replaced the voters that were on the last lost disk, even if the
+    /// cluster's metadata does not show that yet.
     WipeNext {
         /// Random number that selects the node.
         draw: u64,
-        /// Longest wait for the replacement.
+        /// Longest wait for the replacement of the voters, in milliseconds; after it the fault is skipped.
         within_ms: u64,
-        /// The downtime.
+        /// Milliseconds until the node restarts.
         down_ms: u64,
     },
     /// A client is cut off from all nodes for a while.
     Deaf {
-        /// Number of the workload's process.
+        /// The client's id in the history.
         process: u32,
-        /// Duration of the fault.
+        /// Duration of the fault in milliseconds.
         ms: u64,
     },
     /// A partition's leadership is transferred to the next node, which is cut off from the leader if `unreachable`.
@@ -226,44 +230,44 @@ pub enum Fault {
     Stutter {
         /// The target node.
         node: u32,
-        /// Length of each pause.
+        /// Length of each pause in milliseconds.
         stand_ms: u64,
         /// Total duration in milliseconds.
         ms: u64,
     },
-    /// All replicas of a node fail in quick succession, and once more when they are back.
+    /// All replicas on a node fail in quick succession, as if each had panicked; after a pause, those that are back fail again.
     Fail {
         /// The target node.
         node: u32,
-        /// Interval between two replicas' failures.
+        /// Milliseconds between the failures of two replicas.
         apart_ms: u64,
-        /// Pause between the two rounds.
+        /// Milliseconds between the two rounds of failures.
         ms: u64,
     },
     /// A node's shutdown is cancelled midway, then requested again.
     Close {
         /// The target node.
         node: u32,
-        /// Time after which the first shutdown is cancelled.
+        /// Milliseconds after which the first shutdown is cancelled.
         patience_ms: u64,
-        /// The downtime.
+        /// Milliseconds until the node restarts.
         down_ms: u64,
     },
-    /// Assigns the roles to a partition's voters; `draw` orders the followers. The faults from `Cut` on return at once: their effect lasts
-    /// until it is undone or the storm is over.
+    /// Assigns a `Role` to each node with a voter of a partition, for later faults to refer to. The variants from `Cut` on do not delay the
+    /// next fault: their effect lasts until it is undone or the storm is over.
     Choose {
         /// The partition.
         partition: u32,
         /// Random number; an odd one swaps the followers' roles.
         draw: u64,
     },
-    /// Waits until the partition has a new leader, or the same node leads again after a restart. The new leader and the old one swap
-    /// roles.
+    /// Waits until the partition of the last `Choose` has a new leader, or the same node leads again after a restart. The new leader and
+    /// the old one swap roles.
     ChooseAgain {
-        /// Longest wait.
+        /// Longest wait for the new leader, in milliseconds.
         ms: u64,
     },
-    /// A node is cut off from all others, and from its clients or not.
+    /// A node is cut off from all other nodes, and optionally from clients too, until a `Join`.
     Cut {
         /// The target node.
         node: Who,
@@ -275,7 +279,7 @@ pub enum Fault {
         /// The target node.
         node: Who,
     },
-    /// A node goes down.
+    /// A node goes down, and stays down until an `Up` or the end of the storm.
     Down {
         /// The target node.
         node: Who,
@@ -286,21 +290,21 @@ pub enum Fault {
     Drag {
         /// The target node.
         node: Who,
-        /// Files whose path contains this.
+        /// Text that the paths of the slowed files must contain.
         within: String,
         /// Slowdown factor; 1 restores normal speed.
         times: u32,
     },
-    /// Frames that a node sends to clients are held back for a while.
+    /// Messages that a node sends to clients are held back for a while. Has no effect in full mode.
     Lag {
         /// The sender.
         node: Who,
-        /// Duration of the lag; the next fault does not wait for it.
+        /// Duration of the lag in milliseconds; the next fault does not wait for its end.
         ms: u64,
     },
     /// A backup of a node's disk is taken.
     BackUp {
-        /// Owner of the disk.
+        /// The node whose disk is copied.
         node: Who,
     },
     /// A node that is down starts.
@@ -311,7 +315,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// The kinds of fault that must each have an effect at least once in a set of runs.
+    /// Names of the kinds of fault that must each have an effect at least once in a set of runs, if coverage is required.
     pub const KINDS: [&str; 23] = [
         "crash",
         "kill",

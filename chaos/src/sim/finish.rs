@@ -1,4 +1,4 @@
-//! After the storm: everything is read by a fresh reader, and the replicas are compared.
+//! The last phase of a simulation, after all faults have ended: a fresh reader reads every partition, and the replicas are compared.
 
 use super::{
     admins, clients,
@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-/// The result of the final reads: `(offset, value)` of each partition.
+/// The result of the final read: each partition's records, as `(offset, value)`.
 pub(super) type Logs = BTreeMap<u32, Vec<(u64, Value)>>;
 
 /// Reads every partition from its start to its end.

@@ -7,20 +7,20 @@ use super::{
 };
 use std::{rc::Rc, time::Duration};
 
-/// Length of the partition that stands in for a broken connection in full mode (QUIC).
+/// Duration in milliseconds of the network partition that stands in for a broken connection when the simulation runs QUIC.
 const GAP_MS: u64 = 700;
-/// Period of the simulated CPU quota.
+/// Period of `Fault::Stutter` in milliseconds: the node is paused once per period, as under a CPU quota.
 const BEAT_MS: u64 = 100;
-/// Time for a replica that failed twice to wait out its back-off and return.
+/// Time allowed for a replica that failed twice to wait out its restart back-off and return.
 const STAYS_OUT: Duration = Duration::from_secs(12);
-/// Time allowed for replacing a damaged replica.
+/// Time for which a node counts as impaired after a read error or a flipped bit, so that a damaged replica can be replaced.
 const RECOVERS: Duration = Duration::from_secs(20);
 
-/// The nodes chosen for the roles in a partition.
+/// The nodes that `Fault::Choose` gave the roles in a partition: leader, first and second follower.
 #[derive(Default)]
 pub(super) struct Chosen {
     partition: u32,
-    /// Number of the leader's boot.
+    /// Number of the run of the leader's process, which tells a restarted leader from the one that was chosen.
     life: Option<u64>,
     nodes: Vec<u32>,
 }
@@ -33,7 +33,7 @@ impl Chosen {
         }
     }
 
-    /// Assigns the roles, leader first. Without a leader, chooses no node and returns false.
+    /// Assigns the roles to the partition's voters, leader first. If there is no leader, chooses no node and returns false.
     fn choose(&mut self, world: &World, partition: u32, draw: u64) -> bool {
         *self = Chosen { partition, ..Chosen::default() };
         let Some((life, leader)) = world.leading(partition) else { return false };
@@ -68,7 +68,7 @@ pub(super) async fn wait(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-/// Injects a fault and waits until it is over. Counts it, and returns true, if it had an effect.
+/// Injects a fault and waits until it is over. If the fault had an effect, adds it to the run's counters and returns true.
 pub(super) async fn make(world: &Rc<World>, chosen: &mut Chosen, fault: &Fault) -> bool {
     world.fault(serde_json::to_string(fault).unwrap_or_default());
     let bit = bite(world, chosen, fault.clone()).await;
@@ -299,7 +299,7 @@ async fn bite(world: &Rc<World>, chosen: &mut Chosen, fault: Fault) -> bool {
     }
 }
 
-/// Injects a fault that lasts until it is undone.
+/// Injects a fault that lasts until another undoes it; returns whether the node was up.
 fn lasting(world: &World, node: u32, fault: &Fault) -> bool {
     let lives = world.lives(node);
     match fault {
@@ -369,7 +369,8 @@ fn others(world: &World, than: &[u32]) -> Vec<u32> {
     world.everybody().filter(|node| !than.contains(node)).collect()
 }
 
-/// Waits `ms`, then heals these partitioned pairs and no others. Counts as a partition if both nodes of some pair were up.
+/// Waits `ms`, then reconnects these pairs of nodes and no others. If both nodes of some pair were up, counts a network partition and
+/// returns true.
 async fn parted(world: &World, pairs: Vec<(u32, u32)>, ms: u64) -> bool {
     let bit = pairs.iter().any(|(a, b)| world.lives(*a) && world.lives(*b));
     world.sums.borrow_mut().partitions += u64::from(bit);

@@ -1,4 +1,4 @@
-//! The work queue's part in a simulated run.
+//! Runs the work queue workload of `crate::jobs` in a simulation.
 
 use super::{clients, world::World};
 use crate::{
@@ -36,7 +36,7 @@ impl Run for World {
     }
 }
 
-/// Makes the queue, if the run has one.
+/// Creates the work queue, if the run's options ask for one.
 pub(super) async fn create(world: &World, client: &Client) {
     if let Some(mode) = world.options.queue {
         jobs::create(world, client, mode).await;

@@ -1,4 +1,7 @@
 //! Parallel runs of many seeds, reported in seed order.
+//!
+//! A seed determines one simulation; a set is all seeds of one command. A storm is the faults of one run. Its minimum coverage is the
+//! number of acknowledged records, crashes that lose data and network partitions without which the run tests too little.
 
 use super::{Options, Outcome, Sums, run, table};
 use highwater_raft::observe::digest;
@@ -38,17 +41,17 @@ impl Length {
 pub struct Many {
     /// The first seed.
     pub seed: u64,
-    /// Minimum number of seeds. Each of these storms must reach its minimum coverage, or the set proves little.
+    /// Minimum number of seeds. The storm of each of these seeds must reach the minimum coverage, or the set fails.
     pub runs: u64,
-    /// Wall time during which further seeds are started.
+    /// Minutes of wall time, from the start, during which seeds beyond `runs` are started.
     pub minutes: Option<f64>,
     /// Number of seeds that run in parallel.
     pub jobs: u64,
-    /// Whether to stop at the first seed with an anomaly and count that as success: for runs with a planted bug.
+    /// Whether to stop at the first seed with an anomaly and count that as success: for runs with a deliberate bug switched on.
     pub until_caught: bool,
-    /// Fails unless every interesting state was reached.
+    /// Whether the set fails unless its runs together reach every coverage point and every kind of fault.
     pub require_sometimes: bool,
-    /// Prints a [`Tally`] as JSON at the end.
+    /// Whether to print a [`Tally`] as JSON at the end.
     pub tally: bool,
 }
 
@@ -59,7 +62,7 @@ pub struct Tally {
     pub runs: u64,
     /// Seeds whose run had an anomaly, got stuck, or had another failure.
     pub wrong: Vec<u64>,
-    /// Seeds whose storm fell short of the minimum coverage. Not an error: among many seeds a few do.
+    /// Seeds whose storm fell short of the minimum coverage. This is no bug in the product: among many seeds a few always do.
     pub mild: Vec<u64>,
     /// Hash over the histories' hashes, in seed order.
     pub hash: u64,
@@ -123,7 +126,7 @@ impl Queue {
 /// Runs all seeds, configured by `options`, and reports each through `say`. Returns whether the set passed, and the last run.
 ///
 /// # Errors
-/// When this build cannot replay, or a run's thread died.
+/// When this build cannot run a seed deterministically.
 pub fn run_many(
     many: &Many,
     options: impl Fn(u64) -> Options + Sync,

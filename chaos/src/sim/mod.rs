@@ -1,5 +1,5 @@
-//! Whole nodes in one thread, in virtual time, from one seed: the product's own code over a simulated network, simulated
-//! disks and links in memory. Same seed, same history.
+//! Deterministic simulation of a whole cluster in one thread, in virtual time: the product's own code over a simulated network and
+//! simulated disks. The same seed always gives the same history (the list of events that the checker reads).
 //!
 //! ```text
 //!  seed ─▶ runtime (paused clock, seeded scheduler)
@@ -7,10 +7,13 @@
 //!            ├─ clients: producers, readers, a listener, a group, watchers, topics that come and go ─▶ history ─▶ checker
 //!            └─ nemesis: faults drawn from the seed, or as a script says
 //! ```
-//! The network carries whole frames in memory (the transport is replaced), or in full mode datagrams, with quinn and TLS on top.
+//! In frames mode the network carries whole frames in memory (the transport is replaced); in full mode it carries datagrams, with quinn and
+//! TLS on top.
 //!
-//! A run has three parts: set up, storm (`seconds` of virtual time), then healing: everything must become available again
-//! within a bound, and the final reads are taken.
+//! A run has three phases: set-up; the storm, in which the nemesis injects faults for `seconds` of virtual time; then healing, in which
+//! everything must become available again within a bound, and all partitions are read once more. A storm draws its faults from a deck, a
+//! weighted list of kinds of fault; a wide storm has more kinds. Facts are the nodes' internal events; a life is one run of a node's
+//! process.
 
 mod admins;
 mod clients;
@@ -57,17 +60,17 @@ pub struct Options {
     pub seed: u64,
     /// Number of nodes.
     pub nodes: u32,
-    /// Partitions of the one topic, replicated on three nodes (or all, if there are fewer).
+    /// Number of partitions of the run's topic, each replicated on three nodes (or all, if there are fewer).
     pub partitions: u32,
-    /// Virtual seconds of storm.
+    /// Duration of the storm in virtual seconds.
     pub seconds: u64,
-    /// The topic's retention time; unlimited if absent.
+    /// The topic's retention time in milliseconds; unlimited if absent.
     pub retention_ms: Option<u64>,
-    /// The kind of storm that the seed draws from.
+    /// The storm's mix of faults, and the settings of disks, network and clients.
     pub storm: Arc<Storm>,
     /// Scripted faults, used instead of those that the seed would draw.
     pub script: Option<Rc<Vec<Step>>>,
-    /// Full mode: QUIC and TLS over simulated UDP, between nodes and to clients. Otherwise whole frames in memory.
+    /// Whether to run in full mode: QUIC and TLS over simulated UDP, between nodes and to clients. Otherwise frames are passed in memory.
     pub full: bool,
     /// The pattern in which faults are drawn.
     pub course: Course,
@@ -81,7 +84,7 @@ pub enum Course {
     /// Faults are drawn from the storm's deck, one after the other.
     #[default]
     Deck,
-    /// Like `Deck`, plus pauses, bad links, failing reads and writes, simultaneous faults, and successive disk losses.
+    /// A wide storm: like `Deck`, plus pauses, bad links, failing reads and writes, simultaneous faults, and successive disk losses.
     Wide,
     /// In three of four runs a healthy cluster loses a disk; then come just one to three faults of any kind, close together. Hitting the
     /// cluster before it has recovered reveals stalls that a long storm misses.
@@ -92,8 +95,8 @@ pub enum Course {
 pub const FULL_EVERY: u64 = 7;
 
 impl Options {
-    /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third one retention that takes records
-    /// away, every seventh is in full mode; those and every fifth have a wide storm.
+    /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third a retention time short enough to
+    /// delete records, and every seventh runs in full mode; every fifth and every seventh have a wide storm.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -126,11 +129,11 @@ impl Options {
 pub struct Outcome {
     /// The checker's verdict.
     pub verdict: Verdict,
-    /// The condition still awaited, if set-up or healing did not finish.
+    /// A description of what the run was still waiting for, if set-up or healing did not finish.
     pub stuck: Option<String>,
     /// Panics, each with its source location, and nodes that did not start.
     pub failures: Vec<String>,
-    /// Coverage counters.
+    /// Counters of the faults and rare states that the run covered.
     pub sums: Sums,
     /// The faults that were drawn.
     pub faults: Vec<Step>,
@@ -144,7 +147,7 @@ impl Outcome {
         self.verdict.is_clean() && self.stuck.is_none() && self.failures.is_empty()
     }
 
-    /// Returns the evidence of a planted bug: anomalies, or a livelock. A panic or a stuck run does not count.
+    /// Returns the findings that count as detecting a deliberate bug: anomalies, or a livelock. A panic or a stuck run does not count.
     pub fn evidence(&self) -> Vec<String> {
         let livelock = self.stuck.iter().filter(|stuck| stuck.starts_with(LIVELOCK));
         self.verdict.lines().chain(livelock.cloned()).collect()
@@ -156,7 +159,7 @@ thread_local! {
     static FAILURES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Prefix of the message of a run that was stopped for too many polls or too much wall time.
+/// Prefix of the message of a run that was stopped for too many task polls or too much wall time.
 pub(crate) const LIVELOCK: &str = "livelock";
 
 /// Records a failure of the current run.
@@ -189,10 +192,10 @@ pub fn virtual_time() -> Option<std::time::Duration> {
     BEGUN.get().map(|begun| begun.elapsed())
 }
 
-/// Runs one seed.
+/// Runs the simulation of one seed and checks its history.
 ///
 /// # Errors
-/// When the build cannot replay: tokio must be built with `--cfg tokio_unstable`.
+/// When the build cannot run a seed deterministically: tokio must be built with `--cfg tokio_unstable`.
 pub fn run(options: &Options) -> Result<Outcome, String> {
     crate::observe::install();
     watch_panics();

@@ -1,4 +1,7 @@
 //! The nemesis: injects one fault after the other, drawn by the seed from a deck of cards (kinds of fault), or listed in a script.
+//!
+//! The storm is the phase of a run in which faults are injected. A wide storm has more kinds of fault; a brief one has only a few faults. A
+//! step is a fault with the pause before it. A role names a node as a partition's leader or follower.
 
 use super::{
     Course,
@@ -11,7 +14,7 @@ use super::{
 };
 use std::rc::Rc;
 
-/// Extra cards in the deck of a wide storm.
+/// Number of `Card::Wide` cards that are added to the deck of a wide or brief storm.
 const WIDE: usize = 8;
 
 /// Injects faults until the storm is over, then heals the cluster.
@@ -71,13 +74,14 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
     }
 }
 
-/// Returns the extra cards for a storm in an uneven world, unless it targets a single weakness.
+/// Returns the extra cards for a simulation with irregular timing (`Storm::uneven`); none if the storm has fault groups, since it then
+/// targets a single weakness.
 fn uneven(storm: &Storm) -> &'static [Card] {
     let has_more = !storm.uneven.is_even() && storm.groups.is_empty();
     if has_more { &[Card::Stutter, Card::Stutter, Card::Close, Card::Fail, Card::NoFiles, Card::OldDisk] } else { &[] }
 }
 
-/// Plays the drawn steps and records them for a script.
+/// Injects the faults of `steps`, and records them so that the run can be saved as a script.
 async fn make(world: &Rc<World>, chosen: &mut Chosen, steps: Vec<Step>) {
     world.drawn.borrow_mut().extend(steps.iter().cloned());
     play(world, chosen, &steps).await;
@@ -113,7 +117,7 @@ async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
     }
 }
 
-/// Turns a fault into steps. In wide storms a disk loss is usually followed by others, each as soon as allowed.
+/// Turns a fault into steps. In wide storms a disk loss is usually followed by more, each as soon as the lost voters are replaced.
 fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     let more = if world.options.course == Course::Wide && matches!(fault, Fault::Wipe { .. }) {
         world.env.random_below(4)
@@ -132,7 +136,8 @@ fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     [Step { pause_ms: 0, fault }].into_iter().chain(follow).collect()
 }
 
-/// Draws steps that restore a disk from a backup of an earlier boot, and later wipe it, as the error from the refusing peers advises.
+/// Draws steps that back up a node's disk, restart the node, and restore the backup. Peers then refuse the node, so the last steps wipe its
+/// disk, as their error message advises.
 fn old_disk(world: &World) -> Vec<Step> {
     let node = Who::Node(any(world));
     let restart = |(pause_ms, loses)| {
@@ -145,7 +150,7 @@ fn old_disk(world: &World) -> Vec<Step> {
         .collect()
 }
 
-/// Draws one of the storm's fault groups and varies its roles and pauses.
+/// Draws one of the storm's fault groups (fixed sequences of steps), and randomises its partition, follower order and pauses.
 fn group(world: &World, storm: &Storm) -> Vec<Step> {
     let which = usize::try_from(world.env.random_below(storm.groups.len() as u64)).unwrap_or(0);
     let mut steps = storm.groups.get(which).cloned().unwrap_or_default();
@@ -163,8 +168,8 @@ fn group(world: &World, storm: &Storm) -> Vec<Step> {
     steps
 }
 
-/// Returns a card for the kind of fault that is behind schedule for the storm's minimum coverage. Aims a little higher, so that the minimum
-/// is reached well before the end.
+/// Returns a card for a leader crash or a network partition if the run has had too few so far to reach its required minimum of them. Aims a
+/// little higher, so that the minimum is reached well before the end.
 fn lacking(world: &World) -> Option<Card> {
     let total = world.options.seconds.max(1) * 1_000_000;
     let due = |least: u64| least * world.now() / total;
@@ -302,7 +307,7 @@ fn between(world: &World, least: u64, most: u64) -> u64 {
     least + world.env.random_below(most - least)
 }
 
-/// Draws a downtime, now and then too short for the node to be suspected.
+/// Draws a node's downtime in milliseconds, now and then too short for its peers to suspect a failure.
 fn down(world: &World) -> u64 {
     let most = if world.env.random_below(3) == 0 { 300 } else { 2_500 };
     between(world, 20, most)

@@ -1,4 +1,5 @@
-//! The simulated network of nodes and clients: frames in memory, or QUIC and TLS over simulated UDP.
+//! The simulated network of nodes and clients. In frames mode it carries whole messages in memory; in full mode it carries UDP datagrams,
+//! with QUIC and TLS on top.
 //!
 //! Faults refer to nodes and mean the same in both modes, except for loss, duplication and reordering: only datagrams suffer those,
 //! and QUIC hides them from the frames above.
@@ -30,16 +31,16 @@ use std::{
     time::Duration,
 };
 
-/// Ports of each node.
+/// Each node's port for native clients; `PEER` and `CONTROL` are its ports for other nodes.
 pub(super) const NATIVE: u16 = 7420;
 pub(super) const PEER: u16 = 7421;
 pub(super) const CONTROL: u16 = 7422;
 
-/// The network of a world.
+/// The network of one simulation, in one of the two modes.
 pub(super) enum Net {
-    /// Messages between nodes are whole and in order, or lost with their connection.
+    /// Frames mode: messages between nodes arrive whole and in order, or are lost with their connection.
     Frames(Hub),
-    /// Datagrams, with QUIC and TLS above them.
+    /// Full mode: datagrams, with QUIC and TLS above them.
     Full(Lan),
 }
 
@@ -48,16 +49,16 @@ pub(super) struct Lan {
     wire: Wire,
     certificates: Certificates,
     nodes: u32,
-    /// First byte of all addresses: 127 gives large packets without MTU discovery, 10 small ones with it.
+    /// First byte of all IP addresses: 127 (loopback) makes QUIC send large packets without MTU discovery, 10 small ones with it.
     net: u8,
 }
 
 /// A client's transport to the nodes. Clones share it.
 #[derive(Clone)]
 pub(super) enum ClientPath {
-    /// Links in memory.
+    /// Frames mode: connections in memory.
     Frames(SimDialer),
-    /// QUIC from the client's own simulated host.
+    /// Full mode: QUIC from the client's own simulated host, which has this address.
     Full(Arc<QuicDialer>, IpAddr),
 }
 
@@ -65,9 +66,9 @@ pub(super) enum ClientPath {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rough {
     pub(super) jitter_ms: u64,
-    /// Frames: maximum delay between the two ends noticing a broken connection.
+    /// In frames mode: maximum delay in milliseconds between the two ends noticing a broken connection.
     pub(super) apart_ms: u64,
-    /// Frames: a message breaks its connection with a chance of 1 in this number.
+    /// In frames mode: a message breaks its connection with a chance of 1 in this number; 0: never.
     pub(super) break_one_in: u64,
     /// Datagrams lost, per thousand; `twice` and `late` are the rates of duplicated and of long delayed ones.
     pub(super) lost: u16,
@@ -99,7 +100,7 @@ impl Net {
         Net::Full(Lan { wire: Wire::new(seed, LinkQuality::CALM), certificates, nodes: options.nodes, net })
     }
 
-    /// Creates a client process's transport; its tasks are not in any node's set.
+    /// Creates the transport of the client with id `process`. Its tasks belong to no node, so no node's crash ends them.
     pub(super) fn way(&self, env: &Env, process: u32, line: Line) -> ClientPath {
         match self {
             Net::Frames(_) => ClientPath::Frames(SimDialer::over(line)),
@@ -186,7 +187,7 @@ impl Net {
         }
     }
 
-    /// Sets the quality of the link from one node to another; 0: any node.
+    /// Sets the quality of the link from one node to another; 0: any node. In frames mode, sets that of all links.
     pub(super) fn be_between(&self, from: u32, to: u32, rough: Rough) {
         let Net::Full(lan) = self else { return self.be(rough) };
         if (from, to) == (0, 0) {
@@ -198,7 +199,7 @@ impl Net {
         }
     }
 
-    /// In full mode: returns the counts of datagram faults, as interesting states.
+    /// In full mode: returns how many datagrams were lost, duplicated, delayed and blocked, each under the name of its coverage counter.
     pub(super) fn reached(&self) -> Vec<(&'static str, u64)> {
         let Net::Full(lan) = self else { return Vec::new() };
         let counts = lan.wire.counts();

@@ -1,4 +1,4 @@
-//! Simulated nodes: their start, crash and restart, and their disks. A "life" is one boot of a node.
+//! Simulated nodes: their start, crash and restart, and their disks. A "life" or "boot" is one run of a node's process.
 
 use super::{
     Options,
@@ -20,7 +20,7 @@ use highwater_raft::{
 use std::{cell::Cell, rc::Rc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 
-/// Wall-clock time at which worlds begin: 2026-01-01.
+/// Wall-clock time at which every simulation begins, in Unix milliseconds: 2026-01-01.
 pub(super) const EPOCH_MS: u64 = 1_767_225_600_000;
 /// Number of failed starts in a row after which a node counts as a failure of the run.
 const STARTS_MAX: u32 = 12;
@@ -28,7 +28,7 @@ const STARTS_MAX: u32 = 12;
 /// Deadline for a node's shutdown, allowing for leadership transfers and a slow disk.
 const CLOSES: Duration = Duration::from_secs(60);
 
-/// Waits until the node starts closing, and a moment longer.
+/// Waits until the node starts closing, and 2 ms longer.
 async fn closes(node: &Node) {
     node.phases().reached(Phase::Closing).await;
     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -42,7 +42,7 @@ pub(super) struct Place {
     /// Whether the disk was restored from the backup: peers refuse the node until it has an empty disk.
     went_back: bool,
     starting: bool,
-    life: Option<Life>,
+    life: Option<Boot>,
 }
 
 impl Place {
@@ -54,7 +54,7 @@ impl Place {
     }
 }
 
-struct Life {
+struct Boot {
     number: u64,
     /// Whether the node was told to close, so that it is not restarted automatically.
     closes: Cell<bool>,
@@ -94,7 +94,8 @@ impl World {
         self.nodes.borrow().get(&node)?.server.node.clone()
     }
 
-    /// Checks whether a node ended because its disk went back to a backup. It stays down until it gets an empty disk.
+    /// Whether the error `why` says that peers refuse the node because its disk was restored from a backup. Such a node stays down until it
+    /// gets an empty disk.
     fn is_refused_copy(&self, id: u32, why: &str) -> bool {
         why.contains("is an older copy") && self.on_place(id, |place| place.went_back)
     }
@@ -173,7 +174,7 @@ impl World {
         let node =
             tasks.tag(builder.start()).await.inspect_err(|_| tasks.crash()).map_err(|error| error.to_string())?;
         let runs = self.on_place(id, |place| {
-            place.life = Some(Life { number, closes: Cell::default() });
+            place.life = Some(Boot { number, closes: Cell::default() });
             place.server.serve(node)
         });
         let (stopped, gives_up) = (self.stopped.clone(), self.gives_up(number));
@@ -192,7 +193,7 @@ impl World {
         Ok(())
     }
 
-    /// Cuts a node's power: links first, then the disk, then its tasks. Returns whether the node was up.
+    /// Cuts a node's power: ends its network links first, then its disk, then its tasks. Returns whether the node was up.
     pub(super) fn crash(&self, id: u32) -> bool {
         let lived = self.end(id, Outage::PowerLost);
         if lived {
@@ -211,7 +212,7 @@ impl World {
         lived
     }
 
-    /// Starts a node's shutdown, cancels it after `patience`, then requires a second one to finish. Returns whether the node was up.
+    /// Starts a node's shutdown and cancels it after `patience`; a second shutdown must then finish. Returns whether the node was up.
     pub(super) async fn close(&self, id: u32, patience: Duration) -> bool {
         let (Some(node), Some(tasks)) = (self.node(id), self.tasks_of(id)) else { return false };
         if let Some(life) = self.nodes.borrow().get(&id).and_then(|place| place.life.as_ref()) {
@@ -278,7 +279,8 @@ impl World {
         self.is_ill(id, true);
     }
 
-    /// Flips a bit in one of the node's files whose path contains `within`, if there is one.
+    /// Flips a bit, chosen by the random number `draw`, in one of the node's files whose path contains `within`. Returns whether there was
+    /// such a file.
     pub(super) fn flip(&self, id: u32, within: &str, draw: u64) -> bool {
         let mut bit = false;
         self.on_disk(id, |disk| {
@@ -323,7 +325,7 @@ impl World {
         self.nodes.borrow().get(&node).map(|place| place.server.disk.failures()).unwrap_or_default()
     }
 
-    /// Records `Tampered` if the disk has failed since the last call: the remains may look like damage.
+    /// Adds a `Tampered` event to the history if the node's disk has failed since the last call, so that the checker accepts damaged files.
     pub(super) fn note_failures(&self, node: u32) {
         let Failures { syncs, writes, reads, .. } = self.failures_of(node);
         let before = self.failed.borrow_mut().insert(node, syncs + writes + reads).unwrap_or(0);
@@ -332,7 +334,7 @@ impl World {
         }
     }
 
-    /// Adds a disk's injected failures to the run's totals. For a disk that is no longer used.
+    /// Adds the injected failures of a node's disk to the run's totals. Called once per disk, when it is no longer used.
     pub(super) fn count_failures(&self, node: u32) {
         let Failures { syncs, writes, reads, .. } = self.failures_of(node);
         let mut sums = self.sums.borrow_mut();

@@ -23,19 +23,19 @@ pub(super) struct Damage {
     pub(super) disk: bool,
 }
 
-/// The voters of each group, and the disks that they are on.
+/// The voters of each Raft group, and the disks that they are on.
 #[derive(Default)]
 pub(super) struct Votes {
     /// Per group, the index and voters of the newest membership entry: two sets during a change.
     newest: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
-    /// The node on which each replica of a group began, and how many disks that node had lost by then.
+    /// Per Raft group and replica: the node that first opened it, and how many disks that node had lost by then, which identifies its disk.
     began: BTreeMap<(u64, u64), (u32, u32)>,
     /// How many disks each node has lost.
     lost: BTreeMap<u32, u32>,
 }
 
 impl Votes {
-    /// Updates voters and replica locations from a node's fact.
+    /// Updates voters and replica locations from an internal event that `node` reported.
     pub(super) fn hear(&mut self, node: u32, fact: &Fact) {
         match fact {
             Fact::Voters { group, index, sets } if self.newest.get(group).is_none_or(|(newest, _)| newest < index) => {
@@ -85,7 +85,8 @@ impl World {
         }
     }
 
-    /// Picks another node than the last to lose its disk, once Raft has replaced the lost voters.
+    /// Picks the next node to lose its disk: any but the last that did. Returns `None` until all nodes are up and Raft has replaced the
+    /// lost voters.
     pub(super) fn next_to_lose(&self, draw: u64) -> Option<u32> {
         let Damage { node: last, disk: true, .. } = self.damaged.get()? else { return None };
         let others: Vec<u32> = self.everybody().filter(|node| *node != last).collect();
@@ -114,7 +115,7 @@ impl World {
         self.newest().is_some_and(|metadata| metadata.groups.keys().all(|group| votes.is_whole(group.0)))
     }
 
-    /// Whether no node knows of a replica that is being replaced.
+    /// Whether a live node has the newest metadata, and no node's metadata shows a replica that is being replaced.
     fn is_whole(&self) -> bool {
         self.newest().is_some() && self.unsettled().is_none()
     }
@@ -126,7 +127,7 @@ impl World {
         newest.filter(|metadata| metadata.version >= self.known.get())
     }
 
-    /// Records the metadata version of a node that is about to stop.
+    /// Records the metadata version of a node that is about to stop, so that `newest` does not take an older version for the newest.
     pub(super) fn note_known(&self, id: u32) {
         let version = self.node(id).map_or(0, |node| node.controller().metadata().version);
         self.known.set(self.known.get().max(version));

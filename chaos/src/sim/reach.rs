@@ -1,4 +1,4 @@
-//! Tracking of node health and reachability. It goes into the history, so that the checker can find unexplained stalls.
+//! Tracking of node health and reachability. Each change is recorded in the history, so that the checker can find unexplained stalls.
 
 use super::world::World;
 use crate::history::What;
@@ -34,7 +34,7 @@ impl Reach {
         What::Reach { well, apart, parted: self.parted.clone(), deaf: self.deaf.clone() }
     }
 
-    /// Nodes that clients do not reach.
+    /// Returns the nodes that no client reaches.
     pub(super) fn parted(&self) -> &BTreeSet<u32> {
         &self.parted
     }
@@ -47,7 +47,8 @@ fn count<T: Ord>(counts: &mut BTreeMap<T, u32>, of: T, more: bool) {
 }
 
 impl World {
-    /// Applies `change`, and records it in the history, also when it hits a node that is impaired already: that node may still lead.
+    /// Applies `change` to the health and reachability state, and records the new state in the history if it differs. That includes a
+    /// further fault on a node that is impaired already, since that node may still lead.
     fn reaches(&self, change: impl FnOnce(&mut Reach)) {
         let before = self.reach.borrow().clone();
         change(&mut self.reach.borrow_mut());
@@ -122,7 +123,7 @@ impl World {
         self.reaches(|reach| reach.blocked.retain(|way| *way != (a, b) && *way != (b, a)));
     }
 
-    /// Removes all blocks.
+    /// Removes all blocks between nodes, and between nodes and clients.
     pub(super) fn heal(&self) {
         self.everybody().for_each(|node| self.part_clients(node, false));
         self.net.heal();

@@ -1,4 +1,7 @@
 //! Scripts: runs saved as a seed plus the faults that it drew, so that a finding stays reproducible when storms change.
+//!
+//! A storm is the mix of random faults that a simulation injects. An interesting state is a named coverage point, such as a split vote. A
+//! control is a script that tests the checker: it runs with a deliberate bug switched on.
 
 use super::{Course, Options, Outcome, Step, Storm, run};
 use serde::{Deserialize, Serialize};
@@ -7,7 +10,7 @@ use std::{path::Path, rc::Rc, sync::Arc};
 /// Maximum number of seeds that a replay tries in order to reach the states in the script's `reaches`.
 const TRIES: u64 = 40;
 
-/// A run as a file: one JSON object.
+/// A saved simulation: its settings and faults, stored in a file as one JSON object.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Script {
     /// Description of the problem that the run showed.
@@ -17,28 +20,28 @@ pub struct Script {
     pub seed: u64,
     /// Number of nodes.
     pub nodes: u32,
-    /// Partitions of the topic; two, if absent.
+    /// Number of partitions of the topic; two, if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partitions: Option<u32>,
-    /// Virtual seconds of storm.
+    /// Duration of the storm in virtual seconds.
     pub seconds: u64,
-    /// The topic's retention time.
+    /// The topic's retention time in milliseconds; unlimited if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
-    /// QUIC and TLS over simulated UDP.
+    /// Whether nodes and clients use QUIC and TLS over simulated UDP, instead of passing whole messages in memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub full: bool,
     /// Mode of a work queue beside the topic; no queue, if absent.
     #[serde(default, with = "crate::jobs::by_name", skip_serializing_if = "Option::is_none")]
     pub queue: Option<highwater::types::QueueMode>,
-    /// The kind of storm; the ordinary one if absent.
+    /// The storm's mix of faults and its settings; the default storm if absent.
     #[serde(default, skip_serializing_if = "Storm::is_ordinary")]
     pub storm: Storm,
-    /// Interesting states and kinds of effective faults that a replay must reach, or it fails. A newly kept run lists all that it reached:
-    /// remove those that are irrelevant.
+    /// Interesting states that a replay must reach, and kinds of fault that must have an effect in it, or it fails. A newly saved script
+    /// lists all that its run reached: remove those that are irrelevant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reaches: Vec<String>,
-    /// For a control, the rule that its bug must break; any rule, if absent.
+    /// For a control, the name of the checker's rule that its bug must break; any rule, if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub breaks: Option<String>,
     /// The faults in order; if empty, the storm draws them.
@@ -47,7 +50,7 @@ pub struct Script {
 }
 
 impl Script {
-    /// Reads a file.
+    /// Reads a script from a JSON file.
     pub fn read(path: &Path) -> anyhow::Result<Script> {
         Ok(serde_json::from_slice(&std::fs::read(path)?)?)
     }
@@ -73,7 +76,7 @@ impl Script {
     /// Formats the script as a file, one fault per line.
     ///
     /// # Errors
-    /// None that a script can cause.
+    /// When JSON serialisation fails, which no script's content can cause.
     pub fn to_text(&self) -> serde_json::Result<String> {
         let head = serde_json::to_string_pretty(&Script { faults: Vec::new(), ..self.clone() })?;
         let faults = self.faults.iter().map(serde_json::to_string).collect::<Result<Vec<_>, _>>()?;
@@ -84,7 +87,7 @@ impl Script {
     /// Runs the script with successive seeds until a run reaches all states in `reaches`, and reports the result. Each run must pass.
     ///
     /// # Errors
-    /// When this build cannot replay.
+    /// When this build cannot run a seed deterministically.
     pub fn replay(&self, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
         Ok(self.judge(&self.search(TRIES)?, &mut say))
     }

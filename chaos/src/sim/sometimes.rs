@@ -1,10 +1,11 @@
-//! Coverage of runs. A storm that reached nothing proves nothing: a run below the minima fails, and so does a set of runs that
-//! never came to one of the interesting states.
+//! Coverage of simulations. A storm (the faults of one run) that did little proves little: a run below the minima is flagged, and so is a
+//! set of runs that never reached one of the interesting states, which are named coverage points such as a split vote.
 
 use super::{Course, Fault, Options};
 use std::{collections::BTreeMap, fmt::Write as _};
 
-/// States that a set of runs must reach. Literals are names from the product's `observe::reached`; the simulator counts the constants.
+/// States that a set of runs must reach. The string literals are reported by the product's `observe::reached`; the simulator itself counts
+/// the states that are named by constants.
 const INTERESTING: [&str; 22] = [
     LOSSY,
     TORN,
@@ -42,21 +43,21 @@ const LOSSY: &str = "unsynced bytes really lost";
 /// Coverage counters of a run or a set of runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Sums {
-    /// Acknowledged records.
+    /// Number of acknowledged records.
     pub acked: u64,
-    /// Nodes that lost power.
+    /// Number of times that a node lost power.
     pub crashes: u64,
-    /// Losses of power that took bytes which were written and not synced.
+    /// Number of power losses that destroyed bytes which were written but not synced.
     pub lossy_crashes: u64,
     /// Unsynced bytes lost to power losses.
     pub bytes_lost: u64,
-    /// Partitions of the network.
+    /// Number of network partitions.
     pub partitions: u64,
-    /// Losses of power of all nodes at once.
+    /// Number of times that all nodes lost power at once.
     pub blackouts: u64,
-    /// Virtual time of runs in frames mode, with set-up and healing.
+    /// Virtual milliseconds, from set-up to the last check, of the runs that pass whole messages in memory.
     pub frames_ms: u64,
-    /// Virtual time of runs in full mode.
+    /// Virtual milliseconds, from set-up to the last check, of the runs that use QUIC over simulated UDP.
     pub full_ms: u64,
     /// Number of faults that had an effect, by kind.
     pub made: BTreeMap<String, u64>,
@@ -103,13 +104,14 @@ impl Sums {
         }
     }
 
-    /// Formats the simulated hours per mode.
+    /// Formats the simulated hours, separately for runs with and without QUIC.
     pub fn hours(&self) -> String {
         let hours = |ms: u64| ms as f64 / 3_600_000.0;
         format!("simulated: {:.2} h of frames, {:.2} h of QUIC over UDP", hours(self.frames_ms), hours(self.full_ms))
     }
 
-    /// Describes the first counter below its minimum, scaled by the storm's length. A brief storm only needs the records.
+    /// Describes the first counter that is below its minimum in `LEAST`, scaled by the storm's length; `None` if there is none. A run of
+    /// `Course::Brief` only needs the minimum of acknowledged records.
     pub fn short_of(&self, options: &Options) -> Option<String> {
         let reached = [self.acked, self.lossy_crashes, self.partitions];
         let names = ["acknowledged records", "crashes that lose bytes", "partitions"];

@@ -1,5 +1,7 @@
-//! A storm's definition as data: which faults occur, how often, and the settings of the simulated world. The default is the ordinary
-//! storm; a script or a control may have one that targets a single weakness.
+//! The definition of a storm (the random faults of one simulation) as data: which faults occur, how often, and the settings of the
+//! simulated world. The default is the ordinary storm; a script may define another that targets a single weakness.
+//!
+//! Faults are drawn like cards from a deck, in which each kind of fault has a number of cards.
 
 use super::{faults::Step, net::Rough, uneven::Uneven};
 use highwater_raft::observe::digest;
@@ -16,25 +18,25 @@ pub enum Card {
     CrashLeader,
     /// All nodes lose power.
     Blackout,
-    /// A node is cut off.
+    /// A node is cut off from the other nodes.
     Alone,
     /// Traffic from one node to another is blocked.
     OneWay,
-    /// Connections break.
+    /// The connections from one node to another break.
     Break,
-    /// A disk stalls.
+    /// A node's disk completes no I/O for a while.
     Stall,
-    /// A clock jumps.
+    /// A node's wall clock jumps.
     Jump,
-    /// A fault drawn from the rarer kinds.
+    /// A fault drawn from the rarer kinds, such as a full disk, a failed sync or a leadership transfer.
     Rare,
-    /// A client is cut off.
+    /// A consumer group member is cut off from all nodes.
     Deaf,
     /// A bit of a file flips.
     Flip,
     /// A disk is lost.
     Wipe,
-    /// A node stutters.
+    /// A node is paused again and again for part of every 100 ms.
     Stutter,
     /// All replicas of a node fail, twice.
     Fail,
@@ -44,7 +46,7 @@ pub enum Card {
     NoFiles,
     /// A disk is restored from a backup, and wiped a while later.
     OldDisk,
-    /// A fault that only wide storms have.
+    /// A fault of the kinds that `Course::Wide` adds, such as a paused node, a bad link, a failed read or write, or two faults at once.
     Wide,
     /// A fault group from the storm's [groups](Storm::groups).
     Group,
@@ -56,7 +58,7 @@ pub enum Card {
 pub struct Storm {
     /// Number of cards for each kind of fault. Cards are drawn until the deck is empty; then it is refilled.
     pub deck: BTreeMap<Card, usize>,
-    /// Faults that belong together and are drawn as one.
+    /// Fault groups: fixed sequences of faults, of which `Card::Group` draws one as a whole.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<Vec<Step>>,
     /// Random variation of the pauses within a group of faults, in per cent.
@@ -65,13 +67,13 @@ pub struct Storm {
     pub pause_ms: (u64, u64),
     /// Maximum duration of a normal disk sync, microseconds: the longer, the more unsynced data a crash can lose.
     pub sync_us: u64,
-    /// Size of a write-ahead log file: the smaller, the more often one is recycled.
+    /// Size of a write-ahead log file in bytes: the smaller, the more often a file is recycled.
     pub wal_file_bytes: u64,
-    /// Size of a segment.
+    /// Size of a log segment in bytes.
     pub segment_bytes: u64,
     /// Maximum random extra delay of each message between nodes, milliseconds.
     pub jitter_ms: u64,
-    /// Whether side topics are created and deleted throughout, so that the metadata keeps changing.
+    /// Whether other topics are created and deleted throughout the storm, so that the metadata keeps changing.
     pub topics: bool,
     /// Number of members of the consumer group.
     pub members: u32,
@@ -133,7 +135,7 @@ impl Storm {
         }
     }
 
-    /// The cards of a full deck.
+    /// Returns the cards of a full deck, each repeated as often as `deck` says.
     pub(super) fn cards(&self) -> Vec<Card> {
         self.deck.iter().flat_map(|(card, times)| std::iter::repeat_n(*card, *times)).collect()
     }

@@ -1,5 +1,8 @@
 //! Irregularities of a simulated world: time passes while code runs, tasks start late, clocks are skewed, and some clients are farther
 //! away, have a slow link, or cancel calls midway.
+//!
+//! Settings marked "Frames" apply only when the simulated network passes whole messages in memory, not when it runs QUIC. A busy reader is
+//! a consumer that has a small prefetch buffer and takes time to process each poll's records.
 
 use super::{Options, link::Line, world::World};
 use highwater::limits::TIMESTAMP_AFTER_MS_DEFAULT;
@@ -7,18 +10,19 @@ use highwater_raft::{clock, env::TaskSet, observe::digest};
 use serde::{Deserialize, Serialize};
 use std::{num::NonZeroU64, time::Duration};
 
-/// Maximum clock error. Two clocks stay within an hour of each other even if each jumps by ten minutes: leaders refuse records from further
-/// ahead, and a producer whose records are all refused tests nothing else.
+/// Maximum error of a wall clock in seconds. Two clocks stay within an hour of each other even if each jumps by ten minutes: leaders refuse
+/// records from further ahead, and a producer whose records are all refused tests nothing else.
 const WRONG_S_MAX: u64 = 1_000;
 const _: () = assert!(2 * (WRONG_S_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAULT, "clocks too far apart");
 
-/// Size of a record in a fetch answer: most are alone in their batch.
+/// Estimated bytes per record in a fetch answer, with the batch header: most records are alone in their batch.
 const RECORD_BYTES: u64 = 200;
-/// Bytes that QUIC delivers in a round trip here. Simulated datagrams overtake each other, which counts as loss and keeps its window small.
+/// Bytes that QUIC delivers per round trip in a simulation. Simulated datagrams overtake each other, which QUIC takes for loss, so its
+/// congestion window stays small.
 const QUIC_WINDOW: u64 = 12_000;
-/// Polls needed to empty a busy reader's prefetch buffer.
+/// Number of polls needed to empty a busy reader's prefetch buffer.
 const POLLS: u64 = 10;
-/// Number of times that one partition may fill that buffer before another gets its turn: two requests are in flight.
+/// Number of times that one partition may fill a busy reader's prefetch buffer before another is served: two fetches are in flight.
 const TURNS: u64 = 2;
 
 /// Settings of the irregularities. All zero: time stands still while code runs, and all links are equal.
@@ -27,19 +31,20 @@ const TURNS: u64 = 2;
 pub struct Uneven {
     /// Each reading of the monotonic clock advances it by up to this many microseconds.
     pub look_us: u64,
-    /// Task polls of nodes and clients are delayed with a chance of 1 in this.
+    /// Each task poll of a node or client is delayed with a chance of 1 in this number; 0: never.
     pub late_one_in: u64,
-    /// Maximum delay of such a poll, milliseconds.
+    /// Maximum delay of a task poll that `late_one_in` selects, in milliseconds.
     pub late_ms: u64,
     /// Frames: maximum delay between the two ends noticing a broken connection between nodes, milliseconds.
     pub apart_ms: u64,
     /// Maximum extra latency between a client and a node, milliseconds.
     pub far_ms: u64,
-    /// Frames: bandwidth of one client in three, bytes per second.
+    /// Frames: the bandwidth to which a third of the clients are limited, in bytes per second; 0: no limit.
     pub slow_line: u64,
     /// Wall clocks of nodes and clients are wrong by up to so many seconds.
     pub clocks_s: u64,
-    /// Client calls are cancelled midway with a chance of 1 in this. If set, half of the nodes' boots also drop `run` while closing.
+    /// Client calls are cancelled midway with a chance of 1 in this number; 0: never. If set, half of the node starts also have their
+    /// `Node::run` future dropped during shutdown.
     pub dropped_one_in: u64,
     /// Maximum time that a busy reader, which has a small buffer, spends on a poll's records, milliseconds.
     pub busy_ms: u64,
@@ -73,7 +78,7 @@ impl Uneven {
         *self == Self::default()
     }
 
-    /// Sets how far clock readings advance time on this thread.
+    /// Makes each reading of the monotonic clock on this thread advance time by up to the options' `look_us`.
     pub(super) fn begin(options: &Options) {
         let most = Duration::from_micros(options.storm.uneven.look_us);
         clock::let_time_pass((!most.is_zero()).then_some((options.seed, most)));
@@ -85,7 +90,7 @@ impl World {
         &self.options.storm.uneven
     }
 
-    /// Derives a number below `below` from the run's seed; equal arguments give the same number.
+    /// Derives a pseudo-random number less than `below` from the run's seed, `what` and `of`; equal arguments give the same number.
     fn fixed(&self, what: &str, of: u64, below: u64) -> u64 {
         let parts = [what.as_bytes(), &self.options.seed.to_be_bytes(), &of.to_be_bytes()];
         digest(parts) % below.max(1)
@@ -103,8 +108,8 @@ impl World {
         Line { delay, farther, rate: NonZeroU64::new(slow_line).filter(|_| is_slow) }
     }
 
-    /// Returns the extra delay allowed to a reader that starts now, in milliseconds: a slow link delivers an answer's first record with its
-    /// last, and a busy reader takes one partition after the other.
+    /// Returns the milliseconds by which a reader that starts now may exceed the checker's usual limit for a delivery. On a slow link an
+    /// answer's first record arrives only with its last, and a busy reader works through one partition after the other.
     pub(super) fn reads_late_by(&self, process: u32, busy: bool) -> u64 {
         let rate = match self.options.full {
             true => (QUIC_WINDOW * 1_000).checked_div(2 * self.uneven().far_ms),
@@ -121,7 +126,7 @@ impl World {
         i64::try_from(self.fixed("clock", whose.into(), 2 * most + 1)).unwrap_or(0) - i64::try_from(most).unwrap_or(0)
     }
 
-    /// Enables random scheduling delays for the set's tasks.
+    /// Enables random scheduling delays for `tasks`, if `late_one_in` is set.
     pub(super) fn let_be_late(&self, tasks: &TaskSet) {
         let Uneven { late_one_in, late_ms, .. } = *self.uneven();
         if late_one_in > 0 {
@@ -129,7 +134,7 @@ impl World {
         }
     }
 
-    /// Whether this boot of a node has its `run` future dropped while it closes.
+    /// Whether the node start with number `life` has its `Node::run` future dropped during shutdown.
     pub(super) fn gives_up(&self, life: u64) -> bool {
         self.uneven().dropped_one_in > 0 && self.fixed("give up", life, 2) == 0
     }
@@ -149,7 +154,7 @@ impl World {
         tokio::time::timeout(patience, call).await.ok()
     }
 
-    /// Simulates a reader's processing time.
+    /// Sleeps for a random time below `busy_ms`, as a busy reader's processing of a poll.
     pub(super) async fn be_busy(&self) {
         let most = self.uneven().busy_ms;
         if most > 0 {

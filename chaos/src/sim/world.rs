@@ -1,4 +1,7 @@
 //! The world of one simulation run: nodes with their disks, the network and the history, plus the phases of the run.
+//!
+//! The phases are set-up, the storm (in which faults are injected), and healing, in which the cluster must recover and is read once more.
+//! The history is the list of events that the checker reads; a process is a client, by its id there. A boot is one run of a node's process.
 
 use super::{
     Options, Step, Sums, admins, clients, finish, jobs, nemesis,
@@ -30,7 +33,7 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Time limit for set-up, and for healing; beyond it the run counts as stuck.
+/// Time limit for set-up, and for each step of healing; beyond it the run counts as stuck.
 const BOUND: Duration = Duration::from_secs(90);
 /// Budget of task polls per virtual second, over all nodes: a hundred times what a storm needs. Exceeding it is a livelock.
 const POLLS_MAX: u64 = 20_000_000;
@@ -57,21 +60,21 @@ pub(super) struct World {
     /// The highest metadata version that any node had when it stopped.
     pub(super) known: Cell<u64>,
     pub(super) votes: RefCell<Votes>,
-    /// Failure count of each node's disk when it was last recorded.
+    /// Number of injected I/O errors on each node's disk, as of the last call of `note_failures`.
     pub(super) failed: RefCell<BTreeMap<u32, u64>>,
     /// Channel for nodes that stopped by themselves: node, boot number and reason.
     pub(super) stopped: mpsc::UnboundedSender<(u32, u64, String)>,
-    /// The last leader of each partition of the topic, as boot and node.
+    /// The last known leader of each partition of the topic, as boot number and node id.
     leaders: RefCell<BTreeMap<u32, (u64, u32)>>,
     /// Raft groups of the topic's partitions.
     groups: RefCell<BTreeSet<u64>>,
-    /// The faults that were drawn.
+    /// The faults that were drawn from the seed so far, kept so that the run can be saved as a script.
     pub(super) drawn: RefCell<Vec<Step>>,
-    /// Offsets that the group got, per partition.
+    /// Offsets that were delivered to the consumer group, per partition.
     got: RefCell<BTreeMap<u32, BTreeSet<u64>>>,
-    /// The next offset of the listener, per partition.
+    /// The next offset that the listener (the workload's push subscriber) expects, per partition.
     pub(super) heard: RefCell<BTreeMap<u32, u64>>,
-    /// Offset of the record that each partition accepted first after healing.
+    /// Per partition, the offset of the record that was sent after the storm to probe its availability.
     pub(super) asked: RefCell<BTreeMap<u32, u64>>,
 }
 
@@ -287,7 +290,8 @@ impl World {
         1..=self.options.nodes
     }
 
-    /// Processes a fact emitted by a node's task.
+    /// Records a node's internal event in the history, and updates leaders, voters and coverage from it. `label` holds
+    /// the boot number and the node id.
     fn hear(&self, label: u64, fact: Fact) {
         self.votes.borrow_mut().hear(node_of(label), &fact);
         if matches!(fact, Fact::Faulty { .. }) {
@@ -349,7 +353,7 @@ impl World {
         self.calm.get()
     }
 
-    /// Whether the listener has received the record that each partition accepted after healing.
+    /// Whether the storm is over and the listener (the push subscriber) has received each partition's record in `asked`.
     pub(super) fn has_arrived(&self) -> bool {
         let (heard, asked) = (self.heard.borrow(), self.asked.borrow());
         let has =
@@ -376,7 +380,7 @@ impl World {
         self.net.cut_clients(node, self.ways.borrow().iter().map(|(_, way)| way));
     }
 
-    /// Creates a process's transport to the nodes, replacing its previous one.
+    /// Creates a client's transport to the nodes, with the base latency `delay`, replacing its previous one.
     pub(super) fn way_of(&self, process: u32, delay: Duration) -> ClientPath {
         let way = self.net.way(&self.env, process, self.line_of(process, delay));
         for node in self.reach.borrow().parted() {
@@ -413,7 +417,7 @@ fn node_of(label: u64) -> u32 {
     u32::try_from(label & 0xff).unwrap_or(0)
 }
 
-/// The host of a client. It is outside the nodes, so a crash does not affect it.
+/// A simulated client's source of time, randomness and tasks. It is outside the nodes, so their crashes do not affect it.
 pub(super) struct WorldHost {
     env: Env,
     /// Error of the client's wall clock, milliseconds.

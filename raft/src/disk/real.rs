@@ -12,9 +12,9 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// Linux takes at most 1,024 parts per call.
+/// Maximum number of buffers in one vectored write; Linux takes no more.
 const PARTS_MAX: usize = 1024;
-/// Bytes gathered for one direct write, which bypasses the page cache.
+/// Maximum bytes that are copied together for one direct write, which bypasses the page cache.
 const GATHER_BYTES: usize = 1 << 20;
 
 thread_local! {
@@ -22,16 +22,16 @@ thread_local! {
     static GATHER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A directory of the file system.
+/// A [`Disk`] backed by a directory of the operating system's file system.
 #[derive(Debug)]
 pub struct RealDisk {
     root: PathBuf,
-    /// The directory's lock file, locked until this is dropped.
+    /// The directory's lock file, which stays locked until the `RealDisk` is dropped.
     _lock: fs::File,
 }
 
 impl RealDisk {
-    /// Uses `root`, which is made when it is not there. Fails while another process (or another disk of this one) uses it.
+    /// Opens the data directory `root` and creates it if it is missing. Fails while another `RealDisk`, in any process, has it locked.
     pub fn new(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
         make_root(&root, sync_folder).map_err(|e| named(e, "create", &root))?;
@@ -151,8 +151,8 @@ fn is_no_such_sync(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
-/// Raises this process's limit of open files to the hard limit and returns it. Many systems default to 1,024 for the sake of old programs:
-/// connections and segments of a busy node need more.
+/// Raises this process's limit of open files to the hard limit and returns the limit then in force. Many systems default to 1,024 for the
+/// sake of old programs; the connections and segments of a busy node need more.
 #[cfg(unix)]
 pub fn raise_files_limit() -> Option<u64> {
     use rustix::process::{Resource, getrlimit, setrlimit};

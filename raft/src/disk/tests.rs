@@ -232,7 +232,7 @@ async fn the_simulated_disk_does_as_the_real_one() {
     "#);
 }
 
-/// Readers of the current WAL file use the same handle as its writer.
+/// Blocks are readable through a handle while another thread writes through it, as readers and the writer of the current WAL file do.
 #[test]
 fn what_is_written_in_blocks_is_read_by_others_meanwhile() {
     const BLOCKS: u64 = 2_000;

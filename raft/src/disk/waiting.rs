@@ -5,9 +5,9 @@ use crate::sabotage::{self, Bug};
 use futures_util::future::BoxFuture;
 use std::{io, sync::Arc, time::Duration};
 
-/// Pause between retries.
+/// Pause before a call that found no free file descriptor is retried.
 const AGAIN: Duration = Duration::from_millis(50);
-/// Tries between two warnings: 10 s.
+/// Number of retries between two warnings in the log, which makes one warning per 10 s.
 const WARN_EACH: u32 = 200;
 
 /// A disk that retries when file descriptors run out and passes on every other error.

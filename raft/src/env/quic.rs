@@ -42,7 +42,7 @@ impl Socket {
     /// Returns the bound address.
     ///
     /// # Errors
-    /// When the operating system reports one.
+    /// When the operating system cannot tell the socket's address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Socket::Real(socket) => socket.local_addr(),
@@ -59,8 +59,8 @@ impl Env {
         }
     }
 
-    /// Binds a socket and returns it with its granted buffer size. Calls `real` to bind, except in a simulation with a source of sockets,
-    /// where the size is `usize::MAX`.
+    /// Binds a socket and returns it with the buffer size in bytes that the system granted. Calls `real` to bind, except in a simulation
+    /// with a source of sockets, where the size is `usize::MAX`.
     ///
     /// # Errors
     /// When the address cannot be bound.
@@ -77,7 +77,7 @@ impl Env {
         real(address).map(|(socket, granted)| (Socket::Real(socket), granted))
     }
 
-    /// The addresses of `host:port`.
+    /// Resolves `host:port` to its socket addresses.
     ///
     /// # Errors
     /// When the name is not known.
@@ -122,7 +122,7 @@ impl Env {
     }
 }
 
-/// Random connection ids of eight bytes.
+/// A generator of random QUIC connection ids of eight bytes, drawn from an `Env`.
 pub struct AnyId(pub Env);
 
 impl ConnectionIdGenerator for AnyId {
@@ -139,7 +139,7 @@ impl ConnectionIdGenerator for AnyId {
     }
 }
 
-/// quinn's runtime: tokio's timers and sockets, tasks by [`Env`].
+/// The runtime that quinn is given: it uses tokio's timers and sockets, and spawns tasks through [`Env`].
 struct EnvRuntime(Env);
 
 impl fmt::Debug for EnvRuntime {

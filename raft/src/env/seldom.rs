@@ -10,7 +10,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Minimum interval between two lines of one kind.
+/// Minimum interval between two log lines about the same kind of event.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// An event counter that limits how often the event is logged.

@@ -33,7 +33,7 @@ struct Socket {
     state: UdpSocketState,
     /// Whether the last send found the buffer full.
     full: AtomicBool,
-    /// Receives in a row that failed.
+    /// Number of consecutive receives that have failed.
     failed: AtomicU32,
     /// Back-off before the next receive.
     pause: Mutex<Option<Pin<Box<Sleep>>>>,
@@ -42,9 +42,10 @@ struct Socket {
 
 /// Number of failed receives that are retried without a pause: each attempt clears one pending error of the socket.
 const TRIES_AT_ONCE: u32 = 8;
-/// Pause between further retries: the system may be short of memory.
+/// Pause between retries after the first `TRIES_AT_ONCE`, since the system may be short of memory.
 const TRY_AGAIN: Duration = Duration::from_millis(10);
-/// Receives in a row that may fail: five seconds, after which the connections are gone anyway.
+/// Number of consecutive failed receives after which the error is passed to QUIC: about five seconds of retries, after which the
+/// connections are gone anyway.
 const TRIES_MAX: u32 = 500;
 
 pub(super) fn wrap(socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
@@ -210,7 +211,7 @@ mod tests {
     use super::*;
     use std::{future::poll_fn, net::UdpSocket};
 
-    /// Time-out that is far above the expected wait.
+    /// Time-out for a test's waits, far above the expected time so that a slow machine does not fail the test.
     const SOON: Duration = Duration::from_secs(60);
 
     fn socket() -> Arc<Socket> {

@@ -13,7 +13,7 @@ use std::{
 /// The result of a vital task: a clean end, or the reason for its failure.
 pub(crate) type Ended = Result<(), String>;
 
-/// Runs a task and turns a panic into an error. State that it was changing is not read afterwards.
+/// Runs a task and turns its panic into an error that names the task (`what`). The caller must not read state that the task was changing.
 pub(crate) async fn caught<T>(what: &'static str, task: impl Future<Output = T>) -> Result<T, String> {
     #[cfg(test)]
     let task = tests::mortal(what, task);
@@ -46,7 +46,7 @@ fn words(panic: &(dyn Any + Send)) -> String {
 }
 
 impl Env {
-    /// Runs a task that the node relies on.
+    /// Spawns a task that the node relies on: its error or panic fails the node. `what` names the task in the failure's reason.
     pub(crate) fn spawn_vital(&self, what: &'static str, task: impl Future<Output = Ended> + Send + 'static) {
         self.spawn(self.vital(what, task));
     }
@@ -67,14 +67,15 @@ impl Env {
         }
     }
 
-    /// Runs one of several independent steps. A panic fails the node but is caught, so that the other steps run and it can stop cleanly.
+    /// Runs `work`, one of several independent steps. A panic in it fails the node but is caught, so that the other steps still run and the
+    /// node can stop cleanly.
     pub(crate) fn attempt(&self, what: &'static str, work: impl FnOnce()) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
             self.fail(ended(what, &words(&*panic)));
         }
     }
 
-    /// Fails the node because something that it cannot do without has ended. [`Env::failed`] returns the first reason.
+    /// Marks the node as failed, because a task or resource that it needs has ended. [`Env::failed`] returns the first reason given.
     pub fn fail(&self, why: String) {
         tracing::error!(%why, "this node cannot go on");
         self.1.send_if_modified(|first| {
@@ -84,8 +85,8 @@ impl Env {
         });
     }
 
-    /// Waits until a vital task fails, and returns its name and the reason. The node must then be restarted: it may look alive to others
-    /// while part of it is stuck.
+    /// Waits until a vital task fails, and returns the task's name and the reason. The node must then be restarted, since it may look alive
+    /// to its peers while part of it is stuck.
     pub async fn failed(&self) -> String {
         let mut failure = self.1.subscribe();
         // The sender is in `self`: it cannot be gone while this waits.

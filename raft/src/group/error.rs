@@ -9,7 +9,7 @@ pub enum OpenError {
     /// This node already hosts the group.
     #[error("group {group} is already open as replica {replica}")]
     AlreadyOpen {
-        /// The group.
+        /// The group that was to be opened.
         group: GroupId,
         /// The replica that is open.
         replica: ReplicaId,
@@ -17,7 +17,7 @@ pub enum OpenError {
     /// The log cannot be opened: another live replica of this group is on this node, or its data is damaged.
     #[error("group {group}: {source}")]
     Log {
-        /// The group.
+        /// The group that was to be opened.
         group: GroupId,
         /// The log's error.
         source: crate::log::CreateError,
@@ -25,17 +25,17 @@ pub enum OpenError {
     /// The state machine rejected its checkpoint, or Raft its log.
     #[error("group {group} cannot start: {why}")]
     Start {
-        /// The group.
+        /// The group that was to be opened.
         group: GroupId,
-        /// The cause.
+        /// Description of the failure.
         why: String,
     },
 }
 
-/// Why a barrier was not reached.
+/// Why a read barrier (a quorum's confirmation that this replica still leads) failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
-    /// This replica is not the leader; ask the one in `hint`.
+    /// This replica is not the leader; ask the replica named in `hint`.
     #[error("this replica does not lead (leader: {hint:?})")]
     NotLeader {
         /// The leader, if known.
@@ -44,13 +44,13 @@ pub enum BarrierError {
     /// No quorum answered in time.
     #[error("no quorum answered in {after:?}")]
     NoQuorum {
-        /// The time waited.
+        /// How long the operation waited.
         after: Duration,
     },
     /// This replica has failed or was closed.
     #[error("replica is gone: {why}")]
     Gone {
-        /// The cause.
+        /// Description of the failure.
         why: String,
     },
 }
@@ -58,13 +58,13 @@ pub enum BarrierError {
 /// Why the membership did not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// This replica is not the leader; ask the one in `hint`.
+    /// This replica is not the leader; ask the replica named in `hint`.
     #[error("this replica does not lead (leader: {hint:?})")]
     NotLeader {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
-    /// Another change is not committed yet.
+    /// Another membership change is not committed yet.
     #[error("another change of this group is under way")]
     InProgress,
     /// The requested change is invalid.
@@ -76,13 +76,13 @@ pub enum ChangeError {
     /// The change was proposed, but not seen applied in time: it may or may not happen.
     #[error("not applied after {after:?}")]
     TimedOut {
-        /// The time waited.
+        /// How long the operation waited.
         after: Duration,
     },
     /// This replica has failed or was closed.
     #[error("replica is gone: {why}")]
     Gone {
-        /// The cause.
+        /// Description of the failure.
         why: String,
     },
 }
@@ -90,7 +90,7 @@ pub enum ChangeError {
 /// Why leadership was not handed over.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// This replica is not the leader; ask the one in `hint`.
+    /// This replica is not the leader; ask the replica named in `hint`.
     #[error("this replica does not lead (leader: {hint:?})")]
     NotLeader {
         /// The leader, if known.
@@ -102,26 +102,26 @@ pub enum TransferError {
         /// The target of the transfer.
         to: ReplicaId,
     },
-    /// The target's node is suspected, or its log is too far behind the leader's.
+    /// The failure detector suspects the target's node, or the target's log is too far behind the leader's.
     #[error("replica {to} is not ready to lead: {why}")]
     NotReady {
         /// The target of the transfer.
         to: ReplicaId,
-        /// The reason.
+        /// Description of why the target is not ready.
         why: String,
     },
-    /// The target did not take over; the other voters were asked to elect.
+    /// The target did not take over in time; the other voters were asked to start an election.
     #[error("replica {to} did not take over within {after:?}; the others elect")]
     TimedOut {
         /// The target of the transfer.
         to: ReplicaId,
-        /// The time waited.
+        /// How long the operation waited.
         after: Duration,
     },
     /// This replica has failed or was closed.
     #[error("replica is gone: {why}")]
     Gone {
-        /// The cause.
+        /// Description of the failure.
         why: String,
     },
 }
@@ -132,23 +132,23 @@ pub enum RequestError {
     /// The request was not sent.
     #[error("node {node} is unreachable")]
     Unreachable {
-        /// The node.
+        /// The node that the request was for.
         node: NodeId,
     },
     /// The request timed out, and may have been served.
     #[error("node {node} did not answer within {after:?}")]
     TimedOut {
-        /// The node.
+        /// The node that the request was for.
         node: NodeId,
-        /// The time waited.
+        /// How long the operation waited.
         after: Duration,
     },
-    /// The connection broke, or the other side dropped the request: it may have been served.
+    /// The connection broke, or the other side dropped the request; the request may have been served.
     #[error("node {node} gave no answer: {why}")]
     Lost {
-        /// The node.
+        /// The node that the request was for.
         node: NodeId,
-        /// The cause.
+        /// Description of the failure.
         why: String,
     },
 }

@@ -1,4 +1,7 @@
 //! Events that a Raft group sends to the owner of its state machine.
+//!
+//! A checkpoint is the serialized state of the state machine at one log index (Raft's snapshot). A `Stamp` holds the record offsets and
+//! the highest timestamp that applying gave to one entry; the log stores it beside that entry.
 
 use crate::{
     NodeId, Payload, ReplicaId,
@@ -22,28 +25,28 @@ pub enum Event {
     Committed {
         /// Consecutive entries, bounded in bytes.
         entries: Vec<Committed>,
-        /// A segment ends after the last entry: include the machine's state there in the answer.
+        /// Whether a log segment ends with the last entry. If so, the answer must include the machine's state after that entry.
         checkpoint_after: bool,
         /// Channel for the answer.
         done: oneshot::Sender<AppliedAnswer>,
     },
-    /// Reply with the machine's state at the last applied entry.
+    /// A request for a checkpoint: the machine's state at the last applied entry.
     Checkpoint {
         /// Channel for the answer; dropping it only skips this checkpoint.
         reply: oneshot::Sender<MachineState>,
     },
     /// A request to replace the state machine with a checkpoint.
     Restore {
-        /// The serialized state machine, as in an earlier `MachineState`.
+        /// The serialized state to restore, as an earlier `MachineState` held it.
         machine: Bytes,
         /// The offset that the next record will get.
         offset: u64,
         /// The last entry that the checkpoint includes.
         last: LogId,
-        /// Channel for the answer; an error or a drop fails this replica.
+        /// Channel for the answer; sending an error or dropping the channel fails this replica.
         done: oneshot::Sender<Result<(), Damaged>>,
     },
-    /// A proposal got its index and went to the log's writer.
+    /// A proposal got its log index and was passed to the log's writer; it may not be on disk yet.
     HandedOver {
         /// The `proposal` number that was passed to `Group::propose`.
         proposal: u64,
@@ -59,14 +62,14 @@ pub enum Event {
     Refused {
         /// The `proposal` number that was passed to `Group::propose`.
         proposal: u64,
-        /// The reason.
+        /// Why the proposal was refused, which also tells whether it may still be applied.
         why: Refusal,
     },
     /// Role, term, leader, readiness or membership changed.
     Role(Role),
     /// This replica has failed and stopped: it no longer votes, acknowledges or applies entries.
     Failed {
-        /// The cause.
+        /// Description of the failure.
         why: String,
     },
 }
@@ -85,7 +88,7 @@ pub struct Committed {
 /// The answer to [`Event::Committed`].
 #[derive(Clone, Debug, Default)]
 pub struct AppliedAnswer {
-    /// A stamp for each entry, in order.
+    /// The stamp (record offsets and highest timestamp) of each entry, in order.
     pub stamps: Vec<Stamp>,
     /// The machine's state after the last entry, if `checkpoint_after` asked for it.
     pub machine: Option<MachineState>,
@@ -108,8 +111,8 @@ pub enum Refusal {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
-    /// The proposal is in no log: this replica leads but cannot show that it still does (its lease ran out), or is handing
-    /// over leadership. Propose again after [`super::Group::barrier`].
+    /// The proposal is in no log: this replica leads, but its leader lease has run out or it is handing over leadership. Propose again
+    /// after [`super::Group::barrier`].
     NotNow,
     /// The proposal was in the log of a leader that lost its role: it may or may not be applied later.
     Unknown,

@@ -31,24 +31,25 @@ impl Group {
         self.replica.shared.replica
     }
 
-    /// Proposes an entry for `term`. The outcome comes as events under the caller's number `proposal`.
+    /// Proposes an entry that may be appended only in `term`. The group's owner gets the outcome as events; `HandedOver` and `Refused`
+    /// carry `proposal`, a number that the caller chooses.
     pub fn propose(&self, proposal: u64, term: u64, payload: Payload) {
         self.replica.propose(Proposed { proposal, term, payload });
     }
 
-    /// Subscribes to this replica's role.
+    /// Subscribes to this replica's view of the group: term, leader and members.
     pub fn role(&self) -> watch::Receiver<Role> {
         self.replica.role.subscribe()
     }
 
-    /// Read-index barrier: confirms with a quorum that this replica still leads, then waits until all entries committed before are applied
-    /// here. Returns the index of the last of them.
+    /// Runs a read-index barrier: confirms with a quorum that this replica still leads, then waits until all entries committed before the
+    /// call are applied here. Returns the index of the last of those entries.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
         self.replica.barrier().await
     }
 
-    /// Makes this replica campaign first, while the others wait out a lease. For a group that was just [founded](super::RaftHost::found), where
-    /// no lease can exist.
+    /// Makes this replica campaign at once, while the other voters wait for the length of a leader lease. Meant for a group that was just
+    /// [founded](super::RaftHost::found), where no lease can exist.
     pub fn stand_first(&self) {
         self.replica.stand_first();
     }
@@ -58,18 +59,18 @@ impl Group {
         self.replica.add_learner(replica, node).await
     }
 
-    /// Sets the voters, which must be members already. Former voters leave with `remove_others`, else they stay
-    /// as learners.
+    /// Sets the voters, which must be members already. Former voters leave the group if `remove_others` is set, else they stay as learners.
     pub async fn set_voters(&self, voters: BTreeSet<ReplicaId>, remove_others: bool) -> Result<(), ChangeError> {
         self.replica.set_voters(voters, remove_others).await
     }
 
-    /// Hands leadership to another voter. After the deadline the other voters are asked to elect.
+    /// Hands leadership to another voter. If `to` has not taken over within `Timing::transfer`, the other voters are asked to start an
+    /// election.
     pub async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
         self.replica.transfer(to).await
     }
 
-    /// Leader only: returns the last matching log entry of each replica.
+    /// Returns, for each replica, the last log entry known to match the leader's; `None` if this replica does not lead.
     pub fn progress(&self) -> Option<BTreeMap<ReplicaId, Option<LogId>>> {
         self.replica.progress()
     }
@@ -84,7 +85,7 @@ impl Group {
         self.replica.shared.log.clone()
     }
 
-    /// Stops this replica's part in Raft until the group is opened again.
+    /// Closes this replica: it takes no part in Raft until the group is opened again. Its log stays on disk.
     pub async fn close(&self) {
         self.node.close(self.replica.shared.group).await;
     }

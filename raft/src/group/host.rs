@@ -1,4 +1,7 @@
 //! The host of a node's Raft groups, and its settings.
+//!
+//! Nodes exchange messages over three lanes, each with connections of its own: control (heartbeats, votes), data (appends, requests between
+//! brokers) and bulk (catch-up, checkpoints). A checkpoint is Raft's snapshot of a state machine. An arbiter is a thread that runs actors.
 
 use super::{Group, OpenError, Owner, RequestError};
 use crate::{
@@ -22,15 +25,15 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Callback for the time since each arbiter (actor thread) made progress. Runs on the failure detector's thread; must not block.
+/// A callback that returns, for each arbiter, the time since it last made progress. Runs on the failure detector's thread; must not block.
 pub type Arbiters = Arc<dyn Fn() -> Vec<Duration> + Send + Sync>;
 
 /// A node's identity, and the timing and limits of its Raft groups.
 #[derive(Clone)]
 pub struct HostOptions {
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// This boot of the node.
+    /// The random id of this run of the node's process.
     pub boot: BootId,
     /// Timing of heartbeats, elections and failure detection.
     pub timing: Timing,
@@ -38,16 +41,17 @@ pub struct HostOptions {
     pub append_window: usize,
     /// Maximum bytes of unanswered append requests to one follower.
     pub append_window_bytes: usize,
-    /// Maximum time for which a commit notification waits for an entry to travel with; zero sends it at once, which costs a lone entry a
-    /// second round trip. Under load, one append in a hundred is a bare commit notification with 3 ms, one in twelve with 1 ms.
+    /// Maximum time for which a new commit index is held back, so that it can travel with the next entry. Zero sends it at once, which
+    /// costs a lone entry a second round trip. Under load, 1 append in 100 carries only a commit index if this is 3 ms, and 1 in 12 if it
+    /// is 1 ms.
     pub commit_hold: Duration,
     /// Limit on the entry bytes in one append request.
     pub append_bytes: usize,
-    /// This node's rate limit for sending checkpoints and entries that are no longer in memory. Both go over the bulk connections.
+    /// This node's limit, in bytes per second, for sending checkpoints and entries that are no longer in memory. Both take the bulk lane.
     pub catch_up_bytes_per_s: u64,
     /// Limit on the payload bytes in one [`super::Event::Committed`].
     pub apply_bytes: usize,
-    /// Source of the arbiter progress that this node's heartbeats report, besides its disk's.
+    /// Source of the arbiters' progress, which the failure detector's heartbeats report to peers along with the disk's progress.
     pub arbiters: Option<Arbiters>,
 }
 
@@ -72,23 +76,23 @@ impl HostOptions {
 /// Periods and deadlines of Raft and of the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Heartbeat interval of an active group; also the time that a campaign or a request to elect is given.
+    /// Heartbeat interval of a group that is not idle; also how long a campaign, or a request to start an election, waits for its answers.
     pub heartbeat: Duration,
-    /// Time after a follower's answer during which it is sent no heartbeat.
+    /// Time after a follower's answer during which the leader sends that follower no heartbeat.
     pub heartbeat_min: Duration,
-    /// Lower bound of the random part of an election timeout; also caps the pause between election attempts.
+    /// Lower bound of the random part of Raft's own election timeout; also caps the pause between election attempts.
     pub election_min: Duration,
-    /// Upper bound of the random part of an election timeout; also the length of the leader lease.
+    /// Upper bound of the random part of Raft's own election timeout; also the length of the leader lease.
     pub election_max: Duration,
-    /// Silence after which a node is suspected.
+    /// Time without a heartbeat from a node after which the failure detector suspects that node.
     pub suspicion: Duration,
-    /// Delay between the election attempts of successive live voters.
+    /// Delay between the first election attempts of two successive live voters: voters campaign one after the other, in a fixed order.
     pub rank_step: Duration,
     /// Initial pause between election attempts while no leader is known; it doubles with each attempt.
     pub retry: Duration,
     /// Time without a leader after which Raft's own election timer is switched on for the group.
     pub backstop: Duration,
-    /// Time without appends after which a group's heartbeats stop.
+    /// Time without proposals after which a group counts as idle and its leader stops sending heartbeats.
     pub idle: Duration,
     /// Deadline of a leadership transfer.
     pub transfer: Duration,
@@ -119,13 +123,13 @@ impl Default for Timing {
     }
 }
 
-/// Serves requests of other nodes' brokers.
+/// The handler of requests that brokers send to this node with `RaftHost::request`.
 pub trait Server: Send + Sync + 'static {
     /// Answers one request. Called on the network's thread: the future is spawned there.
     fn request(&self, from: NodeId, body: Payload) -> Pin<Box<dyn Future<Output = Payload> + Send>>;
 }
 
-/// The Raft groups of one node, with their message routing, failure detector and election drivers. Clones refer to the same host.
+/// The Raft groups of one node, with their message routing, failure detector and election timers. Clones refer to the same host.
 #[derive(Clone)]
 pub struct RaftHost {
     node: Arc<Node>,
@@ -133,7 +137,8 @@ pub struct RaftHost {
 }
 
 impl RaftHost {
-    /// Starts serving the network. Call it on the runtime on which the network is to run; the detector gets a thread.
+    /// Starts the host, which serves other nodes from then on. Call it on the runtime that is to run the network; the failure detector gets
+    /// a thread of its own.
     pub fn start(
         options: HostOptions,
         directory: log::Directory,
@@ -154,8 +159,8 @@ impl RaftHost {
         self.node.found(group, replica, voters).await
     }
 
-    /// Opens a group on the current runtime, where all its tasks then live. Creates the group's log if it is not there.
-    /// The owner gets [`super::Event::Restore`] first if there is a checkpoint, and must answer while this waits.
+    /// Opens a group on the current runtime, where all its tasks then live. Creates the group's log if it is not there. If the log has a
+    /// checkpoint, `owner` first gets [`super::Event::Restore`], and must answer it while this call waits.
     pub async fn open(&self, group: GroupId, replica: ReplicaId, owner: Arc<dyn Owner>) -> Result<Group, OpenError> {
         let replica = self.node.open(group, replica, owner).await?;
         Ok(Group { replica, node: self.node.clone() })
@@ -199,7 +204,8 @@ impl RaftHost {
         self.node.net.rpc.serve(BROKER, Arc::new(Requests { server, env: self.node.env.clone() }));
     }
 
-    /// Drops the server, which may hold this host, so that a node that ended without a shutdown does not leak.
+    /// Drops the registered `Server` and stops serving. The server may hold this host, so a node that ended without a shutdown would
+    /// otherwise leak both.
     pub fn let_go(&self) {
         self.server.lock().unwrap_or_else(PoisonError::into_inner).take();
         self.node.net.rpc.close();
@@ -229,7 +235,7 @@ impl RaftHost {
     }
 }
 
-/// Stream key of broker requests on the data lane; no group uses it.
+/// The key that selects the stream for broker requests on the data lane. Groups use their id as key, and no group has this id.
 const REQUESTS: u64 = u64::MAX;
 
 struct Requests {

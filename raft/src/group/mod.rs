@@ -1,5 +1,5 @@
 //! Groups as the broker sees them: a [`RaftHost`] per node, a [`Group`] per replica hosted there, and an [`Owner`] per
-//! group that receives the group's [`Event`]s. Nothing here is generic over the machine and no type of
+//! group that receives the group's [`Event`]s. Nothing here is generic over the state machine, and no type of
 //! openraft shows.
 //!
 //! ```text
@@ -7,7 +7,7 @@
 //!                             └────▶ Refused (in the order of proposals, before any later outcome)
 //! ```
 //!
-//! **Invariant:** `Committed` comes in index order, one batch at a time: the next one only after the `done` before.
+//! **Invariant:** `Committed` comes in index order, one batch at a time: the next only after the previous batch's `done` is answered.
 //! **Invariant:** `HandedOver` and `Refused` of one group come in the order of its proposals.
 //! **Invariant:** a refused proposal is in no log, unless its refusal says [`Refusal::Unknown`].
 //! **Invariant:** all tasks of a group run on the runtime on which [`RaftHost::open`] was called.

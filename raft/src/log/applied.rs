@@ -1,4 +1,7 @@
-//! Reads of applied entries: by offset, by index, by time, and those that are only in segments.
+//! Reads of applied entries by offset, index or time; reads from segments; and the replacement of damaged segments.
+//!
+//! An entry's *stamp* holds the record offsets and the highest timestamp that apply gave it. The *open* segment is the last one, which is
+//! still being written; all others are *sealed*.
 
 use super::{
     Applied, Checkpoint, Entry, Group, ReadError, Stamp, checkpoint,
@@ -22,7 +25,7 @@ struct Found {
     end: u64,
 }
 
-/// Source of a read of applied entries.
+/// Result of planning a read of applied entries: the entries themselves if they are cached, else where on disk to find them.
 enum Plan {
     Ready(Vec<Applied>),
     /// Entries to read from WAL files, each with its stamp.
@@ -239,7 +242,7 @@ impl Group {
         Err(io::Error::other("entries move faster than they can be searched"))
     }
 
-    /// Searches once. The outer `None` asks for another try, since entries were moved or trimmed meanwhile.
+    /// Makes one attempt of `find_time`. The outer `None` asks for another attempt, since entries were moved or trimmed meanwhile.
     async fn search_time(&self, timestamp_ms: i64) -> io::Result<Option<Option<u64>>> {
         let (segments, log_start): (Vec<Found>, u64) = {
             let state = self.shared.state();
@@ -273,7 +276,8 @@ impl Group {
         Ok(Some(stamps.find(|stamp| hit(stamp)).map(|stamp| stamp.offset)))
     }
 
-    /// Reads the checkpoint at the start of the first retained segment. A follower that lags behind the log start is initialised from it.
+    /// Reads the checkpoint at the start of the first retained segment. A follower that lags behind the log start is initialised from that
+    /// checkpoint.
     pub async fn base_checkpoint(&self) -> io::Result<Option<Checkpoint>> {
         let mut missing = None;
         loop {
@@ -300,7 +304,7 @@ impl Group {
     }
 }
 
-/// Takes cached entries from the front, up to `bytes_max` of payload but at least one.
+/// Returns the leading entries of `slots` that are cached, up to `bytes_max` of payload but at least one.
 fn whole(slots: Vec<(EntryHead, Place, Option<Entry>, Stamp)>, bytes_max: usize) -> Vec<Applied> {
     let mut bytes = 0;
     let cached = slots.into_iter().map_while(|(_, _, entry, stamp)| Some(Applied { entry: entry?, stamp }));

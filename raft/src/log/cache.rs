@@ -13,7 +13,7 @@ pub(super) struct Cache {
     queue: VecDeque<Held>,
 }
 
-/// Payloads of one append.
+/// Queue item for the cached payloads of one append: the entries `first..end` of one group.
 struct Held {
     shared: Weak<Shared>,
     first: u64,

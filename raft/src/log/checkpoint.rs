@@ -53,7 +53,7 @@ pub(super) async fn write(disk: &dyn Disk, owner: Owner, path: &str, checkpoint:
     write_whole(disk, &folder(owner), path, encode(owner, checkpoint)).await
 }
 
-/// Reads a checkpoint; `None` when there is no such file.
+/// Reads and verifies the checkpoint file at `path`; `None` when there is no such file.
 pub(super) async fn read(disk: &dyn Disk, owner: Owner, path: &str) -> io::Result<Option<Checkpoint>> {
     let file = match disk.open(path, false).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

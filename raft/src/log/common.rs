@@ -1,4 +1,6 @@
 //! State that all threads and handles of one data directory share: options, disk, files, groups, gauges, and the error that stopped it.
+//!
+//! The *recycler* is the thread that empties full files of the write-ahead log (WAL), so that they can be used again.
 
 use super::{
     io::{again, closed},
@@ -17,14 +19,14 @@ use std::{
 };
 use tokio::{sync::watch, time::Instant};
 
-/// Sizes and times of a data directory.
+/// Size limits and timing settings of a data directory.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Bytes of one WAL file; a larger frame makes its file larger.
+    /// Size of one WAL file in bytes; a single flush that is larger makes its file larger.
     pub wal_file_bytes: u64,
-    /// Full WAL files that may wait for the recycler before flushes are slowed.
+    /// Number of full WAL files that may wait for the recycler before flushes are slowed.
     pub wal_files_max: usize,
-    /// Payload bytes after which the apply loop puts a segment boundary.
+    /// Target size of a segment in payload bytes: the apply loop starts a new segment after this many.
     pub segment_bytes: u64,
     /// Cache size in bytes, all groups together: payloads plus a fixed overhead per entry.
     pub cache_bytes: usize,
@@ -47,14 +49,14 @@ impl Default for Options {
     }
 }
 
-/// Figures of a data directory, for metrics and health checks.
+/// Statistics of a data directory, for metrics and health checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// WAL files with live records.
+    /// Number of WAL files that hold records which are still needed.
     pub wal_files: usize,
-    /// Bytes of frames in those files.
+    /// Bytes written to the WAL files that `wal_files` counts.
     pub wal_bytes: u64,
-    /// Flushes since the directory was made.
+    /// Number of flushes since the directory was created.
     pub sync_seq: u64,
     /// Age of the flush in progress in milliseconds; 0 when there is none.
     pub flush_age_ms: u64,
@@ -62,13 +64,14 @@ pub struct Stats {
     pub flush_p99_us: u64,
     /// Free bytes of the file system, as last measured.
     pub free_bytes: u64,
-    /// Flushes that were slowed because the recycler was behind.
+    /// Number of flushes that were slowed because the recycler was behind.
     pub stalls: u64,
     /// Bytes in the cache: payloads plus a fixed overhead per entry.
     pub cached_bytes: usize,
 }
 
-/// Shared part of a data directory. It holds no sender of a queue, since the threads end when all senders are dropped.
+/// State of a data directory that its threads and handles share. It holds no sender of the threads' queues, since the threads end only when
+/// all senders are dropped.
 pub(super) struct Common {
     pub(super) id: DirectoryId,
     pub(super) disk: Arc<dyn Disk>,
@@ -133,7 +136,7 @@ impl Common {
     }
 }
 
-/// Guard that each thread of the log holds: a panic fails the directory, since no other thread takes over the work.
+/// Guard that each thread of the log holds. If the thread panics, the guard fails the directory, since no other thread takes over the work.
 pub(super) struct Running(pub(super) Arc<Common>);
 
 impl Drop for Running {
@@ -185,7 +188,8 @@ impl Gauges {
         u64::try_from(self.base.elapsed().as_micros()).unwrap_or(u64::MAX - 1)
     }
 
-    /// Starts timing a flush, unless that is under way. The time includes creating the next WAL file, since the disk may hang there too.
+    /// Starts timing a flush, unless the timer runs already. The time includes creating the next WAL file, since the disk may hang there
+    /// too.
     pub(super) fn flush_begins(&self) {
         let _ = self.flush_began.compare_exchange(0, self.now() + 1, Relaxed, Relaxed);
     }

@@ -1,4 +1,7 @@
 //! Queues from the handles of a data directory to its threads: the WAL thread, the readers and the recycler.
+//!
+//! The WAL thread writes the write-ahead log. The recycler *retires* a full WAL file: it moves the entries that are still needed elsewhere,
+//! so that the file can be used again. WAL files are identified by a *sequence* number.
 
 use super::{
     Done, LogId,
@@ -17,13 +20,13 @@ use tokio::sync::{mpsc, oneshot};
 /// Senders to the threads of a data directory, shared by its handles. The threads end when the last handle is dropped.
 pub(super) struct Core {
     pub(super) common: Arc<Common>,
-    /// Queue of the WAL thread. Unbounded: proposers hold byte permits for all that is in it.
+    /// Queue of the WAL thread. It needs no bound of its own, because proposers hold permits from a byte budget for all that is in it.
     pub(super) ops: mpsc::UnboundedSender<Op>,
     pub(super) readers: Readers,
     pub(super) jobs: mpsc::UnboundedSender<Job>,
 }
 
-/// Operation for the WAL thread.
+/// Operation for the WAL thread, with the callback that gets its result.
 pub(super) struct Op {
     pub(super) body: Body,
     pub(super) done: Done,
@@ -31,7 +34,7 @@ pub(super) struct Op {
 
 pub(super) enum Body {
     Append(Append),
-    /// Record of a group or, with `None`, of the directory as a whole.
+    /// WAL record that belongs to a group or, with `None`, to the data directory as a whole.
     Record(Option<GroupId>, Record),
     Close,
     Fail(io::Error),
@@ -55,13 +58,14 @@ pub(super) struct Append {
 pub(super) enum Job {
     /// Retires WAL files up to and including this sequence.
     Retire(u64),
-    /// Writes the checkpoint installed at this entry into files. Its install record is durable; a later install may already be queued.
+    /// Writes the checkpoint (snapshot) that was installed at this entry to checkpoint files. The WAL record of that install is durable; a
+    /// later install may already be queued.
     Installed(Arc<Shared>, LogId),
-    /// Deletes segments below both the log start and this purge point, whose record is durable.
+    /// Deletes segments below both the log start and this purge point (the last entry that Raft has dropped). The purge is durable.
     Purged(Arc<Shared>, LogId),
-    /// Deletes the files of a replica that was removed or replaced, durably.
+    /// Deletes the files of a replica whose removal or replacement is durable.
     Forgotten(Owner),
-    /// Makes a zero-filled WAL file, unless one is ready.
+    /// Creates a zero-filled spare file for the WAL to continue in, unless a spare is ready.
     Spare,
     /// Answers when all earlier jobs are done.
     Barrier(oneshot::Sender<()>),

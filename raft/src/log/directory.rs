@@ -20,7 +20,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Whether a group may be opened.
+/// Health of a group's data in this directory; only a healthy group can be opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
     /// All acknowledged data of the group are intact.
@@ -29,7 +29,7 @@ pub enum Health {
     Faulty(String),
 }
 
-/// A data directory. Clones share; its threads end when the last clone and the last [`Group`] are dropped.
+/// Handle of a data directory. Clones share it; its threads end when the last clone and the last [`Group`] are dropped.
 #[derive(Clone)]
 pub struct Directory {
     pub(super) inner: Arc<Inner>,
@@ -86,7 +86,8 @@ impl Directory {
         all.into_iter().map(|(group, (replica, health))| (group, replica, health)).collect()
     }
 
-    /// Creates a group, durable on return. Returns the existing one when it is the same replica. Data of a faulty predecessor are deleted.
+    /// Creates a group's replica, durable on return. If that replica exists already, returns its handle. The files of a faulty earlier
+    /// replica of the group are deleted.
     pub async fn create(&self, group: GroupId, replica: ReplicaId) -> Result<Group, CreateError> {
         let _one = self.inner.change(group).await;
         if let Some(known) = self.group(group) {
@@ -117,7 +118,7 @@ impl Directory {
         Some(Group::new(shared, self.inner.core.clone()))
     }
 
-    /// Removes a group, durably, then deletes its files.
+    /// Removes a group, durable on return. Its files are then deleted in the background.
     pub async fn remove(&self, group: GroupId) -> io::Result<()> {
         let _one = self.inner.change(group).await;
         let living = self.inner.core.common.groups().get(&group).cloned();
@@ -133,14 +134,14 @@ impl Directory {
         Ok(())
     }
 
-    /// Stores a small value of the node under `key`, durable on return.
+    /// Stores a small value that belongs to the node rather than to a group under `key`, durable on return.
     pub async fn note(&self, key: &str, value: Bytes) -> io::Result<()> {
         self.inner.core.write(None, Record::Note { key: key.into(), value: value.clone() }).await?;
         self.notes().insert(key.into(), value);
         Ok(())
     }
 
-    /// Value that was last stored under `key`.
+    /// Returns the value that `note` last stored under `key`.
     pub fn noted(&self, key: &str) -> Option<Bytes> {
         self.notes().get(key).cloned()
     }
@@ -156,7 +157,7 @@ impl Directory {
         self.inner.core.common.failed().await
     }
 
-    /// Current figures of the directory.
+    /// Returns the directory's current statistics.
     pub fn stats(&self) -> Stats {
         self.inner.core.common.gauges.stats(&self.inner.core.common.files)
     }
@@ -166,19 +167,20 @@ impl Directory {
         self.inner.core.common.measure();
     }
 
-    /// Sets the callback that is given the duration of each flush, `fdatasync` included. It runs on the WAL thread; there is only one.
+    /// Sets the callback that is given the duration of each flush, `fdatasync` included. It runs on the WAL thread. A second call panics.
     pub fn observe_flushes(&self, see: impl Fn(Duration) + Send + Sync + 'static) {
         assert!(self.inner.core.common.gauges.observer.set(Box::new(see)).is_ok(), "flushes have one observer");
     }
 
-    /// Whether free space is below [`Options::free_bytes_min`]. Reads one atomic, so that every produce can ask.
+    /// Whether free space is below [`Options::free_bytes_min`]. Reads one atomic, so it is cheap enough for every produce request.
     pub fn is_low(&self) -> bool {
         self.inner.core.common.gauges.is_low(self.inner.core.common.options.free_bytes_min)
     }
 
-    /// Flushes, stops the WAL thread and waits for the recycler. Returns the storage error that stopped the directory, if there was one.
+    /// Flushes, stops the WAL thread and waits for the background jobs of the recycler thread. Returns the storage error that stopped the
+    /// directory, if there was one.
     pub async fn close(&self) -> Option<io::Error> {
-        // If storage fails during a `Close`, that one gets no answer. The second `Close` is answered once the failure is recorded.
+        // If storage fails during a `Close`, that `Close` gets no answer. The second one is answered once the failure is recorded.
         for _ in 0..2 {
             let (done, wait) = waiter();
             self.inner.core.submit(Body::Close, done);

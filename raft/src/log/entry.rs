@@ -11,7 +11,7 @@ use super::{Entry, LogId};
 use crate::{GroupId, Payload, ReplicaId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Bytes of an entry's head.
+/// Size in bytes of an entry's head: the fixed fields before its payload.
 pub(super) const HEAD: usize = 32;
 /// Exclusive upper bound of indexes. No log reaches it, so a higher index means damage, and adding one to a valid index cannot overflow.
 pub(super) const INDEX_END: u64 = 1 << 62;
@@ -75,12 +75,12 @@ impl EntryHead {
         (head.get_u32_le() == crc && id.index < INDEX_END).then_some(Self { len, kind, id, payload_crc })
     }
 
-    /// Bytes of head and payload.
+    /// Returns the encoded size of the entry in bytes: head plus payload.
     pub(super) fn size(&self) -> u64 {
         HEAD as u64 + u64::from(self.len)
     }
 
-    /// Joins the head with its payload; `None` when `payload` does not verify.
+    /// Builds the entry from this head and its payload; `None` when the payload's length or CRC does not match the head.
     pub(super) fn entry(&self, payload: Payload) -> Option<Entry> {
         let good = payload.len() == self.len as usize && same_crc(payload_crc(&payload), self.payload_crc);
         good.then_some(Entry { index: self.id.index, term: self.id.term, kind: self.kind, payload })
@@ -91,7 +91,7 @@ pub(super) fn payload_crc(payload: &Payload) -> u32 {
     payload.parts().iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
-/// An append record: its parts, and each entry as it is kept in memory.
+/// An encoded WAL record of appended entries: its bytes in parts, and each entry as it is kept in memory.
 pub(super) struct Encoded {
     pub(super) parts: Vec<Bytes>,
     pub(super) entries: Vec<EncodedEntry>,
@@ -103,11 +103,12 @@ pub(super) struct EncodedEntry {
     pub(super) head: EntryHead,
     /// The entry's payload, which shares memory with the record.
     pub(super) payload: Payload,
-    /// Position of the head in the record.
+    /// Byte position of the entry's head in the record.
     pub(super) at: u64,
 }
 
-/// Encodes entries into one record. Payloads of small parts are copied into the record's own buffer, others shared.
+/// Encodes entries into one record. Payloads that consist of small parts (see `SHARE_FROM`) are copied into the record's own buffer; other
+/// payloads are shared.
 pub(super) fn encode(owner: Owner, entries: Vec<Entry>) -> Encoded {
     let small = |e: &Entry| if is_small(&e.payload) { e.payload.len() } else { 0 };
     let mut buffer = BytesMut::with_capacity(entries.iter().map(|e| HEAD + small(e)).sum());

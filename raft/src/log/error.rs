@@ -32,17 +32,17 @@ pub enum OpenError {
 /// Error of creating a group.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
-    /// Another replica of the group is here.
+    /// The directory already holds another replica of the group.
     #[error("group {group} is hosted here as replica {existing}, and replica {wanted} was to come")]
     Exists {
         /// Group that was to be created.
         group: GroupId,
-        /// Replica that is here.
+        /// Replica that the directory already holds.
         existing: ReplicaId,
         /// Replica that was to be created.
         wanted: ReplicaId,
     },
-    /// The replica was here before and is faulty: a replica id is used once.
+    /// The directory held this replica before and found it damaged; a replica id is never used again.
     #[error("replica {replica} of group {group} had its life here and is faulty or gone")]
     Dead {
         /// Group that was to be created.
@@ -58,13 +58,13 @@ pub enum CreateError {
 /// Error of reading applied entries.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Retention removed the offset.
+    /// Retention has removed the requested offset.
     #[error("below the log start {start}")]
     BelowStart {
-        /// First offset that is left.
+        /// Log start: the first offset that retention has kept.
         start: u64,
     },
-    /// A sealed segment is damaged; its entries are to be fetched from a peer.
+    /// A segment is damaged; its entries are to be fetched from a peer.
     #[error("entries {first}..{end} are damaged on this disk")]
     Damaged {
         /// First index of the segment.

@@ -26,9 +26,10 @@ const FOOTER: usize = 20;
 const MAGIC: u32 = 0x4657_5748;
 /// Version of the frame format. Version 2 added the records `FAULTY` and `APPLIED`; version 1 is read too.
 pub(super) const VERSION: u16 = 2;
-/// Flag of an empty frame, which only proves that the frame before it was synced.
+/// Flag of a seal: an empty frame, which only proves that the frame before it was synced.
 const SEAL: u16 = 1;
-/// Exclusive upper bound of a frame's body length and of `sync_seq`. No real log reaches it, and sums of values below it cannot overflow.
+/// Exclusive upper bound of a frame's body length in bytes and of `sync_seq` (the flush's number). No real log reaches it, and sums of
+/// values below it cannot overflow.
 const END: u64 = 1 << 48;
 
 /// Seed of the CRCs in one WAL file.
@@ -50,7 +51,7 @@ impl Seed {
 pub(super) struct Item {
     pub(super) group: u64,
     pub(super) kind: u8,
-    /// Index range that the record concerns, half-open; empty when it concerns none.
+    /// Start of the half-open range `first..end` of entry indexes that the record concerns; the range is empty if it concerns no entries.
     pub(super) first: u64,
     pub(super) end: u64,
     pub(super) len: u64,
@@ -70,19 +71,19 @@ pub(super) struct Piece<'a> {
 /// An encoded frame.
 pub(super) struct Encoded {
     pub(super) parts: Vec<Bytes>,
-    /// Position of each record in the frame.
+    /// Byte position of each record in the frame.
     pub(super) starts: Vec<u64>,
     /// Length of the frame in bytes, a multiple of [`ALIGN`].
     pub(super) len: u64,
     pub(super) digest: u32,
 }
 
-/// Bytes of a frame with `count` records and `body` bytes.
+/// Returns the padded size in bytes of a frame with `count` records of `body` bytes in total.
 pub(super) fn size(count: usize, body: u64) -> u64 {
     ((HEADER + count * ITEM + 4 + FOOTER) as u64 + body).next_multiple_of(ALIGN)
 }
 
-/// Encodes a frame; without pieces it is a seal.
+/// Encodes a frame with the records `pieces`; `before` is the previous frame's digest. A frame without records gets the flag `SEAL`.
 pub(super) fn encode(seed: Seed, sync_seq: u64, before: u32, pieces: &[Piece<'_>]) -> Encoded {
     let body: u64 = pieces.iter().map(|p| p.len).sum();
     let front = HEADER + pieces.len() * ITEM + 4;
@@ -143,7 +144,7 @@ pub(super) struct Header {
     pub(super) sync_seq: u64,
     pub(super) before: u32,
     pub(super) items: Vec<Item>,
-    /// Bytes before the body.
+    /// Size in bytes of all that precedes the body: header, directory and their CRC.
     pub(super) front: usize,
     body: u64,
     crc: u32,
@@ -166,7 +167,7 @@ pub(super) enum Front {
     Version(u16),
 }
 
-/// Reads header and directory at the start of `bytes`.
+/// Parses and verifies a frame's header and directory at the start of `bytes`.
 pub(super) fn parse(seed: Seed, bytes: &[u8]) -> Front {
     let Some(mut head) = bytes.get(..HEADER) else { return Front::Bad };
     if head.get_u32_le() != MAGIC {
@@ -200,7 +201,7 @@ fn item(mut bytes: &[u8]) -> Item {
 }
 
 impl Header {
-    /// Bytes of the whole frame.
+    /// Returns the size of the whole frame in bytes, padding included.
     pub(super) fn size(&self) -> u64 {
         size(self.items.len(), self.body)
     }
@@ -208,7 +209,7 @@ impl Header {
     pub(super) fn digest(&self) -> u32 {
         self.digest
     }
-    /// Records of the frame, each with its position in it.
+    /// Iterates over the frame's directory items, each with the byte position of its record in the frame.
     pub(super) fn records(&self) -> impl Iterator<Item = (Item, u64)> {
         let mut at = self.front as u64;
         self.items.iter().map(move |item| {
@@ -231,7 +232,7 @@ pub(super) fn record_verifies(seed: Seed, item: &Item, bytes: &[u8]) -> bool {
     bytes.len() as u64 == item.len && same_crc(seed.crc(bytes), item.crc)
 }
 
-/// Whether a checksum matches the written one.
+/// Whether a computed checksum matches the stored one; always true while the test bug `CrcIgnored` is switched on.
 pub(super) fn same_crc(found: u32, written: u32) -> bool {
     found == written || sabotage::on(Bug::CrcIgnored)
 }

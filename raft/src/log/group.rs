@@ -1,4 +1,8 @@
 //! Handle of one group's log.
+//!
+//! The *owner* is the replica code that uses the log. The *purge point* is the last entry that Raft has dropped. An applied entry
+//! has a *stamp*: the record offsets and the timestamp that apply gave it. A *checkpoint* is a snapshot of the state machine: a start
+//! resumes applying from the *restart* checkpoint, and a segment's *base* checkpoint is the state before its first entry.
 
 use super::{
     Checkpoint, Checkpointer, Done, Entry, LogId, Stamp,
@@ -20,7 +24,7 @@ pub struct Group {
     pub(super) core: Arc<Core>,
 }
 
-/// Maximum attempts of a read. It looks up its entries again when their WAL file was recycled meanwhile.
+/// Maximum number of attempts of a read. A read looks up its entries again when their WAL file was recycled meanwhile.
 pub(super) const TRIES: usize = 8;
 
 impl Group {
@@ -38,12 +42,12 @@ impl Group {
         self.shared.owner.replica
     }
 
-    /// Vote as last saved, in the owner's encoding.
+    /// Returns the Raft vote that was saved last, in the owner's encoding.
     pub fn vote(&self) -> Option<Bytes> {
         self.shared.state().vote.clone()
     }
 
-    /// Saves the vote; `done` is called after the flush that holds it and all before it.
+    /// Saves the Raft vote; `done` is called once the vote and all earlier writes are durable.
     pub fn save_vote(&self, vote: Bytes, done: Done) {
         self.change(done, |state| {
             state.vote = Some(vote.clone());
@@ -98,8 +102,8 @@ impl Group {
         }
     }
 
-    /// Checks that entries from `next` on may be truncated. Applied ones may not: they were committed, so a peer that
-    /// wants them gone has lost them, and these may be the last copy.
+    /// Checks that entries from index `next` on may be truncated. Applied entries may not: they were committed, so a peer that wants them
+    /// truncated has lost them, and this log may have the last copy.
     pub fn may_cut(&self, next: u64) -> io::Result<()> {
         let Some(applied) = self.shared.state().applied_from(next) else { return Ok(()) };
         let Owner { group, replica } = self.shared.owner;
@@ -115,7 +119,7 @@ impl Group {
         self.truncate(index + 1, done);
     }
 
-    /// Truncates the log to its purge point.
+    /// Removes all entries after the purge point.
     pub fn truncate_all(&self, done: Done) {
         let next = self.purged().map_or(0, |p| p.index + 1);
         self.truncate(next, done);
@@ -128,7 +132,7 @@ impl Group {
         });
     }
 
-    /// Moves the purge point to `upto`.
+    /// Moves the purge point to `upto`; `done` is called when that is durable.
     pub fn purge(&self, upto: LogId, done: Done) {
         self.change(self.and_then(Job::Purged, upto, done), |state| {
             let skip = state.purge(upto);
@@ -148,7 +152,7 @@ impl Group {
         });
     }
 
-    /// Wraps `done`, so that a success also queues a job for the recycler.
+    /// Wraps `done`, so that a success also queues `job` for the recycler thread, which does the log's background file work.
     fn and_then(&self, job: fn(Arc<Shared>, LogId) -> Job, id: LogId, done: Done) -> Done {
         let (jobs, shared) = (self.core.jobs.clone(), self.shared.clone());
         Box::new(move |result| {
@@ -160,7 +164,7 @@ impl Group {
         })
     }
 
-    /// Changes the state and queues the record of the change, as one step.
+    /// Applies `change` to the group's state in memory and queues the WAL record that it returns, both under one lock.
     fn change(&self, done: Done, change: impl FnOnce(&mut State) -> Record) {
         let mut state = self.shared.state();
         if state.gone {
@@ -221,13 +225,13 @@ impl Group {
         read.inspect_err(|error| self.mark_faulty_if_damaged(error))
     }
 
-    /// Returns why this replica is faulty, if damage was found since the directory was opened. No peer can repair it: its id
+    /// Returns why this replica is faulty, if damage was found since the directory was opened. Peers cannot repair a faulty replica: its id
     /// is never used again, and a new replica takes its place.
     pub fn fault(&self) -> Option<String> {
         self.shared.state().fault.clone()
     }
 
-    /// Marks the replica as faulty, since data that it needs are damaged. The first reason stays.
+    /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason is kept.
     pub fn mark_faulty(&self, why: impl Into<String>) {
         self.shared.mark_faulty(why.into());
     }
@@ -255,7 +259,7 @@ impl Group {
         self.shared.applied_moved.notify_waiters();
     }
 
-    /// Last applied entry; right after a start, the last one in segments.
+    /// Returns the id of the last applied entry; right after a start, that of the last entry stored in segments.
     pub fn applied(&self) -> Option<LogId> {
         self.shared.state().applied
     }
@@ -277,12 +281,12 @@ impl Group {
         self.core.common.options.segment_bytes
     }
 
-    /// Sets the callback that gives a restart checkpoint when a WAL file retires.
+    /// Sets the callback that is asked for a restart checkpoint before a WAL file is recycled.
     pub fn set_checkpointer(&self, ask: Checkpointer) {
         self.shared.state().checkpointer = Some(Arc::new(ask));
     }
 
-    /// Newest restart checkpoint. `None`: the machine starts empty at index 0.
+    /// Returns the newest restart checkpoint; `None` if the state machine has to start empty, at index 0.
     pub fn restart_checkpoint(&self) -> Option<Checkpoint> {
         self.shared.state().restart.clone()
     }
@@ -295,13 +299,13 @@ impl Group {
         state.first_kept().and_then(|segment| segment.base).filter(|base| state.purged < Some(*base))
     }
 
-    /// Log start: first offset that retention left.
+    /// Returns the log start: the first offset that retention has kept.
     pub fn start_offset(&self) -> u64 {
         self.shared.state().start_offset
     }
 }
 
-/// Source of a read by index.
+/// Result of planning a read by index: the entries themselves if they are cached, else where on disk to find them.
 enum Plan {
     Ready(Vec<Entry>),
     Wal(Vec<Cold>),

@@ -1,4 +1,5 @@
-//! The sparse index of a segment: one line per 32 KiB. Derived data: a file that does not verify is built again.
+//! The sparse index of a segment: one item (a *line*) per *block* of about 32 KiB of entries. It is derived data: an index file that does
+//! not verify is rebuilt from the segment.
 //!
 //! ```text
 //!  magic u32 | version u16 | 0 ×2 | first u64 | bytes u64 | count u32 | 0 ×4
@@ -8,7 +9,7 @@
 use super::Stamp;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Position of the first entry in a segment file.
+/// Size of a segment file's header in bytes, and so the position of its first entry.
 pub(super) const HEADER: u64 = 64;
 
 /// Distance between two lines, in bytes of the segment.
@@ -27,7 +28,7 @@ pub(super) struct Line {
     pub(super) position: u64,
 }
 
-/// The lines of a segment, ascending.
+/// The sparse index of one segment: its lines in ascending order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SparseIndex {
     pub(super) lines: Vec<Line>,
@@ -49,12 +50,13 @@ impl SparseIndex {
         }
     }
 
-    /// Position from which to search for an index.
+    /// Returns the byte position in the segment from which to scan for the entry `index`.
     pub(super) fn position_of_index(&self, index: u64) -> u64 {
         self.before(self.lines.partition_point(|line| line.index <= index))
     }
 
-    /// Position from which to search for an offset. If lines share an offset the last is used: the entries between them have no records.
+    /// Returns the byte position in the segment from which to scan for a record offset. If lines share an offset the last is used: the
+    /// entries between them have no records.
     pub(super) fn position_of_offset(&self, offset: u64) -> u64 {
         self.before(self.lines.partition_point(|line| line.offset <= offset))
     }

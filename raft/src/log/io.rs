@@ -6,7 +6,7 @@ use bytes::Bytes;
 use std::io;
 use tokio::sync::oneshot;
 
-/// Folder that has one folder per replica.
+/// Name of the folder in the data directory that has one subfolder per replica.
 pub(super) const GROUPS: &str = "groups";
 
 /// Writes a file durably and as a whole: after a crash all of it is there, or nothing.
@@ -20,7 +20,7 @@ pub(super) async fn write_whole(disk: &dyn Disk, folder: &str, path: &str, bytes
     disk.sync_directory(folder).await
 }
 
-/// Makes a `Done` that sends its result to the returned channel.
+/// Returns a write-completion callback (`Done`) together with the channel on which it sends its result.
 pub(super) fn waiter() -> (Done, oneshot::Receiver<io::Result<()>>) {
     let (tx, rx) = oneshot::channel();
     (Box::new(move |result| drop(tx.send(result))), rx)

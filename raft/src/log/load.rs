@@ -1,4 +1,6 @@
 //! Loads a group at start: hard state and entries from the WAL, segments by their names, checkpoints from their files.
+//!
+//! The *purge point* is the last entry that Raft has dropped. An *install* replaces the start of the log by a checkpoint (a snapshot).
 
 use super::{
     LogId, checkpoint,
@@ -128,7 +130,8 @@ fn note_term(terms: &mut Vec<LogId>, id: LogId) {
     }
 }
 
-/// Finds the newest restart checkpoint, which must fit the log.
+/// Loads the newest checkpoint from which the state machine can restart into `state`. It must lie between the purge point and the last
+/// entry; the inner error says why the group is faulty otherwise.
 async fn restart(common: &Common, owner: Owner, state: &mut State) -> io::Result<Result<(), String>> {
     let found = match read(common, owner, &checkpoint::restart_path(owner)).await? {
         Ok(found) => found,

@@ -15,8 +15,9 @@
 //! * **Invariant:** recovery writes to no old file, and what it could not prove flushed is in a new, synced file before
 //!   anybody sees it.
 //!
-//! A flush is *sealed* by the next frame, an empty one after 50 ms of idleness. A bit that flips in the last flush before that cannot be
-//! told from a torn write: the flush is cut off. The group's *owner* decides when to trim, what an entry means and who is leader.
+//! A *frame* is the data of one flush in the write-ahead log (WAL). A flush is *sealed*, that is proven synced, by the next frame; after 50
+//! ms of idleness an empty frame is written for that. A bit that flips in an unsealed flush cannot be told from a torn write: the flush is
+//! cut off. The group's *owner* (the replica code that uses its log) decides when to trim, what an entry means and who is leader.
 
 mod applied;
 mod cache;
@@ -84,7 +85,7 @@ pub struct LogId {
 /// with the error that stops the node.
 pub type Done = Box<dyn FnOnce(std::io::Result<()>) + Send>;
 
-/// Callback with which the log asks the owner of a group for a restart checkpoint.
+/// Callback with which the log asks a group's owner for a restart checkpoint: the state from which the next start resumes applying.
 pub type Checkpointer = Box<dyn Fn(tokio::sync::oneshot::Sender<Checkpoint>) + Send + Sync>;
 
 /// Offsets and time that the apply loop gives an applied entry; the log keeps them beside it.
@@ -98,27 +99,28 @@ pub struct Stamp {
     pub offset_end: u64,
     /// Highest record timestamp in milliseconds; -1 when there is none.
     pub max_timestamp: i64,
-    /// Small note of the owner, such as the places of records in the payload. [`Group::read_applied`] returns it with the entry.
+    /// Small opaque data from the owner, such as the positions of records in the payload. [`Group::read_applied`] returns it with the
+    /// entry.
     pub note: Bytes,
 }
 
-/// Applied entry with its stamp.
+/// Applied entry together with the offsets and time that apply gave it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// Entry as it was appended.
+    /// The entry, unchanged since it was appended.
     pub entry: Entry,
     /// Offsets and time that apply gave the entry.
     pub stamp: Stamp,
 }
 
-/// State of a group's machine at an entry.
+/// Snapshot of a group's state machine after a given entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
     /// Last entry that was applied to the state.
     pub last: LogId,
-    /// Next offset after that entry.
+    /// Next record offset after the entry `last`.
     pub offset: u64,
-    /// Membership in force at that entry, in the owner's encoding.
+    /// Raft membership in force at the entry `last`, in the owner's encoding.
     pub membership: Bytes,
     /// State of the machine, in the owner's encoding.
     pub machine: Bytes,

@@ -19,7 +19,7 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Reader threads for consumers per data directory; replicas have one more.
+/// Number of reader threads that serve consumers, per data directory. Raft's reads have one more thread of their own.
 const READERS: usize = 2;
 /// Largest read from a WAL file in bytes, unless a single entry is larger.
 const RUN_BYTES: u64 = 1 << 20;
@@ -59,7 +59,7 @@ impl Readers {
         Ok(Self { threads, next: AtomicUsize::new(0) })
     }
 
-    /// Runs `work` on a reader thread and returns its result; the first thread is Raft's.
+    /// Runs `work` on a reader thread and returns its result. Thread 0 serves Raft; the other threads serve consumers in turn.
     pub(super) async fn run<T, F>(&self, who: For, work: impl FnOnce() -> F + Send + 'static) -> io::Result<T>
     where
         T: Send + 'static,
@@ -76,7 +76,7 @@ impl Readers {
     }
 }
 
-/// Place of an entry in a WAL file.
+/// Location in a WAL file of an entry that is not cached.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cold {
     pub(super) head: EntryHead,
@@ -84,7 +84,7 @@ pub(super) struct Cold {
     pub(super) position: u64,
 }
 
-/// Returns how many leading entries lie close together in one file, so that one read fetches them, and the length of that read.
+/// Returns how many leading entries lie close together in one file, so that one read fetches them, and that read's length in bytes.
 fn run(colds: &[Cold]) -> (usize, u64) {
     let first = colds[0];
     let (mut count, mut end) = (1, first.position + first.head.size());
@@ -121,7 +121,7 @@ pub(super) async fn read_wal(common: &Common, shared: &Shared, colds: &[Cold]) -
     Ok(entries)
 }
 
-/// Decodes neighbouring entries from `bytes`, which begin with the first; `None` for each that does not verify.
+/// Decodes the entries `colds` from `bytes`, which begin at the first entry's position; `None` for each entry that does not verify.
 fn take_apart(bytes: &Bytes, owner: Owner, colds: &[Cold]) -> Vec<Option<Entry>> {
     let entry = |cold: &Cold| {
         let at = usize::try_from(cold.position - colds[0].position).ok()?;

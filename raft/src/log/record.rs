@@ -2,6 +2,9 @@
 //!
 //! Records of a group are applied in WAL order to its [`Hard`] state. The WAL thread (for the table that starts the
 //! next file) and recovery use the same function for that.
+//!
+//! A WAL file *retires* when its live entries have been moved elsewhere, so that it can be used again. The *purge point* is the last entry
+//! that Raft has dropped. The *open* segment is a group's last one, which is still being written.
 
 use super::{Checkpoint, LogId, entry::INDEX_END};
 use crate::{GroupId, ReplicaId};
@@ -11,10 +14,11 @@ use std::collections::BTreeMap;
 /// The group number of records that belong to the directory as a whole.
 pub(super) const NO_GROUP: u64 = u64::MAX;
 
-/// Kinds of records, as stored.
+/// Numbers that identify the kinds of records on disk.
 pub(super) mod kind {
     pub(crate) const APPEND: u8 = 1;
-    /// Entries copied from an older file that retires. They replace the entries at their own indexes and no others.
+    /// Kind of a record with entries copied from an older WAL file that retires. They replace the entries at their own indexes and no
+    /// others.
     pub(crate) const CARRY: u8 = 2;
     pub(crate) const VOTE: u8 = 3;
     pub(crate) const TRUNCATE: u8 = 4;
@@ -34,11 +38,12 @@ pub(super) mod kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
     Vote(Bytes),
-    /// Removes entries from `next` on.
+    /// Removes the group's entries from index `next` on.
     Truncate {
         next: u64,
     },
-    /// Moves the purge point to `upto`. `skip`: it passes unapplied entries, which are dropped, and segments start afresh after it.
+    /// Moves the purge point to `upto`. With `skip` the purge point passes unapplied entries: they are dropped, and the segments start
+    /// afresh after `upto`.
     Purge {
         upto: LogId,
         skip: bool,
@@ -51,7 +56,7 @@ pub(super) enum Record {
         value: Bytes,
     },
     Moved(Moved),
-    /// Marks WAL files below `next` as not needed any more.
+    /// Marks the WAL files with a sequence number below `next` as not needed any more.
     Retired {
         next: u64,
     },
@@ -65,9 +70,9 @@ pub(super) enum Record {
 /// Progress of moving applied entries into synced segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Moved {
-    /// Last entry that was moved.
+    /// Last entry that was moved into a segment.
     pub(super) upto: LogId,
-    /// Next offset after that entry.
+    /// Next record offset after the entry `upto`.
     pub(super) offset: u64,
     /// First index of the open segment.
     pub(super) segment: u64,
@@ -94,10 +99,10 @@ pub(super) struct Hard {
 /// Table with the hard state of all groups: the first record of each WAL file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Table {
-    /// Older WAL files that are still needed (sequence, end in bytes); bytes past the end are not part of the log.
+    /// Older WAL files that are still needed (sequence number, end in bytes); bytes past the end are not part of the log.
     pub(super) files: Vec<(u64, u64)>,
-    /// Places of known damage (file, position of the record, or of the frame when its directory is damaged): the
-    /// groups concerned are marked as faulty in `groups`.
+    /// Locations of known damage, as WAL file and byte position of the record (or of the frame, when the frame's list of records is
+    /// damaged). The groups concerned are marked as faulty in `groups`.
     pub(super) damages: Vec<(u64, u64)>,
     pub(super) groups: BTreeMap<GroupId, Hard>,
     pub(super) notes: BTreeMap<String, Bytes>,
@@ -109,7 +114,7 @@ impl Hard {
         self.applied.max(self.moved.as_ref().map(|moved| moved.upto))
     }
 
-    /// Applies a record of this group.
+    /// Updates the hard state with a WAL record of this group.
     pub(super) fn apply(&mut self, record: &Record) {
         match record {
             Record::Vote(vote) => self.vote = Some(vote.clone()),
@@ -138,7 +143,7 @@ impl Hard {
 }
 
 impl Moved {
-    /// Returns the state of a log whose segments start afresh after `upto`, as after an install.
+    /// Returns the `Moved` state of a log whose segments start afresh after `upto`, as after the install of a checkpoint.
     pub(super) fn restart(upto: LogId, offset: u64) -> Self {
         Self { upto, offset, segment: upto.index + 1, segment_len: 0, segment_offset: offset, terms: vec![upto] }
     }
@@ -186,7 +191,7 @@ impl Record {
         out.freeze()
     }
 
-    /// Decodes a record; `None` when the bytes are not one of this kind.
+    /// Decodes a record; `None` when the bytes are not a valid record of this kind.
     pub(super) fn decode(kind: u8, bytes: Bytes) -> Option<Self> {
         if kind == kind::VOTE {
             return Some(Record::Vote(bytes));

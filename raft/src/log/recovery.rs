@@ -10,6 +10,9 @@
 //!
 //! * **Invariant:** files after the newest one with a table hold nothing that was acknowledged. None of them may be missing,
 //!   up to the highest sequence in the folder or in `wal/newest`: a missing file may have held acknowledged data.
+//!
+//! A *frame* is the data of one flush. A *table* is the record with the hard state of all groups that starts each file. A file's *sequence*
+//! is the number in its name.
 
 use super::{
     OpenError,
@@ -34,21 +37,21 @@ use std::{
 /// Result of reading the write-ahead log.
 pub(super) struct Recovered {
     pub(super) replay: Replay,
-    /// Live files: sequence, handle, end in bytes.
+    /// WAL files that are still needed: sequence, handle, end in bytes.
     pub(super) files: Vec<(u64, Arc<dyn File>, u64)>,
-    /// Records of the last frame, which is not proven synced: group, position and length in the file, record.
+    /// Records of the last frame, which is not proven synced, each as (group, byte position in the file, length in bytes, record).
     pub(super) tail: Vec<(u64, u64, u64, Raw)>,
     /// Sequence of the file with the tail.
     pub(super) tail_file: u64,
     pub(super) next_sequence: u64,
     pub(super) sync_seq: u64,
     pub(super) digest: u32,
-    /// Paths of files that are not needed.
+    /// Paths of WAL files that are no longer needed and are to be deleted.
     pub(super) junk: Vec<String>,
     pub(super) spares: Vec<String>,
 }
 
-/// Names in the WAL's folder.
+/// Listing of the WAL's folder: the sequences of its WAL files, and the paths of spare files that wait for reuse.
 struct Names {
     sequences: Vec<u64>,
     spares: Vec<String>,
@@ -67,7 +70,7 @@ async fn names(disk: &dyn Disk) -> io::Result<Names> {
     Ok(names)
 }
 
-/// Reads a whole file and scans it.
+/// Reads a whole WAL file and scans it for frames; returns the scan and the open file.
 async fn load(disk: &dyn Disk, id: DirectoryId, sequence: u64) -> Result<(Scan, Arc<dyn File>), OpenError> {
     let file = disk.open(&walfiles::path(sequence), false).await?;
     let (seed, len) = (Seed::new(id, sequence), usize::try_from(file.len().await?).unwrap_or(usize::MAX));
@@ -195,8 +198,9 @@ impl Recovered {
         }
     }
 
-    /// Takes the tail, rewritten as records for the first frame of the next file. They restate only those effects of the tail that the
-    /// table lacks, and replaying them twice changes nothing. Returns the old location (group, position, length) of each, then the records.
+    /// Takes the tail, rewritten as records for the first frame of the next file. The records restate only those effects of the tail that
+    /// the table lacks, and replaying them twice changes nothing. Returns the old location (group, position, length) of each record, and
+    /// the records.
     pub(super) fn take_tail(&mut self) -> (Vec<(u64, u64, u64)>, Vec<Raw>) {
         let tail = std::mem::take(&mut self.tail);
         let Some(tail_at) = tail.iter().map(|(_, start, ..)| *start).min() else { return Default::default() };
@@ -243,7 +247,7 @@ impl Recovered {
     }
 }
 
-/// Groups entries into runs without gaps, by index and by position.
+/// Splits entries into runs that are consecutive both by index and by position in their file.
 fn runs<'k>(entries: impl Iterator<Item = &'k Known>) -> Vec<Vec<&'k Known>> {
     let mut runs: Vec<Vec<&Known>> = Vec::new();
     for entry in entries {

@@ -1,4 +1,6 @@
-//! Replay of WAL records into the state of groups and notes.
+//! Replay of WAL records into the state of the groups and of the data directory's notes (small key-value pairs).
+//!
+//! A *frame* is the data of one flush. A *faulty* group has damaged data and is not opened.
 
 use super::{
     entry::EntryHead,
@@ -19,11 +21,11 @@ pub(super) const LIFE: &str = "log.life";
 pub(super) struct Replay {
     pub(super) groups: BTreeMap<GroupId, Replayed>,
     pub(super) notes: BTreeMap<String, Bytes>,
-    /// Places of damage (file, position) that an earlier recovery has reported.
+    /// Locations of damage (WAL file, byte position) that an earlier recovery has reported.
     pub(super) known_damages: BTreeSet<(u64, u64)>,
-    /// Places of damage (file, position) that this recovery is the first to find.
+    /// Locations of damage (WAL file, byte position) that this recovery is the first to find.
     pub(super) damages: Vec<(u64, u64)>,
-    /// Reason why no group of the directory can be trusted.
+    /// Reason why no group of the directory can be trusted, if such damage was found.
     pub(super) all_faulty: Option<String>,
 }
 
@@ -31,11 +33,11 @@ pub(super) struct Replay {
 pub(super) struct Replayed {
     pub(super) hard: Hard,
     pub(super) entries: BTreeMap<u64, Known>,
-    /// A checkpoint whose install record is still in the WAL.
+    /// The checkpoint (snapshot) that was installed last, if the record of that install is still in the WAL.
     pub(super) installed: Option<super::Checkpoint>,
 }
 
-/// Place of an entry in a WAL file.
+/// Head and location of an entry that the replay found in a WAL file.
 #[derive(Clone, Copy)]
 pub(super) struct Known {
     pub(super) head: EntryHead,
@@ -52,7 +54,7 @@ impl Known {
 }
 
 impl Replay {
-    /// Replays the frames of a file up to the position `limit`. Damage makes the groups concerned faulty.
+    /// Replays the frames of a file, up to the byte position `limit` if there is one. Damage makes the groups concerned faulty.
     pub(super) fn file(&mut self, scan: &Scan, limit: Option<u64>) {
         let mut end = 0;
         for element in &scan.elements {

@@ -1,4 +1,6 @@
 //! Scan of one WAL file: finds its valid frames, the damaged records in them, and the gaps where a frame is unreadable.
+//!
+//! A *frame* is the data of one flush: a *directory* with one *item* per record, then the records. A record *verifies* if its CRC matches.
 
 use super::{
     LogId,
@@ -10,7 +12,7 @@ use crate::{GroupId, ReplicaId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// Content of a WAL file, front to back.
+/// Result of scanning a WAL file: its frames and gaps, in file order.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     pub(super) sequence: u64,
@@ -35,12 +37,12 @@ pub(super) struct Frame {
     pub(super) sync_seq: u64,
     pub(super) digest: u32,
     pub(super) items: Vec<(Item, u64)>,
-    /// Records that do not verify, by their place in `items`.
+    /// Indexes into `items` of the records that do not verify.
     pub(super) bad: Vec<usize>,
     pub(super) footer: bool,
-    /// Bytes of the records that are not appends, by their place in `items`.
+    /// Bytes of the records that hold no entries (votes, truncations and so on), by their index in `items`.
     pub(super) bytes: BTreeMap<usize, Bytes>,
-    /// Bytes of the appends, by their place in `items`.
+    /// Bytes of the records that hold entries, by their index in `items`.
     pub(super) entries: BTreeMap<usize, Bytes>,
 }
 
@@ -61,7 +63,7 @@ impl Element {
     }
 }
 
-/// Scans the bytes of a file.
+/// Finds and verifies the frames in `bytes`, the content of the WAL file with the number `sequence`.
 pub(super) fn scan(seed: Seed, sequence: u64, bytes: &Bytes) -> Scan {
     let mut scan = Scan { sequence, ..Scan::default() };
     let mut at = 0usize;
@@ -95,7 +97,7 @@ fn continues(before: Option<(u64, u32)>, header: &Header) -> bool {
     before.is_none_or(|(sync_seq, digest)| header.sync_seq == sync_seq + 1 && header.before == digest)
 }
 
-/// Finds the next frame past position `at` whose `sync_seq` is above `after`.
+/// Finds the position of the next frame past position `at` whose flush number (`sync_seq`) is above `after`.
 fn later_frame(seed: Seed, bytes: &Bytes, at: usize, after: u64) -> Option<usize> {
     let step = usize::try_from(ALIGN).expect("a page");
     let mut probe = at + step;
@@ -138,7 +140,7 @@ fn read(seed: Seed, at: u64, header: &Header, whole: &Bytes) -> Frame {
     frame
 }
 
-/// Decoded record.
+/// Decoded WAL record: either appended entries or any other kind of record.
 #[derive(Debug)]
 pub(super) enum Parsed {
     /// Heads of entries, with their positions in the file.
@@ -150,7 +152,7 @@ pub(super) enum Parsed {
 }
 
 impl Frame {
-    /// Table of the file, when this frame starts with one.
+    /// Returns the table (the hard state of all groups, which starts each WAL file) if it is this frame's first record.
     pub(super) fn table(&self) -> Option<Record> {
         let (item, _) = self.items.first()?;
         Record::decode(item.kind, self.bytes.get(&0)?.clone()).filter(|r| matches!(r, Record::Table(_)))
@@ -178,7 +180,7 @@ impl Frame {
     }
 }
 
-/// Group that a directory item is about; `None` for the directory as a whole.
+/// Returns the group that an item's record belongs to; `None` if the record belongs to the data directory as a whole.
 pub(super) fn group_of(item: &Item) -> Option<GroupId> {
     (item.group != NO_GROUP).then_some(GroupId(item.group))
 }

@@ -1,4 +1,5 @@
-//! Segments: files of applied entries of one group, each with the stamp that apply gave it.
+//! Segments: files of applied entries of one group, each entry with its stamp (the offsets, timestamp and opaque note that apply gave it).
+//! The last segment is *open* for writing; all others are *sealed*.
 //!
 //! ```text
 //!  <first index>-<offset>-<term before>.seg, three times 16 hex digits, in groups/<group>-<replica>/
@@ -31,7 +32,7 @@ use std::{io, sync::Arc};
 
 const ENTRY: usize = 64;
 const MAGIC: u32 = 0x4753_5748;
-/// Version of the segment format; 1 is read too.
+/// Version of the segment format that is written; version 1 is read too.
 pub(super) const VERSION: u16 = 2;
 /// Size of one read from a segment in bytes.
 const CHUNK: usize = 256 << 10;
@@ -39,12 +40,12 @@ const CHUNK: usize = 256 << 10;
 /// Suffix of the file name of a damaged segment.
 pub(super) const ASIDE: &str = ".damaged";
 
-/// Segment as it is known without opening its file.
+/// Metadata of a segment that is known without opening its file.
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     /// Index of the first entry.
     pub(super) first: u64,
-    /// Entry before the first one; `None` at the beginning of the log.
+    /// Id of the entry just before the segment's first one; `None` at the beginning of the log.
     pub(super) base: Option<LogId>,
     /// Offset at which the segment begins.
     pub(super) offset: u64,
@@ -99,8 +100,8 @@ impl Segment {
         parts.next().is_none().then_some(Self { first, base, offset, len: 0, index: None, damaged })
     }
 
-    /// Whether `entries` are exactly the content of this segment, which `next` follows: indexes, terms and
-    /// offsets must continue from this segment's base to that of `next`.
+    /// Whether `entries` are exactly the content of this segment, given the segment `next` that follows it: their indexes, terms and
+    /// offsets must lead without a gap from the start of this segment to the start of `next`.
     pub(super) fn is_whole(&self, next: &Segment, entries: &[Applied]) -> bool {
         let (mut last, mut offset) = (self.base, self.offset);
         for Applied { entry, stamp } in entries {
@@ -117,7 +118,7 @@ impl Segment {
     }
 }
 
-/// Header of a new segment file.
+/// Encodes the header of a new segment file.
 pub(super) fn header(owner: Owner, segment: &Segment) -> Bytes {
     header_of(VERSION, owner, segment)
 }
@@ -147,12 +148,13 @@ fn check_header(bytes: &[u8], owner: Owner, segment: &Segment, path: &str) -> io
     )))
 }
 
-/// Encodes an applied entry: its head with the note, then the payload's parts. Returns their length.
+/// Appends an encoded applied entry to `parts`: its head with the note, then the payload's parts. Returns the encoded length in bytes.
 pub(super) fn encode(owner: Owner, applied: &Applied, parts: &mut Vec<Bytes>) -> u64 {
     encode_with(owner, applied, payload_crc(&applied.entry.payload), parts)
 }
 
-/// Encodes an applied entry with the CRC that its payload had when it was appended, so that later damage in memory shows.
+/// Encodes an applied entry as `encode` does, but with the CRC that its payload had when it was appended, so that damage in memory since
+/// then is detected on reading.
 pub(super) fn encode_with(owner: Owner, applied: &Applied, payload_crc: u32, parts: &mut Vec<Bytes>) -> u64 {
     let Applied { entry, stamp } = applied;
     let len = |bytes: usize| u32::try_from(bytes).expect("an entry is far below 4 GiB");
@@ -182,7 +184,7 @@ pub(super) struct Cursor {
     path: String,
     position: u64,
     end: u64,
-    /// Whether the segment is sealed: it may end with padding.
+    /// Whether the segment is sealed, in which case its file may end with padding.
     sealed: bool,
     buffer: Bytes,
     /// Index of the last entry that was read.
@@ -190,7 +192,7 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// Opens a segment at the `position` of an entry (0: at its start). Of the `open` segment only the recorded length is read.
+    /// Opens a cursor at the byte `position` of an entry (0: the first entry). If the segment is `open`, only its synced length is read.
     pub(super) async fn open(
         disk: &dyn Disk,
         owner: Owner,

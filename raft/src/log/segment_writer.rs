@@ -1,4 +1,4 @@
-//! Moves applied entries from the WAL's slots into segments, and records that in the WAL.
+//! Moves applied entries from the write-ahead log (WAL) into segments, and records that in the WAL.
 //!
 //! ```text
 //!  applied, not moved ─▶ bytes (memory, else WAL) ─▶ segment file, synced ─▶ slots: Segment ─▶ Moved record, synced
@@ -6,6 +6,9 @@
 //! ```
 //! * **Invariant:** a `Moved` record is queued only after the entries that it names are synced in segments.
 //! * **Invariant:** no segment goes past a boundary whose base checkpoint is not written.
+//!
+//! A *slot* is an entry's state in memory, with its location. A segment's *base checkpoint* is the state machine's snapshot before its
+//! first entry. The last segment is *open* for writing; at a boundary it is *sealed* and the next one begins.
 
 use super::{
     Applied, Checkpoint, LogId, Stamp, checkpoint,
@@ -23,8 +26,8 @@ use crate::disk::BLOCK;
 use bytes::Bytes;
 use std::{io, sync::Arc};
 
-/// Payload bytes that are written and synced at once: few enough not to delay the WAL's own syncs. With 64 records in flight the
-/// p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the pause.
+/// Payload bytes that are written to a segment and synced at once: few enough not to delay the WAL's own syncs. With 64 records in flight
+/// the p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the pause.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// Applied entries for one write to a segment.
@@ -136,7 +139,7 @@ async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()>
     }
     let len = if parts.is_empty() { segment.len } else { position };
     if !parts.is_empty() {
-        // Written past the page cache: entries that are read soon are in the tail cache.
+        // Written with direct I/O: entries that are read soon are in the log's own cache.
         parts.push(padding(position));
         file.write_blocks(start, &parts).await?;
     }
@@ -159,7 +162,7 @@ async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()>
     }
 }
 
-/// Zeros from `position` to the end of its block.
+/// Returns the zeros that pad a write from `position` to the end of its disk block.
 fn padding(position: u64) -> Bytes {
     let len = position.next_multiple_of(BLOCK) - position;
     vec![0; usize::try_from(len).expect("below a block")].into()
@@ -187,7 +190,7 @@ fn publish(shared: &Shared, restarts: u32, len: u64, added: &[(Stamp, u64)]) {
     state.drop_moved();
 }
 
-/// Seals the open segment, whose file has `bytes` bytes: writes the base checkpoint of the next one, then the index.
+/// Seals the open segment, whose file has `bytes` bytes: writes the next segment's base checkpoint, then the sealed segment's index.
 async fn close(common: &Common, shared: &Shared, restarts: u32, base: Checkpoint, bytes: u64) -> io::Result<()> {
     let next = Segment::behind(Some(base.last), base.offset);
     checkpoint::write(&*common.disk, shared.owner, &next.base_path(shared.owner), &base).await?;
@@ -219,7 +222,7 @@ async fn close(common: &Common, shared: &Shared, restarts: u32, base: Checkpoint
     Ok(())
 }
 
-/// Records in the WAL how far entries are in segments, and waits until that is durable.
+/// Records in the WAL up to which entry the group's log is in segments, and waits until that record is durable.
 async fn record(core: &Core, shared: &Shared) -> io::Result<()> {
     let (done, wait) = waiter();
     let recorded;

@@ -9,6 +9,10 @@
 //! * **Invariant:** slots have no gaps and end with `last`; every entry after `moved` (the last one in a segment) has a slot.
 //! * **Invariant:** a queued slot has its payload; any other slot can be read from disk.
 //! * **Invariant:** slots up to `applied` carry stamps (those up to `moved` have them in segments too).
+//!
+//! A *slot* is an entry's state in memory, and its *stamp* holds the record offsets and the timestamp that apply gave it. The *purge point*
+//! is the last entry that Raft has dropped. A *checkpoint* is a snapshot of the state machine; an *install* makes one the new start of the
+//! log. The *owner* is the replica code that uses the log; the *recycler* thread empties full WAL files, which then *retire*.
 
 use super::{
     Checkpoint, Checkpointer, Entry, LogId, Stamp,
@@ -27,7 +31,7 @@ use tokio::{sync::Notify, time::Instant};
 pub(super) struct Shared {
     pub(super) owner: Owner,
     state: Mutex<State>,
-    /// Notified when `applied` moves.
+    /// Notified when `State::applied`, the last applied entry, advances.
     pub(super) applied_moved: Notify,
 }
 
@@ -35,11 +39,11 @@ impl Shared {
     pub(super) fn new(owner: Owner, state: State) -> Arc<Self> {
         Arc::new(Self { owner, state: Mutex::new(state), applied_moved: Notify::new() })
     }
-    /// Locks the state, for moments only and never across an await.
+    /// Locks the state. The lock must be held only briefly, and never across an await.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    /// Marks the replica as faulty, since data that it needs are damaged. The first reason stays.
+    /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason is kept.
     pub(super) fn mark_faulty(&self, why: String) {
         let mut state = self.state();
         if state.fault.is_none() {
@@ -51,18 +55,18 @@ impl Shared {
     }
 }
 
-/// Place of an entry's bytes.
+/// Location of an entry's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// Only in memory, on its way to the WAL.
     Queued,
-    /// In a WAL file, its head at `position`.
+    /// In the WAL file with the number `file`; the entry begins at byte `position`.
     Wal { file: u64, position: u64 },
     /// In a synced segment.
     Segment,
 }
 
-/// Entry with its place, cached payload and stamp.
+/// In-memory state of one entry: its header, location, cached payload and stamp.
 pub(super) struct Slot {
     pub(super) head: EntryHead,
     pub(super) epoch: u32,
@@ -83,14 +87,14 @@ pub(super) struct State {
     pub(super) vote: Option<Bytes>,
     pub(super) purged: Option<LogId>,
     pub(super) last: Option<LogId>,
-    /// First entry of each term that is known, the purge point first.
+    /// The purge point, followed by the id of the first entry of each later term.
     pub(super) terms: Vec<LogId>,
     pub(super) applied: Option<LogId>,
     /// Last entry that an earlier process had applied, as far as the WAL knows.
     pub(super) applied_before: Option<LogId>,
     /// The next offset after `applied`.
     pub(super) offset: u64,
-    /// Index of the first slot (or of the next entry).
+    /// Index of the entry in the first slot; without slots, the index of the next entry to be appended.
     pub(super) first: u64,
     pub(super) slots: VecDeque<Slot>,
     pub(super) moved: Option<LogId>,
@@ -100,7 +104,7 @@ pub(super) struct State {
     pub(super) recorded: Option<LogId>,
     /// Segments, ascending; the last one is open. Never empty.
     pub(super) segments: Vec<Segment>,
-    /// Pending segment boundaries, as the base checkpoints of the segments that the recycler has yet to begin.
+    /// Segment boundaries that the recycler has not reached yet, each as the checkpoint of the state at that boundary.
     pub(super) seals: VecDeque<Checkpoint>,
     pub(super) restart: Option<Checkpoint>,
     /// Installed checkpoint that is not yet written to a checkpoint file.
@@ -117,12 +121,12 @@ pub(super) struct State {
     pub(super) fault: Option<String>,
     /// Whether `fault` is durable in the WAL.
     pub(super) fault_noted: bool,
-    /// Time until which the owner is not asked for a checkpoint, after it gave none in time.
+    /// Time until which the owner is not asked for a checkpoint again, because the last request timed out.
     pub(super) silent_until: Option<Instant>,
 }
 
 impl State {
-    /// A log without entries.
+    /// Returns the state of a log without entries.
     pub(super) fn empty() -> Self {
         Self { segments: vec![Segment::behind(None, 0)], ..Self::default() }
     }
@@ -139,7 +143,8 @@ impl State {
         self.slots.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    /// Returns the first retained segment: the last one that begins at or below the log start and whose base is not past `recorded`.
+    /// Returns the first retained segment: the last one that begins at or below the log start and whose preceding entry is not past
+    /// `recorded`.
     pub(super) fn first_kept(&self) -> Option<&Segment> {
         let known = |segment: &&Segment| segment.offset <= self.start_offset && segment.base <= self.recorded;
         self.segments.iter().rev().find(known).or(self.segments.first())
@@ -225,7 +230,7 @@ impl State {
         skip
     }
 
-    /// Whether the log has entries after `last.index` but not the entry `last` itself, so that they conflict with it.
+    /// Whether the log has entries after `last.index` but not the entry `last` itself, so that they conflict with a checkpoint at `last`.
     pub(super) fn contradicts(&self, last: LogId) -> bool {
         self.next() > last.index + 1 && self.slot(last.index).is_none_or(|slot| slot.head.id != last)
     }
@@ -280,7 +285,7 @@ impl State {
         }
     }
 
-    /// Evicts payloads from memory.
+    /// Evicts the cached payloads of the entries `first..end` that were appended in `epoch` and are on disk.
     pub(super) fn evict(&mut self, first: u64, end: u64, epoch: u32) {
         for index in first..end {
             if let Some(slot) = self.slot_mut(index)

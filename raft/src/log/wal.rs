@@ -5,6 +5,10 @@
 //!    └─ idle for `seal_after` with an unsealed flush ─▶ a frame of what was applied since, or of nothing, synced
 //! ```
 //! Operations that arrive during a flush form the next frame. There is no batching timer, so a lone append is written at once.
+//!
+//! A *frame* is the data of one flush. A *seal* is one more frame, which proves to recovery that the flush before it was synced. Each file
+//! has a *sequence* number and starts with a *table*: the hard state of all groups. The *recycler* thread *retires* full files: it moves
+//! their live entries elsewhere, so that the files can be used again.
 
 use super::{
     Done, LogId,
@@ -28,12 +32,12 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Maximum bytes and records of one frame (a single record may be larger).
+/// Maximum size of a frame's appends in bytes, unless a single one is larger. `FRAME_RECORDS` limits the number of its records.
 const FRAME_BYTES: u64 = 8 << 20;
 const FRAME_RECORDS: usize = 4096;
 /// Number of the newest full files that are not retired yet, since they hold most of the unapplied entries.
 const KEEP_FULL: usize = 1;
-/// Delay of a flush for each WAL file above the limit.
+/// Delay of a flush for each full WAL file above `Options::wal_files_max`, so that the recycler catches up.
 const SLOW: Duration = Duration::from_millis(5);
 /// Interval at which an idle log records how far its groups have applied.
 const NOTE_APPLIED: Duration = Duration::from_secs(1);
@@ -46,7 +50,7 @@ pub(super) struct Wal {
     pub(super) jobs: mpsc::UnboundedSender<Job>,
     pub(super) sequence: u64,
     pub(super) file: Arc<dyn File>,
-    /// Position of the next frame in the file.
+    /// Byte position of the next frame in the current file.
     pub(super) position: u64,
     pub(super) sync_seq: u64,
     pub(super) digest: u32,
@@ -82,7 +86,7 @@ impl Raw {
     }
 }
 
-/// Index range of a record for the frame's directory.
+/// Returns the half-open range of entry indexes that a record concerns, for the list of records in the frame's header.
 fn range(record: &Record) -> (u64, u64) {
     let upto = |id: &LogId| (id.index, id.index + 1);
     match record {
@@ -227,7 +231,7 @@ impl Wal {
         Ok(frame.starts.into_iter().map(|at| start + at).collect())
     }
 
-    /// Writes the first frame of the file: its head, then `raw`.
+    /// Writes the first frame of a file: the records of `head`, then those in `raw`. Returns the file position of each record in `raw`.
     pub(super) async fn write_first(&mut self, raw: &[Raw]) -> io::Result<Vec<u64>> {
         let head = self.head();
         let pieces: Vec<_> = head.iter().chain(raw).map(Raw::piece).collect();
@@ -256,7 +260,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns an `Applied` record for each group that has applied more entries, so that later starts refuse to truncate them.
+    /// Returns an `Applied` record for each group that has applied entries since its last such record, so that later starts refuse to
+    /// truncate those entries.
     fn applied(&mut self) -> Vec<Raw> {
         let (mut news, groups) = (Vec::new(), &mut self.groups);
         self.applying.retain(|group, shared| {
@@ -274,7 +279,8 @@ impl Wal {
         news
     }
 
-    /// Records at the beginning of each file: the table, and how far groups have applied beyond their segments.
+    /// Returns the records that begin each file: the table, and an `Applied` record for each group that has applied entries beyond its
+    /// segments.
     fn head(&self) -> Vec<Raw> {
         let applied = self.groups.iter().filter(|(_, hard)| hard.applied > hard.moved.as_ref().map(|moved| moved.upto));
         let applied = applied.filter_map(|(group, hard)| Some((*group, hard.applied?)));
@@ -282,7 +288,7 @@ impl Wal {
         std::iter::once(self.table()).chain(applied).collect()
     }
 
-    /// Starts the next file; all frames of this one are synced. Returns the records that must come first in it.
+    /// Switches to the next file; all frames of the current one are synced. Returns the records that must come first in the new file.
     async fn rotate(&mut self) -> io::Result<Vec<Raw>> {
         let next = self.sequence + 1;
         let file = walfiles::create(&*self.common.disk, self.common.id, &self.common.spares, next).await?;
@@ -300,8 +306,8 @@ impl Wal {
         Raw::of(None, &Record::Table(table))
     }
 
-    /// Asks the recycler to free the oldest files, after a rotation or when there are too many (each start adds a file). Asks only
-    /// if half a file was written since the last request. After a rotation also asks for a spare file.
+    /// Asks the recycler to free the oldest files, after a switch to a new file (`rotated`) or when there are too many (each start adds a
+    /// file). Asks only if half a file was written since the last request. After a switch also asks for a spare file.
     fn written(&mut self, rotated: bool) {
         let is_due = rotated || self.common.files.totals().0 > self.common.options.wal_files_max;
         if is_due && self.fresh >= self.common.options.wal_file_bytes / 2 {
@@ -317,8 +323,9 @@ impl Wal {
         }
     }
 
-    /// Bytes of a frame that count towards the recycler's next round. The recycler's own records, and seals that follow only those, do not
-    /// count: each round would trigger the next, and a long unapplied tail would be copied for ever.
+    /// Returns how many of a frame's `len` bytes count towards `fresh`, which triggers the recycler's next round. The recycler's own
+    /// records, and seals that follow only those, do not count: otherwise each round would trigger the next, and a long run of unapplied
+    /// entries would be copied for ever.
     fn fresh_in(&self, pieces: &[Piece<'_>], len: u64) -> u64 {
         if pieces.is_empty() {
             return if self.fresh > 0 { len } else { 0 };

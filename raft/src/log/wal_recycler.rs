@@ -2,6 +2,9 @@
 //!
 //! A WAL file is retired in these steps: move applied entries to segments (synced) → write restart checkpoints → copy the other
 //! entries to the newest file ("carry forward") → sync a `Retired` record → recycle. A crash in between repeats work but loses none.
+//!
+//! A *checkpoint* is a snapshot of a group's state machine; the next start resumes applying from the *restart* checkpoint, which the
+//! group's *owner* (the replica code that uses its log) supplies. The *purge point* is the last entry that Raft has dropped.
 
 use super::{
     Checkpoint, Entry, LogId, checkpoint,
@@ -31,11 +34,12 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Time limit for a group's owner to supply a restart checkpoint. A missing checkpoint only makes the next start slower.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
-/// Pause before an owner that timed out is asked again. Otherwise each WAL file, which all groups share, would wait for that owner.
+/// Pause before an owner whose checkpoint timed out is asked again. Otherwise each WAL file, which all groups share, would wait for that
+/// owner.
 const SILENT: Duration = Duration::from_secs(60);
-/// Payload bytes carried forward in one record.
+/// Maximum payload bytes that are carried forward in one WAL record, unless a single entry is larger.
 const CARRY_BYTES: usize = 1 << 20;
-/// Attempts to empty a file before it is left for the next time.
+/// Number of attempts to move one group's entries out of a WAL file; after them the file stays until the next `Retire` job.
 const ROUNDS: usize = 4;
 
 pub(super) struct WalRecycler {
@@ -96,7 +100,8 @@ impl WalRecycler {
         walfiles::make_spare(&*self.common.disk, &self.common.spares, name, self.common.options.wal_file_bytes).await
     }
 
-    /// Retires files up to `upto`, oldest first. Stops early after a file of which more than a quarter had to be carried forward.
+    /// Retires the WAL files with numbers up to `upto`, oldest first. Stops early after a file of which more than a quarter had to be
+    /// carried forward.
     async fn retire(&mut self, upto: u64) -> io::Result<()> {
         let files = self.common.files.ends();
         let usual = self.common.options.wal_file_bytes.next_multiple_of(BLOCK);
@@ -117,7 +122,7 @@ impl WalRecycler {
         Ok(())
     }
 
-    /// Moves all that is needed out of a file. Returns the bytes carried forward; `None` when the file is still needed.
+    /// Moves the live entries of all groups out of a WAL file. Returns the bytes carried forward; `None` when the file is still needed.
     async fn empty(&self, core: &Core, file: u64) -> io::Result<Option<u64>> {
         let groups: Vec<_> = self.common.groups().values().cloned().collect();
         let mut carried = 0;
@@ -136,7 +141,7 @@ impl WalRecycler {
         Ok(Some(carried))
     }
 
-    /// Moves all that one group needs out of a file.
+    /// Moves one group's live entries out of a WAL file. Returns the bytes carried forward; `None` when the group still needs the file.
     async fn empty_of(&self, core: &Core, shared: &Arc<Shared>, file: u64) -> io::Result<Option<u64>> {
         if note_fault(core, shared).await? {
             return Ok(Some(0));
@@ -187,7 +192,7 @@ impl WalRecycler {
         Ok(())
     }
 
-    /// Appends the entries of `file` again, to the newest file. Returns their size in bytes.
+    /// Carries a group's entries in the WAL file `file` forward to the newest file. Returns their size in bytes.
     async fn carry(&self, core: &Core, shared: &Arc<Shared>, file: u64) -> io::Result<u64> {
         let mut bytes = 0;
         while let Some(colds) = next_carry(shared, file) {
@@ -255,7 +260,8 @@ fn holds(shared: &Shared, file: u64) -> bool {
     !state.gone && state.slots.iter().any(|slot| matches!(slot.place, Place::Wal { file: f, .. } if f == file))
 }
 
-/// Asks the owner for a restart checkpoint, and waits until the log knows that its entries are applied.
+/// Asks the owner for a restart checkpoint, and waits until the log knows that the entries covered by it are applied. Returns `None` if the
+/// owner gives none in time.
 async fn ask(shared: &Shared) -> Option<Checkpoint> {
     let ask = {
         let state = shared.state();
@@ -341,8 +347,8 @@ async fn queue_carry(
     wait.await.unwrap_or_else(|_| Err(closed()))
 }
 
-/// Writes the checkpoint that was installed at `last` into files, so that the WAL file with its record can retire,
-/// and deletes the segments that it replaced. A later checkpoint, which may not be durable yet, has a job of its own.
+/// Writes the checkpoint that was installed at `last` to checkpoint files, so that the WAL file with the install record can retire, and
+/// deletes the segments that the checkpoint replaced. A later install, which may not be durable yet, has a job of its own.
 pub(super) async fn installed(common: &Common, shared: &Shared, last: LogId) -> io::Result<()> {
     let (checkpoint, newer) = {
         let state = shared.state();
@@ -368,7 +374,7 @@ pub(super) async fn installed(common: &Common, shared: &Shared, last: LogId) -> 
     Ok(())
 }
 
-/// Deletes the files of segments that begin below `first`.
+/// Deletes the files of segments that begin below the index `first`, durably.
 async fn remove_below(common: &Common, owner: Owner, first: u64) -> io::Result<()> {
     let folder = segment::folder(owner);
     for name in common.disk.list(&folder).await? {

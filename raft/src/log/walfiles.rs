@@ -1,4 +1,4 @@
-//! Files of the write-ahead log: names, handles, and the spares that wait to be used.
+//! Files of the write-ahead log: names, handles, and *spares* (zero-filled or recycled files that wait to become the next WAL file).
 //!
 //! `wal/<sequence, 16 hex digits>.wal`; `wal/spare-<number>`. A file is recycled by renaming it, never by rewriting
 //! it under its name: the sequence in the name seeds every CRC in it.
@@ -22,9 +22,9 @@ use std::{
 };
 
 pub(super) const FOLDER: &str = "wal";
-/// Number of spares that are kept; further retired files are deleted.
+/// Maximum number of spares that recycling keeps; further WAL files that are no longer needed are deleted.
 pub(super) const SPARES: usize = 2;
-/// Upper bound of sequences, which no directory reaches, so that there is always a next one.
+/// Exclusive upper bound of WAL file sequence numbers. No directory reaches it, so adding one to a valid number cannot overflow.
 const SEQUENCE_END: u64 = 1 << 62;
 const ZEROS: usize = 1 << 20;
 pub(super) const NEWEST: &str = "wal/newest";
@@ -42,14 +42,14 @@ pub(super) fn sequence(name: &str) -> Option<u64> {
     (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?.filter(|sequence| *sequence < SEQUENCE_END)
 }
 
-/// Files with live records; the highest is the one that is written.
+/// Open WAL files whose records are still needed, by sequence number; the file with the highest number is being written.
 #[derive(Default)]
 pub(super) struct LiveFiles(Mutex<BTreeMap<u64, Live>>);
 
 #[derive(Clone)]
 pub(super) struct Live {
     pub(super) file: Arc<dyn File>,
-    /// Position after the last frame.
+    /// Byte position after the last flush in the file.
     pub(super) end: u64,
 }
 
@@ -71,18 +71,18 @@ impl LiveFiles {
     pub(super) fn remove(&self, sequence: u64) {
         self.lock().remove(&sequence);
     }
-    /// Sequence and end of each file, ascending.
+    /// Returns the sequence number and the end in bytes of each file, ascending.
     pub(super) fn ends(&self) -> Vec<(u64, u64)> {
         self.lock().iter().map(|(sequence, live)| (*sequence, live.end)).collect()
     }
-    /// Number of files and the bytes of their frames.
+    /// Returns the number of files and the total bytes written to them.
     pub(super) fn totals(&self) -> (usize, u64) {
         let files = self.lock();
         (files.len(), files.values().map(|live| live.end).sum())
     }
 }
 
-/// Zero-filled or recycled files, ready to be renamed.
+/// Paths of the spares: zero-filled or recycled files, each ready to be renamed to the next WAL file.
 #[derive(Default)]
 pub(super) struct Spares(Mutex<BTreeSet<String>>);
 
@@ -113,7 +113,8 @@ pub(super) fn encode_newest(id: DirectoryId, sequence: u64) -> Bytes {
     out.freeze()
 }
 
-/// Returns the newest file's sequence from `wal/newest`. If that is damaged it is ignored, so a second fault (a lost file) goes unnoticed.
+/// Returns the newest WAL file's sequence from `wal/newest`. A damaged `wal/newest` is ignored, so a second fault (a lost WAL file) would
+/// go unnoticed.
 pub(super) async fn newest(disk: &dyn Disk, id: DirectoryId) -> io::Result<Option<u64>> {
     let noted = noted(disk).await?;
     let ours = noted.filter(|(of, _)| *of == id).map(|(_, sequence)| sequence);
@@ -152,7 +153,7 @@ pub(super) async fn create(
     Ok(file)
 }
 
-/// Makes a zero-filled spare.
+/// Creates a zero-filled spare of `bytes` bytes, rounded up to whole blocks, and adds it to `spares`.
 pub(super) async fn make_spare(disk: &dyn Disk, spares: &Spares, name: u64, bytes: u64) -> io::Result<()> {
     let path = format!("{FOLDER}/spare-{name:016x}");
     let file = disk.open(&path, true).await?;
@@ -171,8 +172,8 @@ pub(super) async fn make_spare(disk: &dyn Disk, spares: &Spares, name: u64, byte
     Ok(())
 }
 
-/// Turns a retired file into a spare, or deletes it if there are enough spares. A file that a large record made `oversized` is
-/// deleted too: it would never shrink, and each start reads WAL files whole.
+/// Turns a WAL file that is no longer needed into a spare, or deletes it if there are enough spares. A file that a large record made
+/// `oversized` is deleted too: it would never shrink, and each start reads WAL files whole.
 pub(super) async fn recycle(disk: &dyn Disk, spares: &Spares, sequence: u64, oversized: bool) -> io::Result<()> {
     let from = path(sequence);
     if oversized || spares.count() >= SPARES {

@@ -4,6 +4,9 @@
 //! **Invariant:** segment boundaries depend on the log alone, so they are the same on every replica: a segment ends with the entry that
 //! brings the payload bytes since the last boundary to the log's limit.
 //! **Invariant:** a checkpoint is taken between two applies, so machine, membership and applied id belong together.
+//!
+//! The owner holds the application's state machine. A stamp holds the record offsets and the highest timestamp that applying gave to one
+//! entry. A checkpoint is the serialized state at one log index, and serves as Raft's snapshot.
 
 use super::{
     codec::{Beside, MEMBERSHIP, from_log},
@@ -65,7 +68,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes a checkpoint at the last applied entry; `None` when there is none, or the owner does not answer.
+    /// Takes a checkpoint at the last applied entry; `None` if no entry is applied yet, or if the owner does not answer.
     pub(super) async fn checkpoint(&self) -> Option<log::Checkpoint> {
         let last = own_id(self.applied.as_ref()?);
         let (reply, state) = oneshot::channel();
@@ -97,7 +100,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes entries up to and including the next segment boundary, and updates `beside`. Also returns whether a boundary was reached.
+    /// Takes entries up to and including the next segment boundary, and records their bytes and memberships in `self.beside`. Also returns
+    /// whether a boundary was reached.
     fn chunk(&mut self, entries: &mut impl Iterator<Item = log::Entry>) -> io::Result<(Vec<Committed>, bool)> {
         let limit = self.shared.log.boundary_bytes();
         let mut chunk = Vec::new();
@@ -191,7 +195,7 @@ impl RaftStateMachine<Types> for Applier {
             )));
         }
         let (done, installed) = oneshot::channel();
-        // Entries of ours behind it stay: openraft truncated them if they contradicted.
+        // Local entries after the checkpoint stay: openraft has already truncated any that conflict with it.
         self.shared.log.install(checkpoint.clone(), Box::new(move |result| drop(done.send(result))));
         installed.await.unwrap_or_else(|_| Err(io::Error::other("the log has stopped")))?;
         observe::reached("checkpoint installed");
@@ -203,7 +207,7 @@ impl RaftStateMachine<Types> for Applier {
     }
 }
 
-/// A snapshot builder that builds nothing: it returns the base checkpoint of the first retained segment.
+/// A snapshot builder that builds nothing: it returns the checkpoint that the log keeps at the start of its first retained segment.
 pub(crate) struct Builder(Arc<Shared>);
 
 impl RaftSnapshotBuilder<Types> for Builder {

@@ -1,4 +1,4 @@
-//! Replica operations other than proposals: barriers, membership, transfer, compaction.
+//! Replica operations other than proposals: read barriers, membership changes, leadership transfers, log compaction.
 
 use super::{
     driver::{self, Command},
@@ -24,13 +24,14 @@ use std::{
 
 /// Maximum lag, in entries, of the target of a leadership transfer; it takes over once it has caught up.
 const TRANSFER_BEHIND_MAX: u64 = 1_024;
-/// How long a change of membership may take; a joint change is two entries.
+/// Deadline of a membership change, which may need two entries committed (joint consensus).
 const CHANGE: Duration = Duration::from_secs(10);
-/// Deadline for the snapshot during compaction, which reuses an existing checkpoint.
+/// Deadline for openraft's snapshot during compaction. No state is serialized: the snapshot is a checkpoint that the log already has.
 const COMPACT: Duration = Duration::from_secs(10);
 
 impl Replica {
-    /// Runs a read-index barrier, see [`crate::group::Group::barrier`].
+    /// Confirms with a quorum that this replica still leads, and waits until all that is committed is applied (a read-index barrier); see
+    /// [`crate::group::Group::barrier`].
     pub(crate) async fn barrier(&self) -> Result<u64, BarrierError> {
         let after = self.shared.options.timing.election_max;
         if self.is_silent() {
@@ -72,7 +73,7 @@ impl Replica {
         &self,
         change: impl Future<Output = Result<T, RaftError<Types, ClientWriteError<Types>>>>,
     ) -> Result<(), ChangeError> {
-        // An idle group has no lease, and without one a change is refused.
+        // The barrier renews the leader lease, which lapses in an idle group; without a lease a change is refused.
         match self.barrier().await {
             Ok(_) | Err(BarrierError::NoQuorum { .. }) => {}
             Err(BarrierError::NotLeader { hint }) => return Err(ChangeError::NotLeader { hint }),
@@ -136,7 +137,8 @@ impl Replica {
         Some(replication.iter().map(|(replica, matching)| (*replica, matching.as_ref().map(own_id))).collect())
     }
 
-    /// Compacts the log: trims it, takes a snapshot, then purges. The log deletes files after the purge.
+    /// Compacts the log: moves its start to `start_offset`, has openraft take a snapshot, then purges the entries before the start. The log
+    /// deletes files after the purge.
     pub(crate) async fn compact(&self, start_offset: u64) -> io::Result<()> {
         let Some(upto) = self.shared.log.trim(start_offset) else { return Ok(()) };
         let behind = |matching: &Option<log::LogId>| matching.is_none_or(|id| id.index < upto.index);
@@ -166,8 +168,8 @@ impl Replica {
     }
 }
 
-/// Guard of a leadership transfer in progress. openraft never cancels one: after a failed or abandoned transfer the leader accepts no write
-/// and answers no barrier in its term.
+/// Guard of a leadership transfer in progress; dropped before the transfer has ended, it asks the other voters to start an election.
+/// openraft never cancels a transfer: after a failed or abandoned one, the leader accepts no write and no read barrier in its term.
 struct Begun<'r> {
     replica: &'r Replica,
     term: u64,

@@ -14,19 +14,19 @@ use ::openraft::raft::{
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Kinds of entries in the log.
+/// Kind byte of a blank log entry, which a new leader appends. The next two are the kind bytes of a proposal and of a membership.
 pub(super) const BLANK: u8 = 0;
 pub(super) const COMMAND: u8 = 1;
 pub(super) const MEMBERSHIP: u8 = 2;
 
 const VERSION: u8 = 1;
 
-/// Highest valid term: clients see terms as leader epochs, which are positive in 32 bits.
+/// Highest valid term: clients see terms as leader epochs, which are non-negative `i32` values.
 const TERM_MAX: u64 = i32::MAX as u64;
-/// Highest valid index: low enough that adding a message's entries cannot overflow.
+/// Highest valid log index: low enough that adding the number of a message's entries to it cannot overflow.
 const INDEX_MAX: u64 = 1 << 62;
 
-/// Bytes that do not decode.
+/// The error for bytes that do not decode, with a description of the fault.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Malformed(String);
@@ -49,13 +49,13 @@ pub(super) struct Route {
     pub(super) to: ReplicaId,
 }
 
-/// Encoded size of a route, including the message's version and kind.
+/// Size in bytes of an encoded `Route`, including the message's version and kind.
 const ROUTE_BYTES: usize = 26;
 
 /// A request between replicas.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// An append, with the number of its stream. Each new stream of a sender has a new number.
+    /// An append, with the number of its stream (the leader's pipeline to one follower). Each new stream of a sender has a new number.
     Append {
         stream: u64,
         append: AppendEntriesRequest<Types>,
@@ -88,7 +88,7 @@ pub(super) enum Reply {
     Append(StreamAppendResult<Types>),
     Vote(VoteResponse<Types>),
     Snapshot(Vote),
-    /// Whether the leadership transfer was accepted.
+    /// The answer to `Transfer` or `Elect`: whether the request was accepted.
     Transfer(bool),
 }
 
@@ -261,10 +261,10 @@ pub(super) fn decode_vote(mut bytes: Bytes) -> Result<Vote, Malformed> {
     take_vote(&mut bytes)
 }
 
-/// Raft's metadata in a checkpoint, stored beside the machine's state.
+/// Raft's metadata in a checkpoint (a snapshot of the state machine), stored beside the machine's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Beside {
-    /// Payload bytes applied since the last segment boundary.
+    /// Payload bytes applied since the end of the last log segment.
     pub(super) since_boundary: u64,
     /// The membership in effect at the checkpoint.
     pub(super) membership: StoredMembership,
@@ -488,7 +488,7 @@ mod tests {
         assert!(shared && !proposal.payload.is_empty(), "the payload was copied");
     }
 
-    /// Incrementing such indexes or terms would overflow, and clients see terms as leader epochs of 31 bits.
+    /// Indexes near `u64::MAX` would overflow when incremented, and terms must fit the 31 bits of the leader epochs that clients see.
     #[test]
     fn indexes_and_terms_that_no_log_has_are_refused() {
         let append = |change: fn(&mut AppendEntriesRequest<Types>)| {
@@ -531,7 +531,7 @@ mod tests {
         golden(&format!("log/beside-checkpoint-v{VERSION}.hex"), &beside.encode());
     }
 
-    /// A kind that is decoded but has no sample would have no golden file either.
+    /// Every kind of request, reply and entry that decodes needs a sample, or no golden file would pin its encoding.
     #[test]
     fn there_is_a_sample_of_every_kind() {
         fn read<T>(decode: impl Fn(u8) -> Result<T, Malformed>) -> Vec<u8> {

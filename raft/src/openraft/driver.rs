@@ -1,4 +1,4 @@
-//! The election driver, which replaces openraft's ticks: heartbeats of a leader, elections of a follower.
+//! The election driver, which replaces openraft's timers (ticks): it sends a leader's heartbeats and starts a follower's elections.
 //!
 //! A leader sends heartbeats while it has recent proposals or uncommitted entries; otherwise the group is idle and its lease lapses.
 //! A follower starts elections when its leader's node is suspected or has restarted, when its leader has left the group, when no leader is
@@ -7,6 +7,9 @@
 //!
 //! **Invariant:** a group with a live quorum is not leaderless for ever: after `Timing::backstop`, openraft's own election timer is on.
 //! **Invariant:** the heartbeat timers of all groups of a node are aligned, so that their heartbeats leave together.
+//!
+//! A lease is the time (`Timing::election_max`) after hearing a leader during which a follower refuses other candidates. A voter's rank is
+//! the number of live voters that campaign before it. A node is suspected when the failure detector takes it for dead.
 
 use super::{
     codec::Request,
@@ -49,16 +52,17 @@ pub(super) enum Command {
     },
     /// This replica cannot continue as leader of `term`, because a leadership transfer failed.
     Abandoned {
-        /// The term.
+        /// The term in which the transfer failed.
         term: u64,
     },
     /// The group has never had a leader, and this replica should campaign first.
     StandFirst,
 }
 
-/// Election attempts after which pauses get random jitter.
+/// Number of election attempts after which the pauses between attempts get random jitter.
 const TRIES_APART: u32 = 4;
-/// Time for which a stopped leader keeps asking voters to elect. A voter unreachable for longer notices the loss in other ways.
+/// Time for which a stopped leader keeps asking the voters to start an election. A voter that is unreachable for longer notices the loss of
+/// the leader in other ways.
 const ASKED_AT_MOST: Duration = Duration::from_secs(60);
 
 /// Factor on a simulated delay: the number of drivers assumed to run before this one when the failure detector wakes all of them at once.
@@ -77,21 +81,21 @@ struct Driver {
     first: bool,
     leaderless: Option<Leaderless>,
     patience: Patience,
-    /// The term at the previous step.
+    /// The term at the previous call of `step`.
     seen_term: Option<u64>,
     ticking: bool,
-    /// Term in which this replica already acts as leader.
+    /// The term for which this replica has already done the set-up of a new leader.
     leads: Option<u64>,
-    /// When the present run of heartbeats began.
+    /// The time at which the leader last began to send heartbeats, after being idle or silent; `None` while it is idle or does not lead.
     active_since: Option<Instant>,
-    /// Number of the period in which the last heartbeat was sent.
+    /// Number of the heartbeat interval, counted from the node's `Net::epoch`, in which the last heartbeat was sent.
     sent: Option<u32>,
     /// Send times of the latest heartbeats, as many as fit in a lease.
     beats_sent: VecDeque<Instant>,
     greeted: Lives,
     /// Replicas that sent `Greet` since the previous step.
     newcomers: Vec<ReplicaId>,
-    /// When this replica last sent `Greet` to find the leader.
+    /// The time at which this replica last sent `Greet` to find the leader.
     asked: Option<Instant>,
 }
 
@@ -106,7 +110,8 @@ struct Leaderless {
     next: Option<Instant>,
     /// The term before the last election attempt.
     before: Option<u64>,
-    /// Attempts so far. The pause doubles with each, so that the attempts of many groups never crowd out the votes.
+    /// Number of election attempts so far. The pause doubles with each, so that the vote requests of many groups never crowd out the
+    /// answers.
     tries: u32,
 }
 
@@ -241,8 +246,9 @@ impl Driver {
         active.then(|| self.next_beat(now))
     }
 
-    /// Silences a leader that no quorum answers, and returns until when: followers that still hear it would refuse other candidates for
-    /// ever. It is silent for two leases, then probes for one.
+    /// Stops the heartbeats of a leader that no quorum answers, and returns when that silence ends. Followers that still heard the leader
+    /// would refuse other candidates for ever. The leader is silent for two leases, then sends heartbeats for one lease to probe for a
+    /// quorum.
     fn silence(&mut self, now: Instant, role: &Role) -> Option<Instant> {
         let lease = self.timing().election_max;
         let patience = self.patience.stretch(lease);
@@ -302,7 +308,7 @@ impl Driver {
         u32::try_from(beats).unwrap_or(u32::MAX)
     }
 
-    /// Whether `now` is within a timer's slack of a common heartbeat instant. Used only by a planted bug.
+    /// Whether `now` is in the first eighth of a heartbeat interval. Used only by `Bug::LateLeaderGivesUp`, a bug that tests switch on.
     fn on_beat(&self, now: Instant) -> bool {
         let beat = self.replica.shared.net.epoch + self.timing().heartbeat * self.beats(now);
         now - beat < self.timing().heartbeat / 8
@@ -389,12 +395,12 @@ impl Driver {
             self.replica.raft.runtime_config().tick(true);
             self.ticking = true;
         }
-        // Wake up for the back-stop even if this replica's next attempt is later.
+        // Wake up in time to switch openraft's own timer on, even if this replica's next attempt is later.
         Some(if self.ticking { due } else { due.min(backstop) })
     }
 
     /// Whether this replica may campaign: it is a voter in the newest or in the last committed membership. The latter matters for a leader
-    /// that removed itself: it may be the only replica left with that entry, and no candidate without it can win.
+    /// that removed itself: it may be the only replica left with the entry that removes it, and no candidate without that entry can win.
     fn may_stand(&self, role: &Role) -> bool {
         let me = self.replica.shared.replica;
         let metrics = self.replica.raft.server_metrics();
@@ -431,7 +437,7 @@ impl Driver {
         }
     }
 
-    /// Whether the group has only just been founded.
+    /// Whether the group was only just created: its log holds no more than the initial membership.
     fn is_new(&self) -> bool {
         self.replica.shared.log.last().is_none_or(|last| last.index == 0)
     }
@@ -469,7 +475,7 @@ fn rank(
 /// A follower's view of the leader.
 enum Leader {
     Alive,
-    /// The leader is no longer a member: it hands over and steps down, with or without a successor.
+    /// The leader is no longer a member of the group: it is about to step down, and counts as dead from `until`, when its lease ends.
     Leaving {
         until: Instant,
     },
@@ -496,14 +502,14 @@ fn is_suspected(lives: &Lives, node: NodeId) -> bool {
     lives.get(&node).is_some_and(|life| matches!(life.state, State::Suspected(_)))
 }
 
-/// Asks all other voters to elect: the leader of the current term cannot go on.
+/// Asks all other voters to start an election, because the leader of the current term cannot go on.
 pub(super) fn ask_to_elect(replica: &Replica) {
     let role = replica.role.borrow().clone();
     tell_voters(replica, &role, &Request::Elect { term: role.term });
 }
 
-/// Asks the other voters to elect, retrying until each has answered or `ASKED_AT_MOST` has passed. Used when a leading replica stops: its
-/// node lives on, so the failure detector would not tell them.
+/// Asks the other voters to start an election, retrying until each has answered or `ASKED_AT_MOST` has passed. Used when a leading replica
+/// stops: its node lives on, so the failure detector would not tell the voters.
 pub(super) fn ask_until_heard(replica: &Replica) {
     let role = replica.role.borrow().clone();
     let timing = &replica.shared.options.timing;

@@ -46,7 +46,7 @@ pub(crate) fn message(what: u8, data: &[u8]) {
     }
 }
 
-/// The route of the sample messages.
+/// The group, sender and recipient of the sample messages.
 pub(super) const ROUTE: Route = Route { group: GroupId(1024), from: ReplicaId(7), to: ReplicaId(9) };
 
 /// Samples of every kind of message and of stored state.

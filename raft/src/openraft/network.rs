@@ -1,8 +1,8 @@
 //! openraft's network layer to the other replicas of its group, over [`Rpc`](crate::transport::rpc::Rpc).
 //!
-//! Votes, heartbeats and transfers are unary and take the control lane; appends are a pipelined
-//! [`Stream`](super::stream) on the data lane; checkpoints take the bulk lane. Each message names its target replica; the group's
-//! membership gives the node to send it to.
+//! A lane is one of three separate connections to a node. Votes, heartbeats and leadership transfers are single calls on the control lane;
+//! appends are a pipelined [`Stream`](super::stream) on the data lane; checkpoints (Raft's snapshots) take the bulk lane. Each message
+//! names its target replica; the group's membership gives the node to send it to.
 
 use super::{
     codec::{Malformed, Reply, Request, Route},
@@ -29,9 +29,9 @@ use ::openraft::{
 use futures_util::{Stream, StreamExt};
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
-/// Base deadline for sending and installing a checkpoint, before its size is counted.
+/// Deadline for sending and installing an empty checkpoint; `time_for_checkpoint` adds time in proportion to the size.
 const CHECKPOINT: Duration = Duration::from_secs(60);
-/// Lowest transfer rate that a checkpoint's deadline allows for: a slower transfer would restart for ever.
+/// Lowest transfer rate, in bytes per second, that a checkpoint's deadline allows for: a slower transfer would restart for ever.
 const CHECKPOINT_BYTES_PER_S: usize = 64 << 10;
 
 /// Pause before retrying a checkpoint that was too large to send; it may be smaller by then.
@@ -124,7 +124,8 @@ impl Client {
         }
     }
 
-    /// Rejects the answer of a follower whose log went back: openraft would resend the same entries for ever, and panic in debug builds.
+    /// Rejects an answer in which a follower lacks entries that it acknowledged before: openraft would resend the same entries for ever,
+    /// and panic in debug builds.
     pub(super) fn check(
         &self,
         term: u64,
@@ -263,7 +264,7 @@ impl RaftNetworkV2<Types> for Client {
         let shared = self.shared.clone();
         let node = self.node;
         let mut delay = Duration::from_millis(10);
-        // Reset by the driver when the node is back.
+        // The election driver resets this back-off when the node is back.
         Some(Backoff::new(std::iter::from_fn(move || {
             delay = (delay * 2).min(Duration::from_secs(1));
             Some(if shared.net.is_suspected(node) { Duration::from_secs(30) } else { delay })
@@ -271,7 +272,7 @@ impl RaftNetworkV2<Types> for Client {
     }
 }
 
-/// Returns the deadline for sending a checkpoint. A call to an unreachable node fails long before.
+/// Returns the deadline for sending a checkpoint of `bytes` bytes. It can be long, since a call to an unreachable node fails much earlier.
 fn time_for_checkpoint(bytes: usize) -> Duration {
     CHECKPOINT + Duration::from_secs(u64::try_from(bytes / CHECKPOINT_BYTES_PER_S).unwrap_or(u64::MAX))
 }

@@ -1,4 +1,6 @@
 //! State shared by the replicas of a node.
+//!
+//! A node is suspected when the failure detector takes it for dead.
 
 use super::{
     codec::to_log,
@@ -39,14 +41,15 @@ pub(crate) struct Net {
     pub(crate) rpc: Arc<Rpc>,
     pub(super) lives: watch::Receiver<BTreeMap<NodeId, Life>>,
     streams: AtomicU64,
-    /// Rate limiter of the bulk connections.
+    /// Rate limiter of the catch-up traffic (old entries and snapshots) that this node sends to followers.
     pub(crate) pace: Pace,
-    /// Common origin of all groups' timers, so that their messages leave together.
+    /// The instant from which all groups count their heartbeat intervals, so that their heartbeats leave together.
     pub(crate) epoch: Instant,
 }
 
 impl Net {
-    /// Returns a new number for an append stream. Numbers count up from a random start, so that they do not repeat after a restart.
+    /// Returns a new number for an append stream (a leader's pipeline to one follower). Numbers count up from a random start, so that they
+    /// do not repeat after a restart.
     pub(super) fn next_stream(&self) -> u64 {
         self.streams.fetch_add(1, Relaxed)
     }
@@ -64,7 +67,7 @@ impl Net {
         let _ = self.lives.clone().wait_for(trusted).await;
     }
 
-    /// Whether the node's own heartbeats report a hung flush.
+    /// Whether the heartbeats of `node` report that a flush of its disk hangs.
     pub(super) fn hangs(&self, node: NodeId) -> bool {
         self.lives.borrow().get(&node).is_some_and(|life| life.state == State::Suspected(Suspicion::Disk))
     }
@@ -82,7 +85,7 @@ pub(crate) struct Node {
     replicas: Mutex<BTreeMap<GroupId, Slot>>,
     /// Notified when the opening of a group succeeds or fails.
     settled: Notify,
-    /// Groups that were open earlier in this process: their last appends may not be on disk yet.
+    /// Groups that were closed in this process and not flushed since: their last appends may not be on disk yet.
     left: Mutex<BTreeSet<GroupId>>,
 }
 
@@ -149,7 +152,7 @@ impl Node {
         self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reserves the group's slot. The guard releases it however the opening ends, also when a future is dropped.
+    /// Marks the group as being opened. The returned guard ends that state however the opening ends, also when a future is dropped.
     fn begin(&self, group: GroupId, replica: ReplicaId) -> Result<Opening<'_>, OpenError> {
         match self.lock().entry(group) {
             std::collections::btree_map::Entry::Occupied(slot) => {
@@ -245,7 +248,7 @@ impl Node {
         }
     }
 
-    /// Waits for a group that is being opened, whose tasks would otherwise outlive the close.
+    /// Waits until the group is no longer being opened. `close` needs this, or the tasks that the opening starts would outlive it.
     async fn opened(&self, group: GroupId) {
         loop {
             let settled = self.settled.notified();

@@ -9,11 +9,11 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// The rate limiter shared by all bulk connections of a node.
+/// The rate limiter shared by all of a node's bulk connections, which carry the catch-up traffic.
 pub(crate) struct Pace {
     bytes_per_s: u64,
     free_at: Mutex<Instant>,
-    /// Bytes booked so far.
+    /// Bytes reserved with `book` so far.
     #[cfg(test)]
     taken: AtomicU64,
 }
@@ -40,7 +40,7 @@ impl Pace {
         from - now
     }
 
-    /// Returns the bytes booked so far.
+    /// Returns the bytes reserved with `book` so far.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> u64 {
         self.taken.load(Relaxed)

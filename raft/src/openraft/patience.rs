@@ -5,15 +5,17 @@
 //!
 //! **Invariant:** a single loss of the leader causes no back-off.
 //! **Invariant:** no replica relies on another's back-off: it delays a replica's own actions, never what it grants or refuses.
+//!
+//! A term has failed if it ended without committing an entry, or if its leader lost its quorum.
 
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Consecutive failed terms before the back-off begins: votes are split now and then.
+/// Number of failed terms that cause no back-off yet, since an occasional split vote is normal.
 const USUAL: u32 = 2;
-/// Maximum number of doublings.
+/// Maximum number of times that the back-off doubles a timeout.
 const DOUBLED_MAX: u32 = 3;
-/// Time after which a leader counts as stable.
+/// Time for which a term must last without a failure before its leader counts as stable.
 const CALM: Duration = Duration::from_secs(10);
 
 /// The election back-off of one replica.

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** Raft gets proposals in the order of [`Replica::propose`]; each has exactly one outcome: it is applied,
 //! or refused.
-//! The queue needs no bound, because the group's owner holds byte permits for all proposals in it.
+//! The queue needs no bound, because the caller of `propose` limits the bytes of its unanswered proposals.
 
 use super::{
     replica::Replica,
@@ -16,7 +16,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 /// A queued proposal.
 pub(crate) struct Proposed {
-    /// The number that the group's owner gave the proposal.
+    /// The number that the caller of `propose` chose, by which events refer to this proposal.
     pub(crate) proposal: u64,
     /// The only term in which the proposal may be appended.
     pub(crate) term: u64,
@@ -42,7 +42,7 @@ pub(super) async fn propose(replica: Arc<Replica>, mut proposals: mpsc::Unbounde
     }
 }
 
-/// Whether a leader's lease has run out or is about to: the group was idle.
+/// Whether this replica leads and its leader lease has run out or is about to, as happens when the group was idle.
 fn lease_lapses(replica: &Replica) -> bool {
     if !replica.role.borrow().leading {
         return false;

@@ -1,4 +1,7 @@
-//! A replica: an openraft instance over its log, and its helper tasks. All of them end with [`Replica::stop`] or with Raft.
+//! A replica: an openraft instance over its log, and its helper tasks, which end at the latest with [`Replica::stop`].
+//!
+//! The owner is the holder of the group's state machine, and receives the replica's events. The driver is the task that sends heartbeats
+//! and starts elections in place of openraft's timers (ticks). A checkpoint is a snapshot of the state machine.
 
 use super::{
     apply::Applier,
@@ -58,7 +61,7 @@ pub(crate) struct Shared {
     acked: Mutex<BTreeMap<ReplicaId, (u64, u64)>>,
 }
 
-/// The last contact with the leader.
+/// The sender, term and arrival time of the last append or heartbeat from a leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Contact {
     pub(super) term: u64,
@@ -69,7 +72,7 @@ pub(super) struct Contact {
 }
 
 impl Shared {
-    /// Records contact with a leader, unless one of a later term was heard.
+    /// Records a message from a leader as the last contact, unless a leader of a later term was heard before.
     pub(super) fn heard(&self, contact: Contact) {
         let mut last = self.contact.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|last| last.term <= contact.term) {
@@ -83,8 +86,8 @@ impl Shared {
 }
 
 impl Shared {
-    /// Records a follower's answer in our `term`. Returns false if it contradicts an earlier acknowledgement: its log went back, which no
-    /// healthy replica's does.
+    /// Records a follower's answer to an append that this replica sent in `term`. Returns false if the follower now lacks entries that it
+    /// acknowledged before, which never happens to a healthy replica.
     pub(super) fn plausible(&self, follower: ReplicaId, term: u64, answer: &StreamAppendResult<Types>) -> bool {
         let mut acked = self.acked.lock().unwrap_or_else(PoisonError::into_inner);
         let before = acked.get(&follower).filter(|(of, _)| *of == term).map(|(_, index)| *index);
@@ -106,9 +109,9 @@ pub(crate) struct Replica {
     pub(crate) role: watch::Sender<Role>,
     pub(super) commands: mpsc::UnboundedSender<Command>,
     proposals: mpsc::UnboundedSender<Proposed>,
-    /// Time of the last proposal; the driver waits for it when the group is idle.
+    /// Time of the last proposal or membership change. The driver of an idle group waits for this value to change.
     pub(super) stirred: watch::Sender<Instant>,
-    /// End of the silence that a leader without a quorum keeps, so that its followers' leases expire.
+    /// The time until which this replica, a leader without a quorum, sends no heartbeats, so that its followers' leases expire.
     pub(super) silent_until: Mutex<Option<Instant>>,
     stop: watch::Sender<bool>,
     /// Whether the owner was told that this replica failed.
@@ -175,7 +178,7 @@ impl Replica {
         Ok(this)
     }
 
-    /// Runs a task that this replica cannot do without: a panic in it fails the replica, and its owner may open it again.
+    /// Runs a task that this replica cannot do without: a panic in the task fails the replica, which the owner may then open again.
     fn spawn_vital(self: &Arc<Self>, what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let this = self.clone();
         self.spawn(async move {
@@ -203,7 +206,7 @@ impl Replica {
         self.shared.owner.event(Event::Failed { why });
     }
 
-    /// Runs a task of this replica on the current runtime until it is stopped.
+    /// Runs a task on the current runtime, and drops the task when this replica is stopped.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut stop = self.stop.subscribe();
         self.env.spawn(async move {
@@ -221,13 +224,13 @@ impl Replica {
         }
     }
 
-    /// Whether this replica leads without a quorum and is silent for a while, so that others can elect a leader.
+    /// Whether this replica leads without a quorum and has paused its heartbeats, so that the others can elect a leader.
     pub(super) fn is_silent(&self) -> bool {
         let until = self.silent_until.lock().unwrap_or_else(PoisonError::into_inner);
         until.is_some_and(|until| clock::now() < until)
     }
 
-    /// Ends the silence, once the term in which this replica led without a quorum is over.
+    /// Ends the pause in heartbeats, once the term in which this replica led without a quorum is over.
     pub(super) fn end_silence(&self) {
         *self.silent_until.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -237,7 +240,7 @@ impl Replica {
         self.shared.owner.event(Event::Refused { proposal: proposed.proposal, why });
     }
 
-    /// Shuts Raft down. A leader first tells its followers to elect.
+    /// Shuts Raft down. A leader first asks the other voters to start an election.
     pub(crate) async fn stop(&self) {
         if self.role.borrow().leading {
             driver::ask_until_heard(self);
@@ -246,7 +249,7 @@ impl Replica {
         let _ = self.raft.shutdown().await;
     }
 
-    /// Recomputes the role, and tells the owner if it changed.
+    /// Recomputes this replica's `Role` (term, leader, members), and tells the owner if it changed.
     fn publish(&self) {
         let role = self.observe();
         let changed = self.role.send_if_modified(|current| {
@@ -291,18 +294,20 @@ impl Replica {
     }
 }
 
-/// Capacity of the state machine's queue. When full, openraft's core waits: a replica that applies nothing for minutes takes no appends.
+/// Capacity, in commands, of the queue from openraft's core to the state machine. While the queue is full the core waits, so a replica that
+/// applies nothing for minutes stops taking appends.
 const COMMITS_MAX: u64 = 1 << 16;
-/// Capacity of the core's queue of notifications from the state machine and replication. If this and the machine's queue were both full,
-/// the two would deadlock. So it exceeds what followers can answer while the core waits: they are sent only entries that it had appended
-/// before. Unused capacity costs nothing.
+/// Capacity, in notifications, of the queue from the state machine and replication to openraft's core. If this queue and that of
+/// `COMMITS_MAX` were both full, core and state machine would deadlock. So the capacity exceeds the number of answers that followers can
+/// send while the core waits: they get only entries that the core appended before. Unused capacity costs nothing.
 const TOLD_MAX: u64 = 1 << 20;
 
 /// Deadline for Raft's shutdown.
 const LEAVE: Duration = Duration::from_secs(5);
 
-/// Returns the deadlines for answers to heartbeats and to vote requests. openraft drops answers later than its timer periods, so a leader
-/// whose followers are slow, but within its lease, would otherwise never hear from a quorum.
+/// Returns the deadlines for answers to heartbeats and to vote requests, which openraft gets as its heartbeat interval and minimum election
+/// timeout. openraft drops later answers, so with shorter deadlines a leader whose followers are slow, but answer within its lease, would
+/// never hear from a quorum.
 fn answered_within(timing: &Timing) -> (Duration, Duration) {
     let vote = timing.election_min.max(timing.election_max * 7 / 8);
     // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election timeout.
@@ -373,7 +378,7 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
     replica.fail(why).await;
 }
 
-/// Answers the log's requests for checkpoints, between two applies.
+/// Answers the log's requests for checkpoints. Each checkpoint is taken between two batches of applied entries.
 async fn checkpoints(replica: Arc<Replica>) {
     let (ask, mut asked) = mpsc::unbounded_channel::<oneshot::Sender<log::Checkpoint>>();
     replica.shared.log.set_checkpointer(Box::new(move |reply| drop(ask.send(reply))));

@@ -1,6 +1,6 @@
-//! tokio as openraft's runtime, with four changes: tasks that openraft spawns join the task set of the task that spawns
-//! them, so that a simulated crash takes them too; a panic in one of them is reported, since its waiters would not notice
-//! ([`watched`]); random numbers come from a seed of ours; and watch channels are ours, which cost less (`watch`).
+//! The async runtime given to openraft: tokio, with four changes. Tasks that openraft spawns join the `TaskSet` of the spawning task, so
+//! that a simulated crash drops them too. A panic in such a task is reported ([`watched`]), since tasks that wait for it would not notice.
+//! Random numbers come from a seed that `Env` supplies. Watch channels are the cheaper ones of the module `watch`.
 
 use crate::env::{Env, TaskSet, vital};
 use futures_util::FutureExt;
@@ -15,7 +15,7 @@ thread_local! {
     static SEED: Cell<u64> = const { Cell::new(0) };
 }
 
-/// The first panic in a task of one replica's Raft.
+/// A channel that holds the message of the first panic in any openraft task of one replica.
 pub(super) type PanicReport = watch::Sender<Option<String>>;
 
 tokio::task_local! {

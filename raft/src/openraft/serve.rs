@@ -1,10 +1,10 @@
 //! The server side of requests between replicas.
 //!
-//! [`Demux`] runs on the network's thread: it reads a message's route and queues the message for that replica; it never waits and never
-//! creates a replica. The rest runs on the group's runtime.
+//! [`Demux`] runs on the network's thread: it reads a message's group and recipient, and queues the message for that replica; it never
+//! waits and never creates a replica. The rest runs on the group's runtime.
 //!
 //! **Invariant:** appends of one sender are given to Raft in the order in which they came, and answered in that order.
-//! **Invariant:** the queues here are bounded by the senders' windows.
+//! **Invariant:** the queues here are bounded, because each sender limits its unanswered appends.
 //! **Invariant:** a leader whose node reports a hung disk is ignored. Otherwise its followers, a majority on their own, would keep
 //! acknowledging the entries that pile up for that disk, and its appends would renew the leases that block the next election.
 
@@ -112,7 +112,8 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
                 answer.send(Reply::Stopped.encode());
                 continue;
             }
-            // The boot id of the message's connection, not the detector's current one: messages of an earlier boot may arrive late.
+            // Use the boot id (id of the sender's process) of the message's connection, not the failure detector's current one: messages of
+            // an earlier process may arrive late.
             let boot = answer.boot();
             replica.shared.heard(Contact {
                 term: append.vote.leader_id.term,

@@ -2,7 +2,9 @@
 //!
 //! **Invariant:** the entries that openraft reads for apply and at start carry no content except memberships. Payloads are read only by
 //! the [`Applier`](super::apply::Applier), once, and by replication.
-//! **Invariant:** `tail` holds the content of all unapplied entries that are not commands.
+//! **Invariant:** `Tail` holds the content of all unapplied entries that are not commands.
+//!
+//! A command is an entry that holds a proposal, as opposed to Raft's own blank and membership entries.
 
 use super::{
     codec::{self, from_log, to_log},
@@ -28,7 +30,7 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Attempts to read the same entries for a follower.
+/// Maximum number of attempts to read the same entries for a follower, before the error fails this replica.
 const READ_TRIES: u32 = 10;
 /// Pause between read attempts: the system may be out of files or memory.
 const READ_AGAIN: Duration = Duration::from_millis(200);
@@ -37,7 +39,7 @@ const READ_AGAIN: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub(super) struct Store(pub(super) Arc<Shared>);
 
-/// Content of the unapplied entries that are not commands, by index.
+/// Content of the unapplied blank and membership entries, by log index.
 #[derive(Default)]
 pub(super) struct Tail(Mutex<BTreeMap<u64, Content>>);
 
@@ -68,7 +70,7 @@ impl Tail {
         self.lock().get(&index).cloned().unwrap_or_else(|| Content::Normal(Proposal::default()))
     }
 
-    /// Loads the entries after `applied` on a restart.
+    /// Loads the blank and membership entries after the index `applied` from the log, when the replica starts.
     pub(super) async fn load(&self, log: &log::Group, applied: Option<u64>) -> io::Result<()> {
         let Some(last) = log.last() else { return Ok(()) };
         let mut from = applied.map_or(0, |index| index + 1).max(log.purged().map_or(0, |purged| purged.index + 1));
@@ -105,7 +107,7 @@ impl Store {
         start.max(first)..end.min(behind)
     }
 
-    /// Tells observers that entries up to `upto` are flushed: they must survive a restart, unless truncated first.
+    /// Reports to the test checkers (`observe`) that entries up to `upto` are flushed: they must survive a restart, unless truncated first.
     fn note_kept(&self, upto: log::LogId) {
         let shared = &self.0;
         if !observe::is_on() || shared.log.last().is_none_or(|last| last.index < upto.index) {

@@ -1,7 +1,7 @@
 //! The pipeline of appends to one follower: many in flight, bounded in number and in bytes, answered in order.
 //!
-//! **Invariant:** a stream sends on one key, and on one lane at a time. It ends at the first error and forgets the appends in flight;
-//! openraft then starts another from the last entry known to match.
+//! **Invariant:** a stream uses one lane (the data or the bulk connection) at a time, and one ordered channel in it. It ends at the first
+//! error and forgets the appends in flight; openraft then starts another from the last entry known to match.
 //! **Invariant:** only an append without entries (a commit notification) is held back, for `commit_hold`; the next append, which carries
 //! the same commit index or a later one, replaces it. Otherwise each lone entry would cost two round trips.
 //! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no other traffic. The
@@ -37,7 +37,8 @@ use std::{
 };
 use tokio::time::Sleep;
 
-/// Deadline of an append: far above the suspicion timeout, and above the time a full connection takes to drain over a slow link.
+/// Deadline of an append: far above the time after which the failure detector suspects a node, and above the time that a full send queue
+/// takes to drain over a slow network.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Pause between retries while a connection's send queue is full. Either the queue drains, or the connection and this stream end.
 const ROOM: Duration = Duration::from_millis(2);
@@ -50,16 +51,16 @@ pub(super) struct Pipeline<'c, S> {
     in_flight: VecDeque<InFlight>,
     bytes: usize,
     term: u64,
-    /// The last append, held back until `hold` ends because it has no entries.
+    /// The newest append without entries, held back until the timer `hold` fires or a later append replaces it.
     held: Option<AppendEntriesRequest<Types>>,
     hold: Pin<Box<Sleep>>,
     begun: bool,
     lane: Lane,
-    /// The next append, which needs the other connection: it goes when all before it are answered.
+    /// The next append, if it needs the other lane (data or bulk): it is sent once all earlier appends are answered.
     turning: Option<AppendEntriesRequest<Types>>,
     /// Pause before the next send: for the bulk rate limit, or while the connection is full.
     paced: Option<Pin<Box<Sleep>>>,
-    /// The next append, which was refused because other groups have filled the connection.
+    /// The next append, if the network refused it because the connection's send queue is full; it is tried again after `ROOM`.
     refused: Option<AppendEntriesRequest<Types>>,
 }
 
@@ -98,7 +99,8 @@ impl<'c, S> Pipeline<'c, S> {
             && self.bytes < options.append_window_bytes
     }
 
-    /// Chooses the lane for an append; one without entries stays on the current lane.
+    /// Chooses the lane for an append: data if its first entry is in memory, else bulk. An append without entries stays on the current
+    /// lane.
     fn lane_of(&self, append: &AppendEntriesRequest<Types>) -> Lane {
         match append.entries.first() {
             None => self.lane,
@@ -130,7 +132,7 @@ impl<'c, S> Pipeline<'c, S> {
         self.bytes += bytes;
     }
 
-    /// Sends an append, or holds it back if it has no entries; either way it supersedes the one held before.
+    /// Sends an append, or holds it back if it has no entries. Either way, an append that was held back before is dropped.
     fn take(&mut self, append: AppendEntriesRequest<Types>) {
         let before = self.held.take();
         let hold = self.client.shared.options.commit_hold;

@@ -1,4 +1,4 @@
-//! The types with which openraft is instantiated, and conversions to and from ours.
+//! The types with which openraft is instantiated, and conversions to and from this crate's types.
 
 use super::{apply::Applier, replica::Shared, runtime::Runtime};
 use crate::{
@@ -58,12 +58,12 @@ pub(super) fn own_id(id: &LogId) -> log::LogId {
     log::LogId { term: id.leader_id.term, index: id.index }
 }
 
-/// The application data of an openraft entry. Headers read back from the log carry none.
+/// The application data of an openraft entry. It is empty in the entries that openraft reads back from the log for applying.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Proposal {
     /// The proposed bytes.
     pub(super) payload: Payload,
-    /// The number that the group's owner gave the proposal; set only on the replica that proposed it.
+    /// The number that the caller of `Group::propose` chose for the proposal; set only on the replica that proposed it.
     pub(super) id: Option<u64>,
 }
 
@@ -79,7 +79,7 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// A responder that tells the owner the outcome of a proposal that did not reach apply.
+/// The responder of one proposal: it sends `Event::Refused` to the owner of the state machine unless the proposal is applied.
 pub(crate) struct Outcome {
     shared: Arc<Shared>,
     proposal: u64,

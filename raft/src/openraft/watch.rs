@@ -1,5 +1,5 @@
 //! Watch channels for openraft, which sends on several of them for each entry, often while nobody waits: such a send
-//! takes the value's lock and no other. They behave like tokio's.
+//! takes the value's lock and no other. The channels behave like tokio's.
 //!
 //! **Invariant:** the version counts the values sent. It changes only under the value's write lock, so a reader that holds the value's
 //! lock knows the version of the value that it reads.
@@ -36,15 +36,15 @@ use tokio::task::coop;
 /// The watch channel implementation given to openraft.
 pub(crate) struct Watch;
 
-/// The sending half. Dropping the last clone ends `changed`.
+/// The sending half. Once the last clone is dropped, the receivers' `changed` returns an error.
 pub(crate) struct Sender<T>(Arc<Shared<T>>);
 
-/// The receiving half, which sees the newest value. A clone has seen what the original has.
+/// The receiving half, which sees the newest value. A clone starts with the same last seen version as the original.
 pub(crate) struct Receiver<T> {
     shared: Arc<Shared<T>>,
     /// The last version that this receiver saw.
     seen: u64,
-    /// Key of this receiver's waker in the list, once it has waited.
+    /// Key of this receiver's waker in the list of wakers; `None` until the receiver first waits.
     waiter: Option<u64>,
 }
 
@@ -59,7 +59,7 @@ struct Shared<T> {
 /// The wakers of waiting receivers.
 #[derive(Default)]
 struct Waiting {
-    /// Length of the list; written under its lock.
+    /// Number of wakers in `list`; written only while `list` is locked.
     count: AtomicUsize,
     list: Mutex<List>,
 }
@@ -209,7 +209,7 @@ impl Waiting {
         self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a waker, replacing the waiter's previous one.
+    /// Registers a receiver's waker in place of its previous one. `waiter` is the receiver's key, and is assigned on the first call.
     fn enter(&self, waiter: &mut Option<u64>, waker: &Waker) {
         let mut list = self.lock();
         let waiter = *waiter.get_or_insert_with(|| {

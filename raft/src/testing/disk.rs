@@ -5,6 +5,8 @@
 //! prefix survives. A folder is itself a name in its parent: if that name is lost, so is all content of the folder, synced or not.
 //! A failed sync behaves as on Linux: the pages count as clean afterwards and are never written.
 //! After [`SimDisk::crash`] no call of that boot completes any more.
+//!
+//! A *boot* is one run of the node's process, from its start to its crash. The *medium* is the storage that survives a power loss.
 
 mod names;
 #[cfg(test)]
@@ -34,11 +36,11 @@ const EMFILE: i32 = 24;
 /// Size and latencies of a simulated disk.
 #[derive(Clone, Debug)]
 pub struct SimLimits {
-    /// Size of the disk.
+    /// Capacity of the disk in bytes.
     pub bytes: u64,
-    /// Longest usual time of a sync; one in 64 takes ten times as long.
+    /// Upper bound of a sync's random latency; for one sync in 64 the bound is ten times as high.
     pub sync_max: Duration,
-    /// Longest time of a read or write.
+    /// Upper bound of the random latency of a read or write.
     pub access_max: Duration,
 }
 
@@ -71,7 +73,7 @@ pub enum Step {
     Wrote {
         /// The file.
         inode: u64,
-        /// The position in the file.
+        /// The byte position of the write in the file.
         position: u64,
         /// The bytes written.
         bytes: Bytes,
@@ -80,7 +82,7 @@ pub enum Step {
     Length {
         /// The file.
         inode: u64,
-        /// The file's new length.
+        /// The file's new length in bytes.
         len: u64,
     },
     /// A sync made the oldest unsynced changes of a file durable.
@@ -104,7 +106,7 @@ struct World {
     inodes: BTreeMap<u64, Inode>,
     inode_next: u64,
     names: Names,
-    /// Names on the medium, including those below folders that are not durable.
+    /// File and folder names that are synced, including those in folders whose own name is not synced yet.
     durable: Names,
     pending_names: Vec<NameChange>,
     syncs_to_fail: u32,
@@ -130,7 +132,7 @@ pub struct Failures {
     pub reads: u64,
     /// Times that the disk was reported full.
     pub full: u64,
-    /// Times that there was no file descriptor.
+    /// Calls that failed for lack of a file descriptor.
     pub files: u64,
 }
 
@@ -167,7 +169,7 @@ impl World {
     }
 }
 
-/// Writes into a file's bytes; a gap before them is zeros.
+/// Writes `bytes` at `position` into a file's content; a gap between the old end and `position` is filled with zeros.
 pub(crate) fn put(into: &mut Vec<u8>, position: u64, bytes: &[u8]) {
     let start = usize::try_from(position).expect("simulated files are small");
     if into.len() == start {
@@ -184,7 +186,7 @@ fn not_found(path: &str) -> io::Error {
 }
 
 impl SimDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new(env: Env, limits: SimLimits) -> Arc<Self> {
         Arc::new(Self { env, limits, world: Arc::default(), life: 0 })
     }
@@ -296,7 +298,7 @@ impl SimDisk {
         world.inode(id).current[at] ^= 1 << bit;
     }
 
-    /// Flips one bit of a file, on the medium and in what is read.
+    /// Flips one bit of a file, both on the medium and in the page cache.
     pub fn flip_bit(&self, path: &str, byte: u64, bit: u8) {
         let mut world = self.world();
         let id = *world.names.files.get(path).unwrap_or_else(|| panic!("no file {path}"));
@@ -379,7 +381,7 @@ impl SimDisk {
         world.names.files.iter().map(|(path, id)| (path.clone(), world.inodes[id].current.len() as u64)).collect()
     }
 
-    /// Content of a file.
+    /// Returns a file's content as a read would see it; `None` when there is no such file.
     pub fn content(&self, path: &str) -> Option<Vec<u8>> {
         let world = self.world();
         world.names.files.get(path).map(|id| world.inodes[id].current.clone())
@@ -432,8 +434,8 @@ impl SimDisk {
     }
 }
 
-/// Applies a power loss to the unsynced writes: each is lost, kept whole, or kept in some of its sectors. Returns the bytes lost and the
-/// number of torn writes.
+/// Applies a power loss to a file's unsynced writes: each is lost, kept whole, or kept in some of its sectors. Returns the bytes lost and
+/// the number of torn writes.
 fn tear(inode: &mut Inode, env: &Env) -> (u64, u64) {
     let (mut lost, mut torn) = (0, 0);
     for change in inode.pending.drain(..) {

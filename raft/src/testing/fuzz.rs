@@ -18,13 +18,13 @@ pub struct Target {
     pub run: fn(&[u8]),
     /// Seed inputs, made by the encoders of this release.
     pub seeds: fn() -> Vec<Vec<u8>>,
-    /// Allowance for allocated bytes at any moment, in addition to 64 times the input's length.
+    /// Maximum bytes that the body may have allocated at any moment, in addition to 64 times the input's length.
     pub allocates_max: usize,
 }
 
 const KIB: usize = 1 << 10;
 
-/// The decoders of this crate.
+/// The fuzz targets for the decoders of this crate.
 pub const TARGETS: &[Target] = &[
     Target {
         name: "peer_message",
@@ -85,7 +85,8 @@ impl<'a> Input<'a> {
     pub fn u16(&mut self) -> u16 {
         u16::from_le_bytes([self.u8(), self.u8()])
     }
-    /// Reads a number. The first byte is a small value itself, selects a boundary value, or says that eight bytes follow.
+    /// Reads a number. The first byte either is the number (a small one), selects a boundary value such as `u64::MAX`, or says that the
+    /// next eight bytes are the number.
     pub fn u64(&mut self) -> u64 {
         match self.u8() {
             0xff => u64::from_le_bytes(std::array::from_fn(|_| self.u8())),
@@ -99,7 +100,7 @@ impl<'a> Input<'a> {
     pub fn below(&mut self, end: usize) -> usize {
         usize::from(self.u8()) % end.max(1)
     }
-    /// Up to `len` bytes.
+    /// Reads the next `len` bytes, or fewer at the end of the input.
     pub fn bytes(&mut self, len: usize) -> &'a [u8] {
         let (taken, rest) = self.0.split_at(len.min(self.0.len()));
         self.0 = rest;
@@ -111,13 +112,13 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Offers a peer's entries (from index 5, offset 40) in place of a damaged segment; returns whether they are accepted. Checks that they
-/// then read back unchanged and that nothing overlaps.
+/// Offers a peer's entries (from index 5, offset 40) in place of a damaged segment; returns whether they are accepted. Checks that accepted
+/// entries read back unchanged, with contiguous indexes and offsets.
 pub fn replacement(entries: &[log::Applied]) -> bool {
     log::fuzz::replacement(entries)
 }
 
-/// First input byte that selects the heartbeat decoder; all other values select by their remainder.
+/// Value of the first input byte that makes `peer_message` fuzz the heartbeat decoder; other values select a decoder modulo 8.
 pub(crate) const HEARTBEAT: u8 = 8;
 
 /// Checks that any peer message that decodes survives a round trip.
@@ -132,7 +133,7 @@ fn peer_message(data: &[u8]) {
     }
 }
 
-/// Checks that an entry that decodes encodes to the same bytes, and that its commands are slices of them.
+/// Checks that an entry's payload that decodes has as many commands as its header lists, and encodes to the same bytes again.
 fn entry(data: &[u8]) {
     let payload = crate::Payload::from(bytes::Bytes::copy_from_slice(data));
     let Ok((head, commands)) = crate::machine::decode(&payload) else { return };

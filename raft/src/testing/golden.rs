@@ -25,7 +25,7 @@ pub fn golden_text(name: &str, text: &str) {
     assert_eq!(text, stored, "{name}: the format changed; it needs a new version");
 }
 
-/// Reads the bytes of a golden file: for formats that are only read.
+/// Reads the bytes of a golden file; for old formats, which this release reads but no longer writes.
 ///
 /// # Panics
 /// When the file is missing or is not hex.

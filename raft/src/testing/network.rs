@@ -1,4 +1,4 @@
-//! A network in virtual time: one [`Hub`] per world, one [`SimNetwork`] per boot of a node.
+//! A network in virtual time: one [`Hub`] per simulation, one [`SimNetwork`] per boot (one run of a node's process).
 //!
 //! Models QUIC as the transport sees it: each node dials each peer once per lane, and a connection carries four ordered streams.
 //! A message is either delayed, or lost together with all later ones when its connection breaks. Both ends then get `down`: at once, or
@@ -9,6 +9,8 @@
 //! **Invariant:** same seed and same calls, same history ([`Hub::fingerprint`]).
 //! **Invariant:** nothing that a boot (one run of a node's process) sends after `Hub::cut` is delivered (asserted).
 //! **Invariant:** the inbox is called without any lock held, in a task of the receiving node.
+//!
+//! A *lane* is a class of traffic with connections of its own: control, data or bulk.
 
 mod hub;
 mod state;
@@ -20,9 +22,9 @@ use std::time::Duration;
 /// Delays and limits of the simulated network. Virtual time moves in steps of 1 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Least time from send to delivery.
+    /// Minimum time from send to delivery.
     pub delay: Duration,
-    /// Random extra delay per message.
+    /// Upper bound of the random delay that each message gets in addition to `delay`.
     pub jitter: Duration,
     /// Time after which a connection to a dead or unreachable node is closed (QUIC's idle timeout).
     pub notice: Duration,
@@ -32,7 +34,7 @@ pub struct Timing {
     pub redial_min: Duration,
     /// Longest wait before a connection is dialled again.
     pub redial_max: Duration,
-    /// Bytes that may be under way per peer and lane.
+    /// Maximum bytes that are sent but not yet delivered, per peer and lane; further sends are refused.
     pub waiting_max: usize,
 }
 

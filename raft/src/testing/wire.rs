@@ -1,4 +1,5 @@
-//! UDP in virtual time: one [`Wire`] per world, one [`SimHost`] per boot of a node or client, sockets for quinn.
+//! UDP in virtual time: one [`Wire`] per simulation, one [`SimHost`] per *boot* (one run of a node's or client's process), and sockets for
+//! quinn. To *cut* a host is to end its boot.
 //!
 //! As on a real network, datagrams are delayed unevenly and so reordered, lost, duplicated, or blocked in one direction. Each directed link
 //! can have its own [`LinkQuality`].
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 #[doc(hidden)]
 pub use crate::released::wire::*;
 
-/// Datagrams that may queue at an address; more are dropped, as by a full socket buffer.
+/// Maximum number of datagrams that may queue at an address; more are dropped, as by a full socket buffer.
 const WAITING_MAX: usize = 16 << 10;
 /// The first ephemeral port.
 const PORT_ANY: u16 = 40_000;
@@ -33,9 +34,9 @@ const PORT_ANY: u16 = 40_000;
 /// Delay, loss and duplication on a link. Virtual time moves in steps of 1 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkQuality {
-    /// Least time from one end to the other.
+    /// Minimum time that a datagram takes from sender to receiver.
     pub delay: Duration,
-    /// Random extra delay per datagram, which reorders them.
+    /// Upper bound of the random delay that each datagram gets in addition to `delay`; it reorders datagrams.
     pub jitter: Duration,
     /// Datagrams lost, per thousand.
     pub lost: u16,
@@ -49,12 +50,12 @@ impl LinkQuality {
     /// Maximum extra delay of a late datagram: longer than any loss detection timer.
     pub const LATE: Duration = Duration::from_millis(300);
 
-    /// A healthy network.
+    /// The quality of a healthy network: short delays, and one datagram in a thousand each lost or duplicated.
     pub const CALM: LinkQuality =
         LinkQuality { delay: Duration::from_micros(300), jitter: Duration::from_millis(2), lost: 1, twice: 1, late: 0 };
 }
 
-/// The network of a simulated world. Clones share.
+/// The UDP network between all hosts of a simulation. Clones share state.
 #[derive(Clone)]
 pub struct Wire(Arc<Mutex<State>>);
 
@@ -71,7 +72,7 @@ struct State {
     bound: BTreeMap<SocketAddr, Bound>,
     /// Datagrams in flight, by destination and arrival time.
     mail: BTreeMap<SocketAddr, BTreeMap<(Instant, u64), Datagram>>,
-    /// The sequence number at which each boot was cut.
+    /// The value of the counter `next` when each boot was cut; no datagram sent later may be delivered.
     cuts: BTreeMap<LifeNumber, u64>,
     counts: Counts,
     fingerprint: u64,
@@ -130,7 +131,7 @@ impl Wire {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Attaches a new boot of a host and cuts the previous one. Its sockets work until it is cut or the last of them is dropped.
+    /// Attaches a new boot of a host and cuts the previous one. Each socket of the new boot works until it is dropped or the host is cut.
     pub fn join(&self, host: IpAddr) -> Arc<SimHost> {
         let mut state = self.state();
         state.cut(host);
@@ -223,7 +224,7 @@ impl State {
         put(late);
     }
 
-    /// Sends one datagram.
+    /// Sends one datagram, which its link may block, lose, duplicate or delay.
     fn send(
         &mut self,
         now: Instant,

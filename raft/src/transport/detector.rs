@@ -1,12 +1,15 @@
 //! The failure detector.
 //!
-//! A pure machine (time is an argument) and the task around it. Every 100 ms each node sends each peer a heartbeat with its [`BootId`] and
-//! the health of its arbiters and disk: a node whose network answers while an arbiter is wedged or a flush hangs is as good as dead.
+//! The module has a pure state machine (time is an argument) and the task around it. Every 100 ms each node sends each peer a heartbeat
+//! with its [`BootId`] and the health of its arbiters and disk: a node whose network answers while an arbiter is wedged or a flush hangs is
+//! as good as dead.
 //!
 //! **Invariant:** late heartbeats with a boot id that was replaced by another change nothing. The old boot id is accepted again only if its
 //! heartbeats go on while the new one is silent: then the new one was a second process with the same node id.
 //! **Invariant:** a stall of the detector itself is not taken for the silence of its peers.
 //! Acting on a suspicion, by electing a new leader, is left to each Raft group.
+//!
+//! A boot id is the random id of one run of a node's process; that run is a boot. An arbiter is a thread that runs actors.
 
 use super::{
     Lane,
@@ -36,14 +39,14 @@ pub struct Life {
     pub boot: Option<BootId>,
     /// Whether the peer is alive, suspected or not heard yet.
     pub state: State,
-    /// Number of suspicions so far, so that an observer also notices one that is already over.
+    /// Number of times that the peer became suspected, so that an observer also notices a suspicion that is already over.
     pub suspicions: u32,
 }
 
 /// The failure detector's verdict on a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// No heartbeat yet, and the timeout has not passed.
+    /// No heartbeat has come yet, and `Timing::suspicion` has not passed.
     Unknown,
     /// Heartbeats arrive and report healthy arbiters and disk.
     Alive,
@@ -54,7 +57,7 @@ pub enum State {
 /// Why a peer is suspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suspicion {
-    /// No heartbeat in time.
+    /// No heartbeat came within `Timing::suspicion`.
     Silent,
     /// The peer's arbiter (a thread that runs actors) with this number made no progress.
     Arbiter(u16),
@@ -130,7 +133,7 @@ impl Beat {
         bytes.freeze().into()
     }
 
-    /// Reads a heartbeat; later versions may append to it.
+    /// Decodes a heartbeat. Trailing bytes are ignored, so that later versions can add fields.
     fn decode(payload: &Payload) -> Option<Beat> {
         let bytes = payload.contiguous();
         let number = |at: usize| bytes.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
@@ -167,7 +170,7 @@ pub enum Input {
 pub enum Output {
     /// Send a heartbeat to this peer.
     Beat(NodeId),
-    /// The view of the peers has changed: publish it.
+    /// Publish the liveness of the peers, which has changed.
     Publish,
     /// A peer restarted or is suspected: fail all pending calls to it.
     Forsake(NodeId, Ended),
@@ -192,9 +195,10 @@ pub struct Machine {
 struct Seen {
     life: Life,
     heard: Instant,
-    /// Boots that were replaced, latest last.
+    /// The peer's earlier boot ids, which a newer one replaced; the latest comes last.
     dead: Vec<BootId>,
-    /// The replaced boot that was heard most recently, with the first and last time of its current run of heartbeats.
+    /// The replaced boot id that was heard most recently, with the arrival times of the first and the last heartbeat of its current
+    /// unbroken series.
     former: Option<(BootId, Instant, Instant)>,
 }
 
@@ -205,7 +209,8 @@ impl Seen {
         self.life.state = State::Suspected(why);
     }
 
-    /// Whether a replaced boot keeps sending heartbeats while its successor is silent.
+    /// Records a heartbeat of a replaced boot. Returns whether that boot has kept sending for the time `suspicion` while its successor was
+    /// silent.
     fn outlives(&mut self, now: Instant, boot: BootId, suspicion: Duration) -> bool {
         let goes_on = |(of, _, last): &(BootId, Instant, Instant)| *of == boot && now - *last < suspicion;
         let since = self.former.filter(goes_on).map_or(now, |(_, since, _)| since);
@@ -214,7 +219,7 @@ impl Seen {
     }
 }
 
-/// Replaced boots remembered per peer: heartbeats of older ones are long gone from every buffer.
+/// Number of replaced boot ids remembered per peer: heartbeats of older boots are long gone from every buffer.
 const DEAD_KEPT: usize = 8;
 
 impl Machine {
@@ -333,7 +338,7 @@ pub struct Detector {
     lives: watch::Receiver<BTreeMap<NodeId, Life>>,
 }
 
-/// Capacity of the queue of heartbeats to the detector's thread; any more are dropped, as on a network.
+/// Maximum number of heartbeats queued for the detector's thread; further ones are dropped, as a network might drop them.
 const WAITING_MAX: usize = 1024;
 
 impl Detector {

@@ -1,6 +1,9 @@
 //! Messages between nodes. The interface is [`Network`]: ordered messages per (peer, lane, stream), with QUIC
 //! (`transport::quic`) and the simulated network (`testing::network`) behind it. Requests and answers, the failure
 //! detector and everything above use only this interface.
+//!
+//! A boot id is the random id of one run of a node's process. HELLO is the first message on a connection, in which a node identifies
+//! itself. A peer is suspected when the failure detector takes it for dead.
 
 pub mod detector;
 pub mod quic;
@@ -13,11 +16,11 @@ use std::{fmt, sync::Arc};
 /// The connection to a peer that a message takes. Lanes never block each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Small messages that never queue behind bulk data: heartbeats, votes, failure detection.
+    /// The lane for small messages that must never queue behind bulk data: heartbeats, votes, failure detection.
     Control,
-    /// Appends and their answers; broker-to-broker requests.
+    /// The lane for appends and their answers, and for broker-to-broker requests.
     Data,
-    /// Checkpoints and catch-up; rate-limited.
+    /// The rate-limited lane for Raft snapshots (checkpoints) and for entries sent to followers that are far behind.
     Bulk,
 }
 
@@ -36,27 +39,27 @@ impl fmt::Display for Lane {
     }
 }
 
-/// Ordered, at-most-once messages to known peers.
+/// A transport of ordered, at-most-once messages to known peers.
 ///
 /// Messages with the same `(to, lane, key)` arrive in order or not at all; after a loss [`Inbox::down`] is called on both sides
 /// before any later message of that lane arrives. `send` never waits: it takes the message (bounded by bytes per peer and
 /// lane) or refuses it.
 pub trait Network: Send + Sync + 'static {
-    /// Sends a message; `key` chooses the stream within the lane (groups hash on it).
+    /// Sends a message; `key` chooses the stream within the lane (a Raft group passes its id).
     fn send(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError>;
     /// Sets the peers' addresses. Called at start and when the cluster changes; a peer that is left out is disconnected.
     fn set_peers(&self, peers: Vec<Peer>);
-    /// Registers the receiver; called once, before the first `set_peers`.
+    /// Registers the receiver of incoming messages; called once, before the first `set_peers`.
     fn set_inbox(&self, inbox: Arc<dyn Inbox>);
-    /// Drops one lane's connections to and from a peer (it is suspected): messages that wait are lost, `down` is called
-    /// soon after (never from within this call), and the dialler begins anew.
+    /// Drops one lane's connections to and from a suspected peer. Queued messages are lost, `Inbox::down` is called soon after (never from
+    /// within this call), and the peer is dialled again.
     fn disconnect(&self, peer: NodeId, lane: Lane);
 }
 
 /// A peer's addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// The peer.
+    /// The peer's node id.
     pub node: NodeId,
     /// The peer's `host:port` for data and bulk connections.
     pub address: String,
@@ -72,43 +75,43 @@ pub trait Inbox: Send + Sync + 'static {
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);
     /// Reports that the lane to or from the peer broke: answers that were expected over it will not come.
     fn down(&self, peer: NodeId, lane: Lane);
-    /// Reports a message that was queued for a connection that never came up: the peer gets no `down`, and may be waiting for it.
+    /// Reports a message that was queued for a connection that never came up. The peer gets no `down`, and may be waiting for the message.
     fn lost(&self, _peer: NodeId, _lane: Lane, _message: &Payload) {}
 }
 
-/// Why a message was not taken.
+/// Why `Network::send` refused a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The node is not in the list of peers.
     #[error("node {node} is not a peer")]
     UnknownPeer {
-        /// The peer.
+        /// The peer's node id.
         node: NodeId,
     },
-    /// No connection now; the dialler keeps trying.
+    /// The lane has no connection now; the network keeps trying to connect.
     #[error("node {node} is not connected")]
     NotConnected {
-        /// The peer.
+        /// The peer's node id.
         node: NodeId,
     },
     /// The send queue for this peer and lane is full.
     #[error("{waiting} bytes wait for node {node}, limit {limit}")]
     Full {
-        /// The peer.
+        /// The peer's node id.
         node: NodeId,
         /// Bytes queued for this peer and lane.
         waiting: usize,
-        /// The limit.
+        /// Maximum bytes in the send queue.
         limit: usize,
     },
     /// The message exceeds the lane's size limit and can never be sent.
     #[error("a message of {bytes} bytes for node {node}, limit {limit}")]
     TooLarge {
-        /// The peer.
+        /// The peer's node id.
         node: NodeId,
-        /// The message's size.
+        /// The message's size in bytes.
         bytes: usize,
-        /// The limit.
+        /// The lane's maximum message size in bytes.
         limit: usize,
     },
 }

@@ -1,14 +1,16 @@
 //! Requests and answers over the [`Network`] interface.
 //!
-//! Owns the calls that wait for an answer and the registered services.
+//! This module keeps the calls that wait for an answer, and the registered services. A lane is one of the three separate connections to a
+//! peer (control, data, bulk). A boot id is the random id of one run of a node's process.
 //!
 //! **Invariant:** a call's message is handed to the network before `call` returns, so calls with one `(to, lane, key)` keep
 //! their order. Answers are matched by id and may overtake each other.
 //! **Invariant:** each call ends once: by its answer, by its deadline, or by the loss of the lane; nothing waits for ever.
 //! **Invariant:** a call whose answer could not be sent fails as soon as the connection back to the caller is up again, not at its
 //! deadline: a lane may have lost its connection in one direction only.
-//! **Invariant:** ids begin at a random number per process, so that an answer to a former boot never matches a call of this one.
-//! Retries are left to the caller, which knows what may be repeated. The sender's identity (`from`) is that of the connection.
+//! **Invariant:** ids begin at a random number per process, so that an answer to an earlier process of this node never matches a call of
+//! the current one. Retries are left to the caller, which knows what may be repeated. The sender's identity (`from`) is that of the
+//! connection.
 //!
 //! ```text
 //!  kind u8 │ service u8 │ zero u16 │ id u64 │ key u64 │ body …          (little-endian)
@@ -37,21 +39,21 @@ pub use crate::released::rpc::*;
 pub const APPEND: u8 = 1;
 /// Service id of votes and pre-votes.
 pub const VOTE: u8 = 2;
-/// Service id of checkpoints sent to a follower that is behind the log start.
+/// Service id of Raft snapshots (checkpoints) sent to a follower that is behind the log start.
 pub const SNAPSHOT: u8 = 3;
-/// Service id of leadership transfers and requests to elect.
+/// Service id of leadership transfers and of requests to start an election.
 pub const ELECT: u8 = 4;
 /// Service id of the failure detector's heartbeats.
 pub const HEARTBEAT: u8 = 5;
 /// Service id of broker-to-broker requests.
 pub const BROKER: u8 = 6;
 
-/// Size of the header in front of each body.
+/// Size in bytes of the header in front of each body.
 pub const HEADER_BYTES: usize = 20;
 /// Maximum number of lost answers remembered per peer and lane, to notify their callers later.
 const OWED_MAX: usize = 4096;
 
-/// The handler of one service's calls. Called on the network's thread: hands over at once and never waits.
+/// The handler of one service's calls. Called on the network's thread: an implementation passes the work on and never waits.
 pub trait Service: Send + Sync + 'static {
     /// Handles a message from an identified node. For a one-way message `answer` is discarded.
     fn call(&self, from: NodeId, body: Payload, answer: ReplySender);
@@ -59,27 +61,27 @@ pub trait Service: Send + Sync + 'static {
 
 /// A listener for lanes going up and down. Called on the network's thread.
 pub trait Observer: Send + Sync + 'static {
-    /// See [`Inbox::up`].
+    /// Reports that a lane to a peer is connected in both directions; see [`Inbox::up`].
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);
-    /// See [`Inbox::down`].
+    /// Reports that a lane to or from a peer broke; see [`Inbox::down`].
     fn down(&self, peer: NodeId, lane: Lane);
 }
 
-/// Why a call has no answer. All but `NotSent` leave open whether the peer acted on it.
+/// Why a call has no answer. All variants but `NotSent` leave open whether the peer acted on the call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The network did not take the message: the peer never saw it.
     #[error(transparent)]
     NotSent(#[from] SendError),
-    /// The connection broke, or the peer is suspected.
+    /// The connection broke, or the failure detector suspects the peer.
     #[error("the {lane} connection to node {node} broke before the answer")]
     Down {
         /// The called node.
         node: NodeId,
-        /// The lane.
+        /// The lane that the call was sent on.
         lane: Lane,
     },
-    /// No answer in time.
+    /// No answer came before the call's deadline.
     #[error("node {node} did not answer within {} ms", after.as_millis())]
     TimedOut {
         /// The called node.
@@ -98,7 +100,7 @@ pub enum CallError {
     NotServed {
         /// The called node.
         node: NodeId,
-        /// The service.
+        /// Id of the called service.
         service: u8,
     },
 }
@@ -106,13 +108,13 @@ pub enum CallError {
 /// RPC counters since the node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Frames that could not be read.
+    /// Incoming messages whose header could not be decoded.
     pub broken: u64,
-    /// Answers that nobody waited for any more.
+    /// Answers that arrived after their caller had stopped waiting.
     pub late: u64,
     /// Messages for services that nobody registered.
     pub unserved: u64,
-    /// Answers that the network did not take.
+    /// Answers of this node that could not be sent.
     pub answers_lost: u64,
     /// Calls that are waiting for an answer.
     pub pending: u64,
@@ -128,8 +130,8 @@ struct Shared {
     network: Arc<dyn Network>,
     next_id: AtomicU64,
     pending: Mutex<BTreeMap<(NodeId, Lane), BTreeMap<u64, Outcome>>>,
-    /// The newest incoming calls whose answer could not be sent. Their callers may still be connected to us and would wait for their
-    /// deadline, so they are notified when the lane is back.
+    /// The newest incoming calls whose answer could not be sent. Their callers may still be connected to this node and would wait until
+    /// their deadline, so they are notified when the lane is up again.
     owed: Mutex<BTreeMap<(NodeId, Lane), VecDeque<Header>>>,
     services: ArcSwap<BTreeMap<u8, Arc<dyn Service>>>,
     observers: ArcSwap<Vec<Arc<dyn Observer>>>,
@@ -216,7 +218,7 @@ impl Rpc {
         self.shared.network.send(to, lane, key, header.before(&body))
     }
 
-    /// Registers the handler of a service, in place of the one before.
+    /// Registers the handler of a service, replacing any earlier handler.
     pub fn serve(&self, service: u8, handler: Arc<dyn Service>) {
         self.shared.services.rcu(|services| {
             let mut services = BTreeMap::clone(services);
@@ -225,7 +227,7 @@ impl Rpc {
         });
     }
 
-    /// Registers an observer of lanes.
+    /// Registers an observer that is told whenever a lane goes up or down.
     pub fn observe(&self, observer: Arc<dyn Observer>) {
         self.shared.observers.rcu(|observers| {
             let mut observers = Vec::clone(observers);
@@ -317,7 +319,7 @@ impl Shared {
         calls.push_back(header);
     }
 
-    /// Tells callers that their answers were lost; they may have given up since.
+    /// Tells the peer `to` which answers on `lane` were lost, now that the lane is up again. The callers may have given up since.
     fn pay(&self, to: NodeId, lane: Lane) {
         let Some(calls) = self.owed().remove(&(to, lane)) else { return };
         for header in calls {
@@ -393,7 +395,7 @@ impl Inbox for Receiver {
     }
 }
 
-/// The reply slot of one request. Dropped unused, it tells the caller that no answer will come.
+/// The handle for answering one request. Dropping it unused tells the caller that no answer will come.
 #[derive(Debug)]
 pub struct ReplySender {
     route: Option<Route>,
@@ -401,7 +403,7 @@ pub struct ReplySender {
 }
 
 impl ReplySender {
-    /// Creates a reply slot that discards its answer.
+    /// Creates a `ReplySender` that discards its answer.
     pub fn nowhere() -> Self {
         ReplySender { route: None, boot: None }
     }

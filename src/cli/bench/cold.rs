@@ -1,5 +1,5 @@
-//! Cold reads: evicts the nodes' files from the page cache, so that reads come from the disk. Only for clusters of `dev`, whose data
-//! directories are known and local.
+//! Cold reads: evicts the nodes' files from the page cache, so that reads come from the disk. Only for clusters of `highwater dev`, whose
+//! data directories are known and local.
 
 use crate::cli::ClusterFile;
 use anyhow::Context as _;

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-/// `bench consume`
+/// Arguments of `bench consume`.
 #[derive(clap::Args)]
 pub(in crate::cli) struct Args {
     #[command(flatten)]
@@ -24,22 +24,22 @@ pub(in crate::cli) struct Args {
     /// Megabytes to write and read
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=MEGABYTES_MAX))]
     megabytes: u64,
-    /// Write nothing: read this topic, which stays. What was written before the nodes were started, or before more than they
-    /// keep in memory (log.cache_bytes, log.tail_bytes), comes from their disks the first time
+    /// Read this existing topic instead of writing one; it is not deleted. The first read comes from disk for records older than the nodes'
+    /// start or their caches (log.cache_bytes, log.tail_bytes)
     #[arg(long, value_name = "NAME", conflicts_with_all = ["megabytes", "partitions", "replicas"])]
     topic: Option<TopicName>,
-    /// Have the system forget the nodes' files before the first read, so that what the nodes themselves do not keep in memory
-    /// (see --topic) is read from the disk
+    /// Evict the nodes' files from the page cache before the first read, so that records outside the nodes' own caches (see --topic) come
+    /// from disk
     #[arg(long)]
     cold: bool,
 }
 
-/// `bench latency`
+/// Arguments of `bench latency`.
 #[derive(clap::Args)]
 pub(in crate::cli) struct LatencyArgs {
     #[command(flatten)]
     bed: Bed,
-    /// Records, one after the other
+    /// Number of records to send, one at a time
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(1..))]
     records: u64,
 }
@@ -54,7 +54,7 @@ struct Read {
     cold: bool,
     first_read_mb_per_s: f64,
     second_read_mb_per_s: f64,
-    /// The raw disk's latency, probed just before.
+    /// Latency of an append and sync on the disk alone, measured just before the benchmark.
     disk: Probe,
 }
 
@@ -65,12 +65,12 @@ struct Latency {
     to_hand: Quantiles,
     /// Latency from the send to the acknowledgement.
     to_ack: Quantiles,
-    /// The wake-up of a parked fetch: from the producer's acknowledgement to the delivery to the consumer; 0 where the record was there
-    /// before the acknowledgement.
+    /// Wake-up latency of the consumer's waiting fetch: from the producer's acknowledgement to the delivery to the consumer. A record that
+    /// was delivered before its acknowledgement counts as 0.
     wake_up: Quantiles,
     /// The number of records that arrived before their acknowledgement.
     before_ack: u64,
-    /// The raw disk's latency, probed just before.
+    /// Latency of an append and sync on the disk alone, measured just before the benchmark.
     disk: Probe,
 }
 
@@ -98,9 +98,9 @@ impl Quantiles {
 
 /// Largest volume that may be asked for, in megabytes: a terabyte.
 const MEGABYTES_MAX: u64 = 1 << 20;
-/// The time allowed for the consumer to find its partitions and park its first fetch.
+/// Pause before the first record, in which the consumer finds its partitions and its first fetch begins to wait at the broker.
 const TO_PARK: Duration = Duration::from_millis(200);
-/// Longest wait for a record that was acknowledged.
+/// Longest wait of the consumer for records that it expects; after that the benchmark fails.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Maximum number of sent records whose acknowledgement has not been awaited; the producer's buffer bounds their bytes.
 const OPEN_MAX: usize = 100_000;
@@ -183,7 +183,7 @@ async fn write(client: &Client, topic: &TopicName, args: &Args) -> anyhow::Resul
     Ok(took)
 }
 
-/// The volume of values read, and the time it took.
+/// Result of one read of the topic: the megabytes of record values, and the time taken.
 struct Volume {
     megabytes: f64,
     time: Duration,

@@ -1,4 +1,5 @@
-//! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again.
+//! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again. A *load* is one timed
+//! run with a given number of senders.
 
 use super::{probe::Probe, usage::Usage};
 use crate::clock;
@@ -26,22 +27,22 @@ pub(super) struct Figures {
     #[serde(skip)]
     pub(super) first_error: Option<String>,
     pub(super) gap_ms: f64,
-    /// Seconds of CPU per 10^9 B of records, all nodes and the client together; where it is known.
+    /// Seconds of CPU time per 10^9 bytes of records, summed over all nodes and the client; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) cpu_s_per_gb: Option<f64>,
-    /// Memory of the largest node after the load.
+    /// Highest resident memory of any node after the load, in megabytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) node_rss_mb: Option<f64>,
-    /// Memory of the largest node before all loads.
+    /// Highest resident memory of any node before the first load, in megabytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) node_idle_rss_mb: Option<f64>,
-    /// Size of the program's file.
+    /// Size of the executable, in megabytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) binary_mb: Option<f64>,
-    /// Bytes of records in a batch, on the average.
+    /// Mean bytes of record values per batch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) batch_bytes: Option<f64>,
-    /// The raw disk's latency, probed just before.
+    /// Latency of an append and sync on the disk alone, measured just before the benchmark.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) disk: Option<Probe>,
 }
@@ -74,8 +75,8 @@ impl Tally {
 /// A sender's pause after a failure, so that immediate refusals starve neither other senders nor signal handling.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 
-/// Runs `send(task)` from `shape.inflight` tasks for `warm + measure`; sends that end outside the measured time are not counted, but their
-/// errors are. `flush` then sends what still waits for a full batch.
+/// Calls `send(task)` in a loop from `shape.inflight` tasks for `warm + measure`. Only sends that end during `measure` are counted, but all
+/// errors are. At the end `flush` sends the records that still wait for their batch to fill.
 pub(super) async fn run<F>(
     shape: Shape,
     warm: Duration,

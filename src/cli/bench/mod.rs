@@ -1,4 +1,5 @@
-//! `highwater bench`: figures of a cluster, beside what its disk can do and, with `--beside`, beside other brokers.
+//! `highwater bench`: measures a cluster's throughput and latency. The results are shown with the raw latency of its disk and, with
+//! `--beside`, with results of other brokers. A *load* is one timed run with a fixed number of records in flight.
 
 mod cold;
 mod consume;
@@ -25,32 +26,32 @@ use std::{
 };
 use usage::Usage;
 
-/// `highwater bench …`
+/// Subcommands of `highwater bench`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// Acknowledgements per second at several numbers of records in flight
     Produce(ProduceArgs),
-    /// Megabytes per second of records that were written just now, or (--topic) long before
+    /// Read throughput in MB/s, of freshly written records or of an existing topic (--topic)
     Consume(consume::Args),
     /// From a producer's send to a consumer's hand, one record at a time
     Latency(consume::LatencyArgs),
-    /// Records of a work queue per second, each produced, given to a worker, and done
+    /// Work queue throughput: records produced, delivered to a worker and completed per second
     Work(work::Args),
 }
 
-/// The topic that is made for the measurement, and removed behind it.
+/// Options of the temporary topic that a benchmark creates and deletes, and of the disk probe.
 #[derive(clap::Args)]
 pub(super) struct Bed {
-    /// Partitions
+    /// Partitions of the temporary topic
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     partitions: u32,
-    /// Copies of each; the cluster's default when 0
+    /// Replicas of each partition; the cluster's default when 0
     #[arg(long, default_value_t = 0)]
     replicas: u32,
-    /// Bytes of a record
+    /// Size of each record's value, in bytes
     #[arg(long, default_value_t = 1024, value_parser = up_to(SIZE_MAX))]
     size: usize,
-    /// Where the disk is probed; choose the disk of the nodes [default: the data of a node of `dev`, else this folder]
+    /// Where to measure the raw disk; choose the nodes' disk [default: the data directory of a `dev` node, else this folder]
     #[arg(long, value_name = "DIR")]
     probe_dir: Option<PathBuf>,
 }
@@ -65,7 +66,7 @@ impl Bed {
         probe::run(&directory, self.size)
     }
 
-    /// The disk's figures as a line under a table.
+    /// Formats the disk probe's latencies as the line that is printed below a table of results.
     fn beside(&self, probe: &Probe) -> String {
         let Probe { directory, p50_ms, p99_ms } = probe;
         let place = directory.as_deref().unwrap_or(Path::new("."));
@@ -77,7 +78,7 @@ impl Bed {
     }
 }
 
-/// Returns the data directory of a `dev` node, resolved from the folder of its config, in which the node runs.
+/// Returns the data directory of a node of `highwater dev`. The path is relative to the folder of the node's config, where the node runs.
 fn data_dir(node: &ClusterNode) -> anyhow::Result<PathBuf> {
     let folder = node.config.parent().unwrap_or(Path::new("."));
     Ok(folder.join(config::load(&node.config)?.node.data_dir))
@@ -87,32 +88,32 @@ fn data_dir(node: &ClusterNode) -> anyhow::Result<PathBuf> {
 pub(super) struct ProduceArgs {
     #[command(flatten)]
     bed: Bed,
-    /// Records in flight, one load after the other
+    /// Numbers of records in flight; one run for each
     #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = up_to(INFLIGHT_MAX))]
     inflight: Vec<usize>,
-    /// Seconds that are measured, each load
+    /// Seconds to measure in each run
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
-    /// Seconds before, not measured
+    /// Seconds of warm-up before each measurement
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
     warm: u64,
-    /// Batches of so many bytes: as many records more are in flight as fill two of them per partition [default: what
-    /// the records in flight give, at most 262144]
+    /// Batch size in bytes; --inflight is raised to fill two batches per partition [default: as large as the records in flight make them,
+    /// at most 262144]
     #[arg(long, value_parser = up_to(SIZE_MAX))]
     batch_bytes: Option<usize>,
     /// How long a batch waits for more records, milliseconds [default: 0; with --batch-bytes until it is full]
     #[arg(long)]
     linger_ms: Option<u64>,
-    /// Lines of JSON with the same keys, from other brokers: shown in the same table
+    /// Results of other brokers to show in the same table: JSON lines with the keys of `-o json`
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
 }
 
-/// Largest record and batch that may be asked for: far more than any broker takes.
+/// Upper limit of `--size` and `--batch-bytes`, in bytes: far more than any broker accepts.
 const SIZE_MAX: u64 = 64 << 20;
-/// Most records in flight that may be asked for.
+/// Upper limit of the number of records in flight that the user may ask for.
 const INFLIGHT_MAX: u64 = 1_000_000;
-/// Longest load that may be asked for.
+/// Upper limit of `--seconds` and `--warm`, in seconds: a week.
 const SECONDS_MAX: u64 = 7 * 24 * 3_600;
 
 /// Builds a parser for `1..=most`; zero would leave nothing to measure.
@@ -120,11 +121,11 @@ fn up_to(most: u64) -> clap::builder::RangedU64ValueParser<usize> {
     clap::builder::RangedU64ValueParser::new().range(1..=most)
 }
 
-/// Largest batch when none is asked for.
+/// Batch size limit without `--batch-bytes`, in bytes.
 const BATCH_BYTES: usize = 256 << 10;
 /// Linger time for sending only full batches: longer than any batch takes to fill.
 const UNTIL_FULL: Duration = Duration::from_secs(30);
-/// An upper bound on a record's overhead in the producer's buffer.
+/// An upper bound on a record's overhead in the producer's buffer, in bytes.
 const RECORD_BOOKKEEPING: usize = 256;
 
 impl ProduceArgs {
@@ -149,7 +150,8 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     }
 }
 
-/// Creates the topic, measures on it, and deletes it whatever the result. A signal aborts the measurement, a second one the deletion.
+/// Creates a temporary topic, runs `measure` on it, and deletes it whatever the result. A first signal aborts the measurement, a second one
+/// aborts the deletion.
 async fn on_bed(
     client: &Client,
     bed: &Bed,
@@ -196,7 +198,7 @@ async fn remove(admin: &Admin, name: &TopicName) -> anyhow::Result<()> {
 /// Measurements taken before the load.
 struct Before {
     disk: Probe,
-    /// Memory of the largest node, where it is known.
+    /// Highest resident memory of any node, in megabytes; absent if unknown.
     idle_rss_mb: Option<f64>,
     binary_mb: Option<f64>,
 }
@@ -412,7 +414,7 @@ mod tests {
         std::fs::write(&path, format!("# made today\n{line}}}\n{line}{disk}}}\n")).unwrap();
         let rows = read_beside(&path).unwrap();
         assert_eq!((rows.len(), rows[0].disk.is_none()), (2, true));
-        // Printed again they have the same keys.
+        // The rows are printed with the same keys as they were read with.
         assert!(serde_json::to_string(&rows[1]).unwrap().contains(disk));
     }
 }

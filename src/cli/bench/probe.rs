@@ -1,4 +1,4 @@
-//! The machine's own limit: append and `fdatasync` on the disk that the figures are compared with.
+//! Disk probe: measures an append and `fdatasync` without a broker, as the baseline that benchmark results are compared with.
 
 use crate::clock;
 use anyhow::Context as _;
@@ -14,18 +14,18 @@ pub(super) struct Probe {
     /// Directory in which the probe ran; absent in the results of other brokers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) directory: Option<PathBuf>,
-    /// Median of one append and its `fdatasync`, milliseconds.
+    /// Median latency of one append and its `fdatasync`, in milliseconds.
     pub(super) p50_ms: f64,
-    /// The 99th percentile, in milliseconds.
+    /// The 99th percentile of that latency, in milliseconds.
     pub(super) p99_ms: f64,
 }
 
 /// Appends per probe.
 const ROUNDS: usize = 300;
-/// Size of the probe file, which is zero-filled first so that, as in the write-ahead log, writes allocate no new blocks.
+/// Size of the probe file in bytes. It is zero-filled first so that, as in the write-ahead log, writes allocate no new blocks.
 const FILE_BYTES: usize = 4 << 20;
 
-/// Writes `size` bytes and syncs them, again and again, in a file below `directory`.
+/// Measures the latency of writing and syncing `size` bytes, `ROUNDS` times, in a temporary file in `directory`.
 pub(super) fn run(directory: &Path, size: usize) -> anyhow::Result<Probe> {
     let path = directory.join(".highwater-probe");
     let result = measure(&path, size).with_context(|| format!("could not write {}", path.display()));

@@ -7,14 +7,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Ticks per second of the times in `/proc/<pid>/stat`: fixed for programs, whatever the kernel's own clock does.
+/// Ticks per second of the times in `/proc/<pid>/stat` (`USER_HZ`); it does not depend on the kernel's own tick rate.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// CPU and memory of all nodes and of this process, at one time.
+/// Sample of resource usage: the CPU time of all nodes and this process together, and the nodes' highest memory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Usage {
     cpu_s: f64,
-    /// The resident memory of the largest node.
+    /// Highest resident memory of any node, in megabytes.
     pub(super) node_rss_mb: f64,
 }
 

@@ -1,4 +1,5 @@
-//! Jobs per second: each sender produces a record and waits until a worker has completed it before sending the next.
+//! Benchmark of a work queue, in jobs per second: each sender produces a record and waits until a worker has completed it before sending
+//! the next. A *load* is one timed run with a fixed number of senders.
 
 use super::{Bed, INFLIGHT_MAX, SECONDS_MAX, Usage, load, load::Shape, on_bed, up_to};
 use crate::{
@@ -16,26 +17,26 @@ use hdrhistogram::Histogram;
 use std::{cell::RefCell, collections::BTreeMap, process::ExitCode, rc::Rc, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// Upper limit on the number of workers, and on the number of readers.
+/// Upper limit of `--workers`, and of `--readers`.
 const CLIENTS_MAX: u64 = 256;
-/// Key whose records always fail.
+/// Key of the records that `--blocked` produces; the workers fail every attempt at them.
 const BLOCKED: &str = "blocked";
 
-/// How much work, and in which order.
+/// Arguments of `bench work`.
 #[derive(clap::Args)]
 pub(in crate::cli) struct Args {
     #[command(flatten)]
     bed: Bed,
-    /// Records that are produced and not done, one load after the other
+    /// Numbers of records in flight (produced, not yet done); one run for each
     #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = up_to(INFLIGHT_MAX))]
     unsettled: Vec<usize>,
-    /// Records that may be worked on at the same time: any, keyed, exclusive or failover
+    /// Queue mode: any, keyed, exclusive or failover
     #[arg(long, default_value = "any")]
     mode: QueueMode,
     /// Workers, each with a connection of its own; they share the unsettled records
     #[arg(long, default_value_t = 1, value_parser = up_to(CLIENTS_MAX))]
     workers: usize,
-    /// Of a hundred jobs so many are released once before they are done
+    /// Percentage of jobs that fail once and are retried at once
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
     releases: u64,
     /// Consumers that read the topic as a stream meanwhile
@@ -44,18 +45,18 @@ pub(in crate::cli) struct Args {
     /// Records of a key that always fails, produced before the load; for mode keyed
     #[arg(long, value_name = "RECORDS", requires = "mode")]
     blocked: Option<u64>,
-    /// Produce so many records first, and measure how one worker takes them in batches
+    /// Produce this many records first, then measure how fast one worker takes them in batches
     #[arg(long, value_name = "RECORDS", conflicts_with_all = ["workers", "releases", "readers", "blocked"])]
     backlog: Option<u64>,
-    /// Seconds that are measured, each load
+    /// Seconds to measure in each run
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
     seconds: u64,
-    /// Seconds before, not measured
+    /// Seconds of warm-up before each measurement
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
     warm: u64,
 }
 
-/// The records in flight, each with its start time and the sender waiting for its completion.
+/// The records in flight by sender number, each with its send time and the channel that tells its sender of the completion.
 type Waiting = Rc<RefCell<BTreeMap<u64, (Instant, oneshot::Sender<()>)>>>;
 
 /// Figures of one load, with the 50th and 99th percentile of a job's two phases: send to delivery, and delivery to completion.
@@ -190,7 +191,7 @@ async fn load_once(
     Ok(Row { figures, delivery_ms: percentiles(&to_worker), accept_ms: percentiles(&to_done) })
 }
 
-/// Reads the topic as a stream, until that fails.
+/// Reads the topic's new records with a plain consumer; returns only with an error.
 async fn read(client: &Client, topic: &TopicName, partitions: u32) -> anyhow::Result<()> {
     let all = (0..partitions).map(|partition| (topic.clone(), partition, Position::Latest));
     let mut consumer = client.consumer().assign(all).await.map_err(advise)?;

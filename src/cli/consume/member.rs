@@ -1,4 +1,4 @@
-//! Reading as a member of a group: the position at which it resumes, and the notices about that before the first record.
+//! `highwater consume` as a member of a group: chooses where the group starts or resumes, and tells the user before the first record.
 
 use super::{Args, READING_MAX, check_range};
 use crate::{
@@ -56,8 +56,8 @@ async fn known(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<GroupD
     }
 }
 
-/// Applies `--from` to partitions that an existing group has not read yet; elsewhere it resumes, and the user is told so.
-/// Returns whether the group was moved.
+/// Applies `--from` to the partitions that an existing group has not read yet. In the others the group resumes at its committed offsets,
+/// and the user is told so. Returns whether any offset was set.
 async fn begin_at(
     admin: &Admin,
     args: &Args,

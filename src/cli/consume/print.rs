@@ -1,4 +1,4 @@
-//! Printing, on a thread of its own: a reader that stands still (`| less`) holds up neither heartbeats nor Ctrl-C.
+//! Printing of records, on a thread of its own, so that a stalled reader of stdout (`| less`) blocks neither heartbeats nor Ctrl-C.
 
 use crate::{
     cli::{

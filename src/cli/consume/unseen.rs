@@ -1,4 +1,4 @@
-//! Tracking of records that were printed into a pipe, but that its reader may not have seen when it ends.
+//! Tracking of records that were printed into a pipe, and that the pipe's reader may not have seen when it exits.
 
 use crate::clock;
 use rustix::{
@@ -13,7 +13,7 @@ use std::{
 
 /// Default capacity of a pipe on Linux, in bytes.
 pub(super) const PIPE_BYTES: usize = 64 << 10;
-/// Interval at which the pipe is looked at: nothing signals that it has become empty.
+/// Interval at which the pipe is polled: no event signals that a pipe has become empty.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 /// Returns the number of unread bytes in stdout, if that is a pipe.
@@ -43,7 +43,7 @@ pub(super) async fn abandoned(patience: Duration) -> usize {
     }
 }
 
-/// The newest records that were printed, as many as a pipe may hold.
+/// Positions of the most recently printed records: as many as a pipe's buffer may hold.
 #[derive(Default)]
 pub(super) struct Unseen {
     /// Partition and offset of each record, and the number of bytes that were printed up to its end.

@@ -1,17 +1,17 @@
-//! Line reading from a file or stdin: a byte order mark, Windows line ends and UTF-16 give the same lines as a clean file.
-//! Data that only resembles these passes unchanged, and `--raw` keeps every byte.
+//! Line reading from a file or stdin. Input with a byte order mark, Windows line ends or in UTF-16 gives the same lines as plain UTF-8 with
+//! Unix line ends. Data that only resembles these passes unchanged, and `--raw` keeps every byte.
 
 use bytes::Bytes;
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
 
-/// Lines handed over at once by the reading thread.
+/// Maximum number of lines that the reading thread passes to the producing task at once.
 const LINES_AT_ONCE: usize = 1_000;
-/// Maximum size of one read of the input.
+/// Maximum size of one read of the input, in bytes.
 const READ_BYTES: usize = 1 << 20;
-/// Longest line that is read: far longer than any record may be, and a bound on the memory for input without line breaks.
+/// Longest line that is read, in bytes: far longer than any record may be, and a bound on the memory for input without line breaks.
 pub(super) const LINE_BYTES_MAX: usize = 64 << 20;
 const _: () = assert!(LINE_BYTES_MAX > crate::limits::BATCH_BYTES_MAX as usize && LINE_BYTES_MAX > READ_BYTES);
-/// The number of bytes inspected in a file that begins with a UTF-16 byte order mark.
+/// Number of bytes after a UTF-16 byte order mark that are inspected to decide whether the input is really text.
 const LOOK_BYTES: usize = 4_096;
 
 /// An item read from the input.
@@ -19,7 +19,7 @@ const LOOK_BYTES: usize = 4_096;
 pub(super) enum Input {
     /// A line without its line ending.
     Line(Bytes),
-    /// A line that is longer than [`LINE_BYTES_MAX`]; it is passed over.
+    /// A line that is longer than [`LINE_BYTES_MAX`]; its content is skipped.
     TooLong,
     /// A notice for the user about a conversion that applies from here on.
     Note(&'static str),
@@ -33,7 +33,7 @@ enum Ends {
     Windows,
 }
 
-/// Reads lines.
+/// Reader that splits its input into lines and strips their line endings.
 pub(super) struct Lines<R> {
     input: BufReader<R>,
     ends: Ends,
@@ -70,7 +70,7 @@ impl<R: Read> Lines<R> {
         Self { input: BufReader::with_capacity(READ_BYTES, input), ends, skipping: false, note }
     }
 
-    /// Returns the lines available without waiting, at least one; empty at the end of input.
+    /// Waits for one line, and returns it with the further lines that are already buffered. The result is empty at the end of input.
     pub(super) fn next(&mut self) -> io::Result<Vec<Input>> {
         let mut lines: Vec<_> = self.note.take().map(Input::Note).into_iter().collect();
         if std::mem::take(&mut self.skipping) {

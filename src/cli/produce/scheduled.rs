@@ -1,4 +1,5 @@
-//! Output of `produce --delay` and `--at`: the ids that `schedule cancel` takes, and where records wait.
+//! Output of `produce --delay` and `--at`. Such records wait in a separate *schedule topic* until they are due. This module collects their
+//! ids for `schedule cancel`, and explains messages that name the schedule topic.
 
 use crate::{
     cli::output::Output,
@@ -10,7 +11,7 @@ use serde::Serialize;
 /// Maximum number of ids shown to a person; JSON output has all.
 const SHOWN_MAX: usize = 10;
 
-/// The id of one input line's record.
+/// An input line's number, with the id (`partition:offset`) of its record in the schedule topic.
 #[derive(Serialize)]
 pub(super) struct Id {
     line: u64,
@@ -38,7 +39,7 @@ impl Scheduled {
         }
     }
 
-    /// Says how to cancel the `acked` records.
+    /// Returns the hint on how to cancel this run's records; `acked` is the number that were acknowledged.
     pub(super) fn how_to_cancel(&self, acked: u64) -> String {
         let topic = &self.topic;
         if acked > self.ids.len() as u64 {

@@ -1,4 +1,6 @@
 //! Settings of a consumer, and the three ways to start it: assigned partitions, whole topics, or membership in a group.
+//!
+//! "The program" is the application that uses the consumer.
 
 use super::{
     Consumer, Options, OutOfRange, Shared, Vital,
@@ -18,9 +20,9 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Shortest wait of a fetch: with a shorter one the consumer would poll without a pause.
+/// Lower limit of `fetch_wait`: with a shorter wait an idle consumer would send fetches in a busy loop.
 const FETCH_WAIT_MIN: Duration = Duration::from_millis(10);
-/// Shortest interval between automatic commits: more frequent ones only queue up.
+/// Shortest interval between automatic commits: more frequent commits would only queue up behind each other.
 const AUTO_COMMIT_MIN: Duration = Duration::from_millis(10);
 
 /// Settings of a [`Consumer`].
@@ -59,26 +61,27 @@ impl Builder {
         }
     }
 
-    /// Limits the bytes that are fetched ahead; at least 64 KiB. Default: 16 MiB. Each leader may exceed it by one batch.
+    /// Limits the bytes that are fetched ahead of the program; at least 64 KiB. Default: 16 MiB. Each leader's answer may exceed the limit
+    /// by one batch.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(ROOM_MIN);
         self
     }
 
-    /// Limits the bytes of one answer. Default: 4 MiB.
+    /// Limits the bytes of records in the answer to one fetch. Default: 4 MiB.
     pub fn fetch_bytes_max(mut self, bytes: usize) -> Self {
         self.options.fetch_bytes_max = bytes.clamp(1, limits::FETCH_BYTES_MAX as usize);
         self
     }
 
-    /// Sets how many bytes must be available for the broker to answer a fetch before its wait is over. Default: 1.
+    /// Sets how many bytes must be available for the broker to answer a fetch before `fetch_wait` is over. Default: 1.
     pub fn fetch_bytes_min(mut self, bytes: u32) -> Self {
         self.options.fetch_bytes_min = bytes;
         self
     }
 
-    /// Sets the time that the broker parks a fetch, from 10 ms to 2 min. Default: 1 s. A consumer with nothing to read may need as long to
-    /// notice that a node died silently.
+    /// Sets how long the broker may hold a fetch while it waits for records, from 10 ms to 2 min. Default: 1 s. A consumer with nothing to
+    /// read may need that long to notice that a node died silently.
     pub fn fetch_wait(mut self, wait: Duration) -> Self {
         self.options.fetch_wait = wait.clamp(FETCH_WAIT_MIN, Duration::from_millis(limits::FETCH_WAIT_MS_MAX.into()));
         self
@@ -113,10 +116,11 @@ impl Builder {
     }
 
     /// Sets where this member starts in partitions without a committed offset. Default: the start position of the member that created the
-    /// group. A group that is created without this setting starts at the end, and **never sees what was produced before**.
+    /// group. A group that is created without this setting starts at the end of each partition, and **never sees what was produced
+    /// before**.
     ///
     /// A committed offset takes precedence over this setting ([`Notice::StartIgnored`](super::Notice));
-    /// [`Admin::reset_group`](crate::client::Admin::reset_group) moves it.
+    /// [`Admin::reset_group`](crate::client::Admin::reset_group) moves committed offsets.
     pub fn start(mut self, start: Position) -> Self {
         self.start = Some(start);
         self
@@ -180,7 +184,8 @@ impl Builder {
         Ok(Consumer { shared, left: None })
     }
 
-    /// Starts a member of a group, which shares the partitions of these topics among its members. Returns when the group has accepted it.
+    /// Starts a consumer as a member of a group, which shares the partitions of these topics among its members. Returns when the group has
+    /// accepted the new member.
     pub async fn subscribe(
         self,
         group: GroupName,
@@ -210,7 +215,8 @@ impl Builder {
     }
 }
 
-/// Guard of a join in progress. If the join is cancelled it leaves the group, which would otherwise wait a session for this member.
+/// Guard of a join in progress. If the join is cancelled, the guard leaves the group, which would otherwise wait for this member until its
+/// session times out.
 struct Joining {
     membership: Arc<Membership>,
     shared: Arc<Shared>,

@@ -1,4 +1,6 @@
-//! Requests to a group's coordinator, which may die, move, or not know yet that it moved.
+//! Requests to a consumer group's coordinator, which may die, move to another node, or not know yet that it was replaced.
+//!
+//! A request is parked when the coordinator holds back its answer on purpose until there is a change (a long poll), as with heartbeats.
 
 use crate::{
     api::{Code, FindGroup, Message},
@@ -13,9 +15,9 @@ use crate::{
 use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 use tokio::time::Instant;
 
-/// Time-out of one attempt at a request that is not parked; the next attempt may find another coordinator.
+/// Time-out of one attempt at a request that the coordinator answers at once; the next attempt may find another coordinator.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
-/// Lateness of an answer at which other nodes are asked whether the coordinator has moved.
+/// Time by which an answer must be overdue before other nodes are asked whether the coordinator has moved.
 const LATE: Duration = Duration::from_millis(250);
 /// Interval at which other nodes are asked again for the coordinator while its answer is overdue.
 const COORDINATOR_CHECK: Duration = Duration::from_secs(1);
@@ -23,7 +25,7 @@ const COORDINATOR_CHECK: Duration = Duration::from_secs(1);
 pub(super) const PAUSE_MIN: Duration = Duration::from_millis(20);
 pub(super) const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Coordinator of a group, as far as this client knows.
+/// Handle for requests to a group's coordinator; it caches the node that the coordinator was last found on.
 pub(in crate::client) struct Coordinator {
     group: GroupName,
     node: Mutex<Option<NodeId>>,
@@ -58,8 +60,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends a request to the coordinator once. The coordinator may hold it for `parked`, and the answer may take `slack` longer. Fails
-    /// early when another node turns out to be the coordinator.
+    /// Sends a request to the coordinator once. The coordinator may hold the request for the time `parked`; the time-out is `parked` plus
+    /// `slack`. Fails early when another node turns out to be the coordinator.
     pub(super) async fn ask_once(
         &self,
         inner: &Inner,
@@ -88,8 +90,8 @@ impl Coordinator {
         answer
     }
 
-    /// Waits until other nodes name another coordinator. They are asked only when the answer is late, as each member of each group has a
-    /// parked request nearly all the time.
+    /// Waits until the cluster names a different node as the coordinator, and returns that node. The first look-up comes only after `late`,
+    /// as each member of each group has a parked request nearly all the time.
     async fn another(&self, inner: &Inner, coordinator: NodeId, late: Duration) -> NodeId {
         tokio::time::sleep(late).await;
         loop {

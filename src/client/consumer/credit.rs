@@ -1,7 +1,9 @@
-//! Credit of a push consumer, shared out among its subscriptions. Records and bytes have a ledger each.
+//! Credit of a push consumer: the records and bytes that brokers may send before the application has handled earlier ones. A subscription
+//! is a stream on which one node pushes records; each gets a share of the credit. Records and bytes have a ledger each, and all amounts are
+//! in the unit of their ledger.
 //!
-//! **Invariant:** credit that is out (granted and not handled) never exceeds the total, over all subscriptions together, ended ones
-//! included.
+//! **Invariant:** outstanding credit (granted and not handled) never exceeds the total, over all subscriptions together, ended ones
+//! included. A total that is too small to give each subscription the smallest share is raised to that sum.
 //! **Invariant:** once all received records are handled, no subscription waits with less than the smallest share, which its next batch may
 //! need.
 
@@ -18,9 +20,9 @@ pub(super) struct Ledger {
 
 #[derive(Debug, Default)]
 struct Share {
-    /// Credit that was granted and is not handled.
+    /// Credit that was granted to the subscription and is still unused, or used by records that are not handled yet.
     out: u32,
-    /// Part of `out` that was received and is not handled.
+    /// Part of `out` that is used by records which have arrived and are not handled yet.
     held: u32,
     ended: bool,
 }
@@ -35,7 +37,7 @@ impl Ledger {
         self.shares.insert(source, Share::default());
     }
 
-    /// Notes that a subscription delivered something.
+    /// Notes that records worth `amount` of credit have arrived on the subscription `source`.
     pub(super) fn received(&mut self, source: u64, amount: u32) {
         if let Some(share) = self.shares.get_mut(&source) {
             share.held = share.held.saturating_add(amount);
@@ -44,7 +46,7 @@ impl Ledger {
         }
     }
 
-    /// Notes that delivered records were handled.
+    /// Notes that the application has handled records worth `amount` of credit from the subscription `source`, which frees that credit.
     pub(super) fn handled(&mut self, source: u64, amount: u32) {
         if let Some(share) = self.shares.get_mut(&source) {
             share.held = share.held.saturating_sub(amount);
@@ -55,7 +57,7 @@ impl Ledger {
         }
     }
 
-    /// Ends a subscription: credit for which nothing was received is free again.
+    /// Ends a subscription and frees its unused credit. Credit of records that have arrived stays taken until they are handled.
     pub(super) fn end(&mut self, source: u64) {
         if let Some(share) = self.shares.get_mut(&source) {
             share.ended = true;
@@ -66,7 +68,7 @@ impl Ledger {
         }
     }
 
-    /// Credit of records that were received and are not handled.
+    /// Returns the credit that is used by records which have arrived and are not handled yet, over all subscriptions.
     pub(super) fn held(&self) -> u32 {
         self.shares.values().fold(0, |sum, share| sum.saturating_add(share.held))
     }
@@ -93,8 +95,9 @@ impl Ledger {
         (share_max, whole.saturating_sub(out))
     }
 
-    /// Shares out free credit; returns the grants by subscription. Small amounts are held back, so that not each record costs a frame,
-    /// unless a subscription has nothing left to handle and maybe too little credit for its next batch: it would stall for ever.
+    /// Shares out free credit; returns the grants by subscription. Grants below a quarter of a share are held back, so that not each record
+    /// costs a message. The exception is a subscription with nothing left to handle and less than `share_min`: its next batch might never
+    /// fit.
     pub(super) fn grants(&mut self) -> Vec<(u64, u32)> {
         let (share_max, mut left) = self.split();
         let mut grants = Vec::new();

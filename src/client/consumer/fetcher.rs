@@ -1,10 +1,14 @@
-//! Fetching: keeps one or two long polls per leader under way, or push subscriptions within a credit.
+//! Fetching for a consumer: keeps one or two long polls per leader under way, or else push subscriptions.
+//!
+//! A subscription is a link (one stream of a connection) on which a node pushes records within a credit, the number of records and bytes
+//! that it may send. A cursor is the consumer's read state in one partition; its version changes with each seek, pause or revocation. "The
+//! buffer" holds the records that were fetched ahead of the application.
 //!
 //! Invariants:
 //! - a partition's records are in one request or subscription at a time; with the buffer full nothing is asked for;
-//! - a fetch is given up only when none of its partitions is wanted from it any more: its answer may be arriving, and a slow line would
-//!   bring the same bytes again and again. Partitions that are wanted beside it get a second fetch;
-//! - leaders take turns when there is too little room for all;
+//! - a fetch is given up only when none of its partitions is wanted from it any more: its answer may be arriving, and a slow network would
+//!   carry the same bytes again and again. Other partitions that become wanted from the same node get a second fetch;
+//! - leaders are asked round-robin when the buffer has too little room for all;
 //! - the cursors check each answer against their version and position, so a late answer does no harm.
 
 use super::{
@@ -37,25 +41,26 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Pause of a partition after a transient refusal.
+/// Time for which a partition is not requested after a transient refusal.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
-/// Pause of a node that is not reachable, overloaded, or does not answer.
+/// Time for which no request goes to a node that was unreachable, overloaded, or did not answer.
 const NODE_PAUSE: Duration = Duration::from_millis(100);
-/// Time that an answer may take beyond the time for which it is parked.
+/// Time that the answer to a fetch may take beyond `fetch_wait`, for which the broker may hold the fetch.
 const ANSWER_SLACK: Duration = Duration::from_secs(1);
-/// Smallest room in the buffer that is worth a fetch. A second fetch beside one under way always gets as much.
+/// Fewest free bytes in the buffer that are worth a fetch. A second fetch at the same node may ask for this many bytes even if other
+/// fetches have reserved them.
 pub(super) const ROOM_MIN: usize = 64 << 10;
-/// Most fetches under way at one node.
+/// Maximum number of fetches under way at one node.
 const FLIGHTS_MAX: usize = 2;
-/// Most subscriptions at one node. Each takes a link and a share of the credit, and each partition that is added later opens another. At
-/// the limit, a single new subscription replaces them all.
+/// Maximum number of subscriptions at one node. Each takes a link and a share of the credit, and each partition that is added later opens
+/// another subscription. At the limit, a single new subscription replaces them all.
 const SUBSCRIPTIONS_MAX: usize = 4;
-/// Delay of an offset look-up after which the client checks whether the partition's leader has changed.
+/// Time without an answer to an offset look-up after which the client checks whether the partition's leader has changed.
 const POSITIONS_LATE: Duration = Duration::from_millis(250);
-/// Interval at which followed topics are checked for added partitions.
+/// Interval at which topics that are consumed as a whole (`Builder::follow`) are checked for added partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 
-/// Result of a request that was under way.
+/// Outcome of a fetch or an offset look-up: its answer or error, or that it was aborted.
 enum Landed {
     Fetch(u64, Result<Frame, RequestError>),
     Offsets(u64, NodeId, Vec<Question>, Result<Frame, RequestError>),
@@ -86,7 +91,7 @@ pub(super) struct Fetcher {
     under_way: FuturesUnordered<BoxFuture<'static, Landed>>,
     /// Fetches in flight by request id, so the oldest comes first.
     flights: BTreeMap<u64, Flight>,
-    /// Node that was last asked for records.
+    /// Node that was last asked for records; the next round of fetches begins with the node after it.
     turn: Option<NodeId>,
     /// Latest offset look-up for each partition and cursor version; only its answer counts.
     asked: BTreeMap<(TopicPartition, u64), Asked>,
@@ -136,7 +141,7 @@ impl Fetcher {
         }
     }
 
-    /// Starts requests and subscriptions that are due; returns when to look again.
+    /// Starts the requests and subscriptions that are due; returns the time at which it should be called again.
     fn plan(&mut self) -> Option<Instant> {
         let now = clock::now();
         let follow_at = self.follow(now);
@@ -203,7 +208,7 @@ impl Fetcher {
         again_at
     }
 
-    /// Adds new partitions of followed topics; returns when to look again.
+    /// Starts to consume partitions that were added to topics consumed as a whole; returns the time of the next check.
     fn follow(&mut self, now: Instant) -> Option<Instant> {
         let cluster = &self.shared.inner.cluster;
         for topic in &self.shared.followed {
@@ -228,7 +233,8 @@ impl Fetcher {
         Some(now + FOLLOW_EVERY)
     }
 
-    /// Returns the leader of a partition. The error is the end of that node's pause, or `None` while no leader is known.
+    /// Returns the leader of a partition. Fails with the time until which requests to that node are paused, or with `None` while no leader
+    /// is known.
     fn route(&self, partition: TopicPartition, now: Instant) -> Result<Route, Option<Instant>> {
         let route = self.shared.inner.cluster.route(partition).ok_or(None)?;
         match self.node_pauses.get(&route.node).filter(|until| **until > now) {
@@ -237,7 +243,8 @@ impl Fetcher {
         }
     }
 
-    /// Handles a partition without a usable leader: tells the program if it is offline or its topic was deleted.
+    /// Handles a partition without a usable leader: reports an error to the application if the partition is offline or its topic was
+    /// deleted.
     fn unled(&self, want: Want, again_at: Option<Instant>) {
         if let Some(refused) = self.shared.inner.cluster.offline(want.partition).filter(|_| again_at.is_none()) {
             self.shared.unserved(want, &refused);
@@ -281,7 +288,8 @@ impl Fetcher {
         }
     }
 
-    /// Bytes that one more fetch may bring.
+    /// Returns how many bytes a new fetch may ask for: the buffer's unreserved room, but at most an equal share for each of `nodes`
+    /// leaders.
     fn room(&self, nodes: usize, is_second: bool) -> usize {
         let options = &self.shared.options;
         let reserved: usize = self.flights.values().map(|flight| flight.room).sum();
@@ -392,7 +400,8 @@ impl Fetcher {
         self.shared.inner.cluster.ask();
     }
 
-    /// Handles the refusal of a node that shuts down: its partitions move, and nothing new goes there until their leaders are known.
+    /// Handles a fetch that was refused because its node shuts down: nothing new for the fetch's partitions goes to that node while their
+    /// new leaders are awaited.
     fn sent_away(&self, node: NodeId, flight: &Flight, refused: &Refused) {
         for (partition, want) in &flight.wants {
             let epoch = flight.route_epochs.get(partition).copied().unwrap_or(0);

@@ -1,4 +1,5 @@
-//! Listeners: records are pushed to a program's function, within a credit.
+//! Listeners: records are pushed to a function of the application, within a credit (a limit on records and bytes sent and not yet handled).
+//! They arrive on subscriptions: streams on which one node each pushes records.
 
 use super::{Consumer, ERRORS_MAX, cursors::Upto};
 use crate::client::{ConsumeError, Delivery, pool::lock, stats::Counters};
@@ -15,8 +16,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// Handler that gets records one after the other. A record counts as done when its future completes; use [`fallible`] for a closure that
 /// can fail.
 pub trait Listener: Send + 'static {
-    /// Handles a record. The next record, of any partition, comes when the future is done. `Break` means that this record was not handled
-    /// and none will be any more: the consumer ends without committing it.
+    /// Handles a record. The next record, of any partition, comes when the returned future completes. `Break` means that this record was
+    /// not handled and that the listener takes no more: the consumer ends without committing the record.
     fn deliver(&mut self, delivery: Delivery) -> BoxFuture<'_, ControlFlow<()>>;
 }
 
@@ -65,10 +66,10 @@ where
 /// Credit of a listener: records and bytes that may be sent to it and not handled yet, over all connections together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Credit {
-    /// Records that may be sent and not handled.
+    /// Maximum number of records that are sent to the listener and not handled yet.
     pub records: u32,
-    /// Bytes that may be sent and not handled. Each connection gets at least one batch's worth ([`crate::limits::BATCH_BYTES_MAX`]), or a
-    /// large batch could never be sent.
+    /// Maximum number of bytes that are sent to the listener and not handled yet. Each subscription gets at least one batch's worth
+    /// ([`crate::limits::BATCH_BYTES_MAX`]), or a large batch could never be sent.
     pub bytes: u32,
 }
 
@@ -83,13 +84,13 @@ impl Default for Credit {
 pub struct Listening {
     stop: watch::Sender<bool>,
     ended: Shared<oneshot::Receiver<Result<(), ConsumeError>>>,
-    /// Errors after which the listener goes on.
+    /// Receiver of the temporary errors, which do not end the listener.
     told: mpsc::Receiver<ConsumeError>,
     pub(super) shared: Arc<super::Shared>,
 }
 
 impl Listening {
-    /// Stops the listener: it finishes the record that it has, commits if commits are automatic, and leaves the group.
+    /// Stops the listener: it finishes the record that it is handling, commits if commits are automatic, and leaves the group.
     pub async fn stop(self) -> Result<(), ConsumeError> {
         self.stop.send_replace(true);
         self.ended.clone().await.unwrap_or(Err(ConsumeError::Closed))
@@ -116,7 +117,7 @@ impl Listening {
         lock(&self.shared.ledgers).as_ref().map_or(0, |ledgers| ledgers.records.held())
     }
 
-    /// Lists the partitions that are consumed now, by topic and number.
+    /// Lists the partitions that are consumed now, as topic name and partition number.
     pub fn assignment(&self) -> Vec<(crate::types::TopicName, u32)> {
         lock(&self.shared.cursors).names()
     }
@@ -227,7 +228,7 @@ impl super::Shared {
         ledgers.records.hoarder().or_else(|| ledgers.bytes.hoarder())
     }
 
-    /// Returns credit of handled records to its subscriptions.
+    /// Frees the credit of handled or dropped records in the ledgers, and wakes the fetching task to grant it again.
     pub(super) fn hand_back(&self) {
         let freed = lock(&self.cursors).take_freed();
         for (source, (records, bytes)) in freed {

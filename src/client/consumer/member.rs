@@ -1,5 +1,8 @@
 //! Membership in a group: joins at the group's coordinator, reports what is consumed, and takes assignments.
 //!
+//! "The program" is the application that uses the consumer. A heartbeat is a long poll: the coordinator parks (holds) it until the
+//! assignment changes or its wait is over. "A session" is the session time-out. Cursors are the consumer's read state in each partition.
+//!
 //! ```text
 //!  Join ─▶ Heartbeat(owned, generation) ──parked at the coordinator──▶ assignment ─▶ cursors
 //!             ▲                                                    │ kept: untouched · new: begin · not in it: leave
@@ -47,12 +50,12 @@ use tokio::{
     time::Instant,
 };
 
-/// Heartbeats in a session: the death of a coordinator is noticed when an answer is late, and the next one must be found and reached while
-/// the session lasts.
+/// Number of heartbeats per session time-out. The death of a coordinator is noticed only when an answer is late, and the next coordinator
+/// must be found and reached before the session ends.
 const HEARTBEATS_PER_SESSION: u32 = 5;
-/// Longest time that a heartbeat is parked, whatever the session.
+/// Longest time that the coordinator may hold a heartbeat, however long the session time-out is.
 const PARK_MAX: Duration = Duration::from_secs(5);
-/// Time that an answer may take beyond the time for which it is parked.
+/// Time that the answer to a heartbeat may take beyond the time for which the coordinator may hold the heartbeat.
 const ANSWER_SLACK: Duration = Duration::from_secs(1);
 
 /// Membership of a consumer in a group.
@@ -60,7 +63,7 @@ pub(super) struct Membership {
     group: GroupName,
     coordinator: Coordinator,
     topics: Vec<TopicName>,
-    /// Session time that the program set; absent: the coordinator's default.
+    /// Session time-out that the program set; absent: the coordinator's default.
     session: Option<Duration>,
     start: Option<Position>,
     auto_commit: bool,
@@ -68,7 +71,7 @@ pub(super) struct Membership {
     /// Member id, chosen at random by the client, so that a repeated join creates no second member.
     member: MemberId,
     state: Mutex<State>,
-    /// Number of commits so far; locked while one is under way, so that others wait for their turn.
+    /// Number of commits sent so far. The mutex stays locked while a commit is under way, so that later commits wait in order.
     commits: Arc<tokio::sync::Mutex<u64>>,
     /// Whether this member has left the group because its program stopped polling.
     away: AtomicBool,
@@ -81,13 +84,13 @@ pub(super) struct Membership {
 struct State {
     joined: bool,
     generation: Generation,
-    /// Session time that the coordinator uses.
+    /// Session time-out in effect, as the coordinator reported it at the last join.
     session: Duration,
     start: Begin,
     heard_at: Instant,
 }
 
-/// Time for which the program has not polled although records are available.
+/// Tracker of how long the program has not polled or committed although records are available.
 struct Silence {
     words: u64,
     since: Instant,
@@ -98,7 +101,7 @@ impl Silence {
         Self { words: shared.words.load(Relaxed), since: clock::now() }
     }
 
-    /// Checks for activity of the program; returns how long there has been none.
+    /// Returns how long the program has been inactive while it had records to work on.
     fn lasts(&mut self, shared: &Shared) -> Duration {
         // A program that has never polled also counts as hanging if it holds partitions.
         let awaited = match shared.mode() {
@@ -172,13 +175,13 @@ impl Membership {
         lock(&self.state).generation
     }
 
-    /// Notes an answer of the coordinator to a request that was sent at `sent_at`.
+    /// Notes that the coordinator answered a request that was sent at `sent_at`: the session counts as renewed from that time on.
     fn heard(&self, sent_at: Instant) {
         let mut state = lock(&self.state);
         state.heard_at = state.heard_at.max(sent_at);
     }
 
-    /// Joins the group, or joins it again.
+    /// Joins the group, at the start or after the coordinator has dropped this member.
     pub(super) async fn join(&self, shared: &Shared) -> Result<(), ConsumeError> {
         let join = Join {
             group: self.group.clone(),
@@ -289,8 +292,8 @@ impl Membership {
         }
     }
 
-    /// Leaves the group because the program hangs, and waits until it asks for something again. The next heartbeat then finds that the
-    /// member has to join anew.
+    /// Leaves the group because the program hangs, and waits until the program polls or commits again. The next heartbeat then finds that
+    /// the member has to join anew.
     async fn stay_away(self: &Arc<Self>, shared: &Arc<Shared>, words: u64) {
         let (group, waited_s) = (&self.group, self.process_time_max.as_secs());
         tracing::warn!(%group, waited_s, "the program asks for no more records: others get its partitions until it does");
@@ -307,7 +310,7 @@ impl Membership {
         self.away.store(false, Relaxed);
     }
 
-    /// Tells the coordinator where partitions start, as soon as positions are found.
+    /// Sends start offsets to the coordinator as soon as they are looked up, for partitions without a committed offset. Never returns.
     async fn fix_starts(&self, shared: &Shared) {
         loop {
             self.starts.notified().await;
@@ -345,13 +348,13 @@ impl Membership {
         Ok(())
     }
 
-    /// Whether the session is over without an answer of the coordinator: others may have the partitions by now.
+    /// Whether a whole session time-out has passed without an answer of the coordinator: other members may have the partitions by now.
     pub(super) fn is_silent(&self) -> bool {
         let state = lock(&self.state);
         state.heard_at.elapsed() >= state.session
     }
 
-    /// Tells the coordinator up to where each partition's records were given.
+    /// Tells the coordinator, by an immediate heartbeat, up to which offset each partition's records were delivered to the program.
     pub(super) async fn report(&self, shared: &Shared) -> Result<(), ConsumeError> {
         let heartbeat = self.news(shared, Duration::ZERO);
         let (_, sent_at) = self.coordinator.ask(&shared.inner, heartbeat).await.map_err(|e| self.refused(e))?;
@@ -369,7 +372,8 @@ impl Membership {
         }
     }
 
-    /// Sends a heartbeat; `None` when it was cut short because a revoked partition can be released.
+    /// Sends a heartbeat that the coordinator may hold for `park`. Returns `None` when the wait was cut short because a revoked partition
+    /// can be released.
     async fn heartbeat(&self, shared: &Shared, park: Duration) -> Result<Option<HeartbeatAnswer>, RequestError> {
         let heartbeat = self.news(shared, park);
         let sent_at = clock::now();
@@ -408,7 +412,8 @@ impl Membership {
         shared.waker.wake();
     }
 
-    /// Releases revoked partitions that are ready for it, after committing their offsets.
+    /// Releases the revoked partitions whose records are processed, or whose `process_time_max` is over. Commits their offsets first if
+    /// commits are automatic.
     async fn release(self: &Arc<Self>, shared: &Arc<Shared>) {
         let late = clock::now().checked_sub(self.process_time_max);
         let leaving = lock(&shared.cursors).releasable(late);
@@ -439,7 +444,7 @@ impl Membership {
     }
 
     /// Commits the positions as they stand at the call; `among`, which is sorted, limits the commit to some partitions. Commits are sent in
-    /// the order of the calls, whenever their futures are polled.
+    /// the order of the calls, no matter in which order their futures are polled.
     pub(super) fn commit(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
@@ -501,7 +506,7 @@ impl Membership {
         }
     }
 
-    /// Leaves the group: others get the partitions at once.
+    /// Leaves the group, so that other members get this member's partitions at once.
     pub(super) async fn leave(&self, shared: &Shared) -> Result<(), ConsumeError> {
         let leave = Leave { group: self.group.clone(), member: self.member.clone() };
         match self.coordinator.ask(&shared.inner, leave).await {

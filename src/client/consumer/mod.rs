@@ -1,8 +1,10 @@
 //! Consumers: with assigned partitions or as a member of a group, read by [`Consumer::poll`], as a [`Stream`], or pushed to a listener.
 //!
-//! `cursors` has the rules, `fetcher` gets records for them, and `member` talks to the group's coordinator. Delivered records count as done
-//! when the program asks for more (or commits, or its listener returns): only then are they committed, and only then is a revoked partition
-//! released.
+//! `cursors` keeps the read state of each partition, the `fetcher` task gets records, and `member` talks to the group's coordinator. "The
+//! program" is the application that uses the consumer. Delivered records count as done when the program asks for more (or commits, or its
+//! listener returns): only then are they committed, and only then is a revoked partition released.
+//!
+//! A listener gets records pushed within a credit: a limit on the records and bytes that are sent to it and not handled yet.
 
 mod builder;
 pub(super) mod coordinator;
@@ -43,7 +45,7 @@ use std::{
 };
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Settings of fetching.
+/// Settings for fetching and delivering records; `Builder` documents each of them.
 #[derive(Clone, Debug)]
 struct Options {
     prefetch_bytes: usize,
@@ -72,26 +74,27 @@ struct Shared {
     cursors: Mutex<Cursors>,
     errors: Mutex<VecDeque<ConsumeError>>,
     notices: Mutex<notice::Notices>,
-    /// Topics whose added partitions are consumed too; empty in a group, where the coordinator assigns partitions.
+    /// Topics that are consumed as a whole, including partitions added later; empty in a group, where the coordinator assigns partitions.
     followed: Vec<Arc<Topic>>,
-    /// Counter that rises whenever the program asks for something; it stands still while the program hangs.
+    /// Counter that rises whenever the program polls, commits, seeks, pauses or resumes; it stands still while the program hangs.
     words: AtomicU64,
     ledgers: Mutex<Option<Ledgers>>,
     /// Delivery mode (polling or push), absent before the first poll. A listener takes over from polls. Changes are made while `cursors` is
     /// locked.
     mode: Mutex<Option<Mode>>,
-    /// Leader that last refused each partition, with the cursor's version at that time; removed when it is served. Used only for `Stats`.
+    /// Leader that last refused each partition, with the version of the partition's read state at that time. An entry is removed when its
+    /// partition is served again. Used only for `Stats`.
     refusers: Mutex<BTreeMap<TopicPartition, (Route, u64)>>,
     /// Wakes the fetcher.
     work: Notify,
     /// Wakes the program's poll that waits for records.
     waker: AtomicWaker,
-    /// Close signal of the consumer; its value says how far a member's final commit goes.
+    /// Close signal of the consumer: `Some` once it is closed, with the choice of records that a group member's final commit covers.
     closed: watch::Sender<Option<Upto>>,
     membership: Option<Arc<Membership>>,
 }
 
-/// Most errors that wait to be reported; later ones are dropped.
+/// Maximum number of errors that wait to be returned to the program; further errors are dropped.
 const ERRORS_MAX: usize = 64;
 
 impl Shared {
@@ -127,7 +130,7 @@ impl Shared {
         *lock(&self.mode)
     }
 
-    /// Begins to fetch, at the first poll.
+    /// Switches to polling and wakes the fetcher, unless a delivery mode is set already: nothing is fetched before the first poll.
     fn begin_polling(&self) {
         let mut mode = lock(&self.mode);
         if mode.is_none() {
@@ -175,7 +178,7 @@ impl Shared {
         }
     }
 
-    /// Gives up all partitions: this member was out of the group, and others may own them.
+    /// Gives up all partitions after this member has dropped out of its group, as other members may own them by now.
     fn lose_all(&self) {
         let notices = lock(&self.cursors).lose_all();
         self.notice(notices);
@@ -183,7 +186,7 @@ impl Shared {
         self.work.notify_one();
     }
 
-    /// Tells the member's task that offsets were resolved: in a group the coordinator must store them before any record is delivered.
+    /// Tells the group member's task that start offsets were resolved: the coordinator must store them before any record is delivered.
     fn positions_known(&self) {
         if let Some(membership) = &self.membership {
             membership.starts.notify_one();
@@ -203,8 +206,8 @@ impl Shared {
     }
 }
 
-/// Guard of a task that the consumer needs: it closes the consumer when the task ends, by a panic or with its runtime. Otherwise the
-/// program would wait for ever.
+/// Guard held by each task that the consumer needs. It closes the consumer when that task ends, even by a panic or because its runtime is
+/// dropped; otherwise the program would wait for ever.
 struct Vital(Arc<Shared>);
 
 impl Drop for Vital {
@@ -221,7 +224,7 @@ impl Drop for Vital {
 #[must_use = "dropped at once it consumes nothing"]
 pub struct Consumer {
     shared: Arc<Shared>,
-    /// Result of leaving the group; absent without a group.
+    /// Receiver of the result of leaving the group, which comes after the consumer is closed; absent without a group.
     left: Option<oneshot::Receiver<Result<(), ConsumeError>>>,
 }
 
@@ -291,7 +294,7 @@ impl Consumer {
         }
     }
 
-    /// Lists the partitions that are consumed now, by topic and number.
+    /// Lists the partitions that are consumed now, as topic name and partition number.
     pub fn assignment(&self) -> Vec<(TopicName, u32)> {
         lock(&self.shared.cursors).names()
     }
@@ -306,19 +309,20 @@ impl Consumer {
         self.shared.membership.as_ref().map(|membership| membership.generation())
     }
 
-    /// Offset of the next record to deliver; absent while it is looked up.
+    /// Returns the offset of the next record to deliver; `None` while that offset is being looked up, or if the partition is not assigned.
     pub fn position(&self, topic: &TopicName, partition: u32) -> Option<u64> {
         let cursors = lock(&self.shared.cursors);
         cursors.position(cursors.find(topic, partition)?)
     }
 
-    /// High watermark of a partition, by the newest answer of its leader.
+    /// Returns the largest high watermark that leaders have reported to this consumer for a partition; 0 before the first report.
     pub fn high_watermark(&self, topic: &TopicName, partition: u32) -> Option<u64> {
         let cursors = lock(&self.shared.cursors);
         cursors.high_watermark(cursors.find(topic, partition)?)
     }
 
-    /// Pauses a partition until [`resume`](Self::resume). Records that were fetched ahead are fetched again then.
+    /// Pauses a partition until [`resume`](Self::resume). Its records that were fetched ahead are dropped, and fetched again after the
+    /// pause.
     pub fn pause(&self, topic: &TopicName, partition: u32) -> Result<(), ConsumeError> {
         self.with(topic, partition, |cursors, at| cursors.pause(at, true))
     }
@@ -328,7 +332,7 @@ impl Consumer {
         self.with(topic, partition, |cursors, at| cursors.pause(at, false))
     }
 
-    /// Moves a partition's position.
+    /// Moves the position from which a partition is read, and drops the partition's records that were fetched ahead.
     pub fn seek(&self, topic: &TopicName, partition: u32, to: Position) -> Result<(), ConsumeError> {
         self.with(topic, partition, |cursors, at| cursors.seek(at, to))
     }
@@ -353,8 +357,8 @@ impl Consumer {
 
     /// Commits all records delivered so far, and waits until the group's coordinator has stored the offsets.
     ///
-    /// Partitions that went to others meanwhile are left out: their records are given again there, which is a notice
-    /// ([`Notice::Uncommitted`]) and no error.
+    /// Partitions that went to other members meanwhile are left out, and their records are delivered again there. That is reported as a
+    /// notice ([`Notice::Uncommitted`]), not as an error.
     pub async fn commit(&self) -> Result<(), ConsumeError> {
         let membership = self.shared.membership.as_ref().ok_or(ConsumeError::NoGroup)?;
         self.shared.heard();
@@ -368,8 +372,8 @@ impl Consumer {
         committed
     }
 
-    /// Commits all records delivered so far in the background, and none that are delivered later; [`poll`](Self::poll) returns a failure as
-    /// an error. [`close`](Self::close) waits for the commit.
+    /// Commits, in the background, all records delivered so far and none that are delivered later. If the commit fails, a later
+    /// [`poll`](Self::poll) returns the error. [`close`](Self::close) waits for the commit.
     pub fn commit_async(&self) {
         self.shared.heard();
         let (shared, commit) = (self.shared.clone(), self.shared.commit_upto(Upto::Given));
@@ -383,8 +387,8 @@ impl Consumer {
     /// Closes the consumer: commits the delivered records if commits are automatic, and leaves the group, so that others get its partitions
     /// at once. If the future is dropped while it waits, closing goes on in the background.
     ///
-    /// **All** records that were given are committed, also those that the program did not get to. A program that stops in the middle of a
-    /// poll's records [`seek`](Self::seek)s back to the first that is not done, or drops the consumer instead.
+    /// **All** delivered records are committed, also those that the program has not processed. A program that stops in the middle of a
+    /// poll's records should [`seek`](Self::seek) back to the first unprocessed one, or drop the consumer instead.
     pub async fn close(self) -> Result<(), ConsumeError> {
         self.end(Upto::Given).await
     }

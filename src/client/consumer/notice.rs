@@ -1,4 +1,4 @@
-//! Notices of a consumer: events beside records and errors, which programs take when they like.
+//! Notices of a consumer: events that are neither records nor errors. They are queued until the application asks for them.
 
 use super::Shared;
 use crate::{
@@ -11,10 +11,10 @@ use std::{
     ops::Range,
 };
 
-/// Most notices that wait to be taken; beyond it the oldest are dropped. Large enough for one notice per partition of a topic.
+/// Maximum number of queued notices; beyond it the oldest are dropped. Large enough for one notice per partition of a topic.
 const NOTICES_MAX: usize = 2_000;
 
-/// Event that a consumer's program may want to know, and that is no reason to stop.
+/// Event that the application of a consumer may want to know about, but that does not stop the consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Notice {
@@ -27,7 +27,7 @@ pub enum Notice {
         /// Offsets of the removed records.
         offsets: Range<u64>,
     },
-    /// The group goes on at its committed offset: [`start`](super::Builder::start) is for partitions without one.
+    /// The consumer's [`start`](super::Builder::start) setting was ignored for a partition, because the group has a committed offset there.
     StartIgnored {
         /// Topic of the partition.
         topic: TopicName,
@@ -36,13 +36,13 @@ pub enum Notice {
         /// Committed offset of the group.
         committed: u64,
     },
-    /// The partition went to another member before these records, which this consumer was given, were committed: they are given again.
+    /// The partition went to another member before records that this consumer had delivered were committed, so they are delivered again.
     Uncommitted {
         /// Topic of the partition.
         topic: TopicName,
         /// Number of the partition.
         partition: u32,
-        /// Offsets of the records.
+        /// Offsets of the records that were delivered and not committed.
         offsets: Range<u64>,
     },
 }
@@ -99,14 +99,15 @@ impl Shared {
 }
 
 impl Consumer {
-    /// Takes the notices since the last call; the most important ones name records that no consumer will get any more.
+    /// Returns the notices that were queued since the last call. The most important are `Notice::Removed`: their records were deleted
+    /// unread.
     pub fn notices(&self) -> Vec<Notice> {
         self.shared.take_notices()
     }
 }
 
 impl super::Listening {
-    /// Takes the notices since the last call, as [`Consumer::notices`].
+    /// Returns the notices that were queued since the last call, as [`Consumer::notices`] does.
     pub fn notices(&self) -> Vec<Notice> {
         self.shared.take_notices()
     }

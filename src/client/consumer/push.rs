@@ -1,4 +1,5 @@
-//! Push subscription: a link on which one node delivers records within the credit that it is granted.
+//! Push subscription: a link (one stream of a connection) on which one node delivers records within its credit, the number of records and
+//! bytes that the consumer has allowed it to send. The fetcher, the consumer's task that gets records, starts and ends subscriptions.
 
 use super::{Shared, cursors::Want, fetcher::fetch_partition, refusals::Said};
 use crate::{
@@ -14,10 +15,11 @@ use crate::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
-/// Time without a frame after which metadata are refreshed: the node may have died silently, which its connection notices only later.
+/// Time without a message from the node after which metadata are refreshed: the node may have died silently, which the connection would
+/// detect only later.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// Message of a subscription's task to the fetcher.
+/// Message by which a subscription's task tells the fetcher that one partition, or the whole subscription, has ended.
 pub(super) enum Ended {
     /// The broker removed a partition from the subscription.
     Partition { id: u64, partition: TopicPartition },
@@ -44,10 +46,11 @@ impl Drop for Over {
     }
 }
 
-/// Handle of a subscription for the fetcher. Dropping it ends the task.
+/// Handle by which the fetcher controls a subscription. Dropping the handle ends the subscription's task.
 pub(super) struct Subscription {
     pub(super) node: NodeId,
-    /// Partitions of the subscription, with the version of each one's cursor.
+    /// Partitions of the subscription, each with the version that its read state had when it was subscribed. A seek, pause or revocation
+    /// changes that version.
     pub(super) partitions: BTreeMap<TopicPartition, u64>,
     // The channel is unbounded, but grants are bounded by the credit, and `Unsubscribe` messages by the number of partitions.
     commands: mpsc::UnboundedSender<Message>,
@@ -67,7 +70,7 @@ impl Subscription {
     }
 }
 
-/// Starts a subscription, without credit.
+/// Starts a subscription to these partitions at `node`. It has no credit at first, so no records come before `Subscription::grant`.
 pub(super) fn subscribe(
     id: u64,
     node: NodeId,

@@ -1,4 +1,5 @@
-//! Reactions of a consumer to the refusal of a partition: wait, look for another leader, go on elsewhere, or tell the program.
+//! Reactions of a consumer when a broker refuses a request for a partition: wait, look for another leader, go on at another offset, or
+//! report an error to the application ("the program"). A partition is offline when a majority of its replicas is damaged.
 
 use super::{Shared, cursors::Want, fetcher::PAUSE};
 use crate::{
@@ -14,7 +15,7 @@ use std::time::Duration;
 pub(super) struct Said {
     /// Valid offset that is nearest to the requested one, if that is out of range.
     pub(super) nearest: u64,
-    /// High watermark of the leader, if it told it.
+    /// High watermark of the refusing leader, if its answer contains one.
     pub(super) end: Option<u64>,
 }
 
@@ -26,7 +27,7 @@ impl From<&FetchedPartition> for Said {
 
 /// Pause before an offline partition is tried again.
 const OFFLINE_PAUSE: Duration = Duration::from_secs(1);
-/// Pause of a partition whose next records were removed while earlier ones are still buffered.
+/// Pause before a partition is fetched again when its next records were removed from the log while earlier ones are still buffered.
 const TRIMMED_PAUSE: Duration = Duration::from_millis(250);
 
 impl ConsumeError {
@@ -38,19 +39,20 @@ impl ConsumeError {
 }
 
 impl Shared {
-    /// Counts a request that goes to a leader which has refused the partition.
+    /// Notes a request for a partition. Counts it in `sent_after_refusal` if this leader has refused the partition already, unless it is a
+    /// deliberate retry.
     pub(super) fn sends(&self, partition: TopicPartition, to: Route) {
         let after_refusal = lock(&self.refusers).get(&partition).is_some_and(|(by, _)| *by == to);
         let after_refusal = after_refusal && !self.inner.cluster.is_retried(partition, to);
         Counters::add(&self.inner.counters.sent_after_refusal, u64::from(after_refusal));
     }
 
-    /// Notes that a partition was served.
+    /// Notes that a leader served a partition, and forgets the partition's last refusal.
     pub(super) fn served(&self, partition: TopicPartition) {
         lock(&self.refusers).remove(&partition);
     }
 
-    /// Handles the refusal of a partition, by its code.
+    /// Handles the refusal of a fetch or offset look-up for one partition by the leader `by`, according to the error code.
     pub(super) fn refused(&self, want: Want, by: Route, said: Said, refused: &Refused) {
         let now = clock::now();
         let mut cursors = lock(&self.cursors);
@@ -110,8 +112,8 @@ impl Shared {
         }
     }
 
-    /// Whether an unknown topic is left to the group's coordinator, as it is for every group member. The coordinator may know a topic
-    /// before this client does, and revokes the partitions of a deleted one.
+    /// Whether an unknown topic is left to the group's coordinator instead of being an error; true for every group member. The coordinator
+    /// may know a topic before this client does, and revokes the partitions of a deleted topic.
     fn is_for_coordinator(&self) -> bool {
         self.membership.is_some()
     }
@@ -137,7 +139,7 @@ impl Shared {
         }
     }
 
-    /// Tells the program once that a partition is offline; consuming goes on by itself should it come back.
+    /// Reports to the program, once, that a partition is offline, and retries the partition after `OFFLINE_PAUSE`.
     fn offline(&self, want: Want, refused: &Refused) {
         let told = lock(&self.cursors).offline(want.partition, want.version, clock::now() + OFFLINE_PAUSE);
         self.told(want, told, refused);

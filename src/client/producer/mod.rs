@@ -1,7 +1,7 @@
 //! Producers: records become batches, which the partition's leader acknowledges in order, whichever node that is.
 //!
-//! Each partition that is produced to has a `window` (the rules) and a worker (the task that sends). Records wait in a
-//! buffer that is bounded in bytes; [`Producer::send`] waits for room in it and for nothing else.
+//! Each partition that is produced to has a `window` (a state machine with its unacknowledged batches) and a worker (the task that sends
+//! them). Records wait in a buffer that is bounded in bytes; [`Producer::send`] waits for room in it and for nothing else.
 
 mod receipt;
 mod window;
@@ -33,7 +33,8 @@ use tokio::sync::{Notify, OnceCell, Semaphore};
 use window::{ProducerIdentity, Settings, Timed, Window};
 use worker::{Lot, Worker};
 
-/// Most batches of an idempotent producer under way per partition: as many as a partition remembers.
+/// Maximum number of batches that an idempotent producer has in flight per partition. A partition remembers as many batches of each
+/// producer to detect duplicates.
 const IN_FLIGHT_MAX: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
 
 /// Settings of a [`Producer`].
@@ -58,7 +59,8 @@ impl Builder {
         Self { inner, settings, ack: AckLevel::default(), buffer_bytes: 32 << 20 }
     }
 
-    /// Sets the time that the first record of a batch waits for others. Default: none; while batches are under way, records gather anyway.
+    /// Sets how long the first record of a batch waits for more records. Default: zero; while earlier batches are in flight, records gather
+    /// anyway.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.settings.linger = linger.min(WAIT_MAX);
         self
@@ -76,22 +78,23 @@ impl Builder {
         self
     }
 
-    /// Sets the acknowledgement level. Default: on the disks of a majority.
+    /// Sets when the broker acknowledges a record. Default: once the record is on the disks of a majority of replicas.
     pub fn ack(mut self, ack: AckLevel) -> Self {
         self.ack = ack;
         self
     }
 
-    /// Sets whether batches get sequence numbers, so that none is in the log twice. Default: yes. Without them, one batch per partition is
-    /// in flight at a time, which keeps the order; and a batch that a leader may have appended as it lost its role is not sent again but
-    /// fails with [`ProduceError::OutcomeUnknown`].
+    /// Sets whether batches get sequence numbers, so that no batch is in the log twice. Default: yes. Without sequence numbers, only one
+    /// batch per partition is in flight at a time, which keeps the order. A batch that a leader may have appended, for example just before
+    /// losing its leadership, is then not sent again but fails with [`ProduceError::OutcomeUnknown`].
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.settings.idempotent = idempotent;
         self.settings.in_flight_max = if idempotent { IN_FLIGHT_MAX } else { 1 };
         self
     }
 
-    /// Limits the bytes of records that wait for their acknowledgement; [`Producer::send`] waits while they are too many. Default: 32 MiB.
+    /// Limits the bytes of records that wait for their acknowledgement; [`Producer::send`] waits while this buffer is full. Default: 32
+    /// MiB.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {
         self.buffer_bytes = bytes.min(Semaphore::MAX_PERMITS);
         self
@@ -103,7 +106,7 @@ impl Builder {
         self
     }
 
-    /// Makes the producer, without asking any node yet.
+    /// Creates the producer; no request is sent to any node yet.
     pub fn build(self) -> Producer {
         Producer {
             shared: Arc::new(Shared {
@@ -145,14 +148,15 @@ struct Shared {
     closed: AtomicBool,
 }
 
-/// Partition for records without a key, until they fill a batch.
+/// Partition that currently gets a topic's records without a key, with the bytes that it still takes before another one is chosen.
 struct Sticky {
     partition: u32,
     bytes_left: usize,
 }
 
 impl Producer {
-    /// Takes a record into the buffer; waits while that is full. Records of a partition have the order of the calls.
+    /// Takes a record into the producer's buffer, waiting while the buffer is full. Within a partition, records keep the order of the
+    /// calls.
     ///
     /// The future may be dropped while it waits: then the record was not taken.
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
@@ -161,7 +165,7 @@ impl Producer {
         self.send_to(topic, record).await
     }
 
-    /// Bytes that a record takes of the buffer; an error when they exceed all of it.
+    /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the whole buffer, or the client is closed.
     fn room_for(&self, record: &Record) -> Result<usize, SendError> {
         let (bytes, buffer_bytes) = (record.cost(), self.shared.buffer_bytes);
         if self.shared.inner.cluster.pool.is_closed() {
@@ -201,7 +205,7 @@ impl Producer {
         Ok(receipt)
     }
 
-    /// Looks up a record's topic, and refreshes the metadata if they lack the record's partition.
+    /// Looks up a record's topic, and refreshes the metadata if the cached topic lacks the record's partition.
     pub(crate) async fn topic(&self, record: &Record) -> Result<Arc<Topic>, SendError> {
         let cluster = &self.shared.inner.cluster;
         if let Some(topic) = self.knows(record) {
@@ -213,7 +217,7 @@ impl Producer {
         }
     }
 
-    /// Finds a record's topic in the known metadata, if it has the record's partition.
+    /// Returns a record's topic from the cached metadata; `None` if the topic or the record's partition is not in the cache.
     pub(crate) fn knows(&self, record: &Record) -> Option<Arc<Topic>> {
         let known = self.shared.inner.cluster.known(&record.topic)?;
         (record.partition.unwrap_or(0) < known.partitions).then_some(known)
@@ -242,13 +246,13 @@ impl Producer {
         lots.values().filter_map(|lot| lock(&lot.window).stalled(after, now)).max_by_key(waited)
     }
 
-    /// Host that runs the producer's tasks.
+    /// Returns the client's `Host`, its source of clock and randomness, which also runs the producer's tasks.
     #[cfg(feature = "actix")]
     pub(crate) fn host(&self) -> Arc<dyn super::Host> {
         self.shared.inner.host.clone()
     }
 
-    /// Flushes, and takes no more records.
+    /// Closes the producer: refuses further records, and waits for the buffered ones as `flush` does.
     pub async fn close(&self) -> Result<(), FlushError> {
         self.shared.closed.store(true, Relaxed);
         self.shared.room.close();
@@ -271,8 +275,8 @@ impl Shared {
         }
     }
 
-    /// Chooses a partition for a record without a key: the same one until a batch is full or its leader is gone, then another that has a
-    /// leader (KIP-794).
+    /// Chooses a partition for a record without a key. The same partition is kept until it has got a batch's worth of bytes or lost its
+    /// leader; then one that has a leader is drawn at random (KIP-794).
     fn stick(&self, topic: &Topic, bytes: usize) -> u32 {
         let mut sticky = lock(&self.sticky);
         let is_led = |partition| {
@@ -317,8 +321,8 @@ impl Shared {
         Ok(lot.clone())
     }
 
-    /// Ends the workers of deleted topics. Partitions' windows (`Lot`) are handed out under this lock, so that no record goes to one that
-    /// ends.
+    /// Ends the idle workers of deleted topics. The caller holds the lock on `lots`, under which windows are handed out, so no record can
+    /// go to a window whose worker is ending.
     fn end_gone(&self, lots: &mut BTreeMap<TopicPartition, Arc<Lot>>) {
         lots.retain(|_, lot| {
             let Place { topic, .. } = &*lot.place;
@@ -413,7 +417,8 @@ mod tests {
     use super::*;
     use crate::client::testing::World;
 
-    /// On another thread `close` may run between two lines of `send`.
+    /// A record that reaches its window after `close` is refused. This happens when another thread closes the producer in the middle of
+    /// `send`.
     #[tokio::test(start_paused = true)]
     async fn a_record_that_comes_behind_the_end_is_refused() {
         let world = World::new(1);

@@ -19,19 +19,19 @@ use std::{
 };
 use tokio::sync::oneshot;
 
-/// Outcome of a batch.
+/// Outcome of sending a batch: acknowledged, failed, or split because it was too large.
 #[derive(Clone)]
 pub(super) enum Outcome {
     Acked(Produced),
     Failed(Arc<Failure>),
-    /// The batch was split in two: the index of the second part's first record, and the outcomes of both parts.
+    /// The batch was split in two. Holds the index of the second part's first record within the batch, and the outcomes of both parts.
     Split(u32, [Told; 2]),
 }
 
 /// Future with the outcome of a batch.
 pub(super) type Told = Shared<oneshot::Receiver<Outcome>>;
 
-/// Error of a batch. When it is dropped without having been reported, the next flush reports it.
+/// Error of a batch. If it is dropped before a receipt or flush has reported it, the producer's next flush reports it.
 pub(super) struct Failure {
     error: ProduceError,
     told: AtomicBool,
@@ -53,7 +53,7 @@ impl Drop for Failure {
     }
 }
 
-/// Failures of a producer that no receipt reported.
+/// Batch failures of a producer that no receipt reported, kept for the next flush.
 #[derive(Default)]
 pub(super) struct Untold(Mutex<Option<FlushError>>);
 
@@ -67,8 +67,8 @@ impl Untold {
         lock(&self.0).get_or_insert_with(|| FlushError { failures: 0, first: error.clone() }).failures += failures;
     }
 
-    /// Waits for these batches; returns their failures, and earlier ones that were not reported. When the future is dropped while it waits,
-    /// they stay for the next call.
+    /// Waits for the outcomes of these batches; returns their failures, together with earlier failures that were not reported. If the
+    /// future is dropped while it waits, the failures are kept for the next call.
     pub(super) async fn all(&self, mut open: VecDeque<Told>) -> Result<(), FlushError> {
         let mut failures = Vec::new();
         while let Some(told) = open.pop_front() {
@@ -91,14 +91,14 @@ impl Untold {
     }
 }
 
-/// Partition that a window's records go to.
+/// Topic and partition that a batch of records is produced to.
 #[derive(Debug)]
 pub(super) struct Place {
     pub(super) topic: Arc<Topic>,
     pub(super) partition: u32,
 }
 
-/// Future that resolves when the record is acknowledged or has failed. Dropping it changes nothing about the record.
+/// Future that resolves when a record is acknowledged or has failed. Dropping the receipt does not cancel the record.
 #[derive(Clone)]
 #[must_use = "an error of the record shows only here (or in Producer::flush)"]
 pub struct Receipt {

@@ -1,4 +1,7 @@
-//! Window of batches that a producer has under way to one partition. A machine without a clock or a runtime.
+//! Window of a producer: its unacknowledged batches for one partition. A state machine without a clock, I/O or tasks.
+//!
+//! A batch is sealed when it is encoded for sending. A hold is a stop to sending after a refusal or a lost answer. A batch is given up when
+//! the producer stops waiting for its answer.
 //!
 //! ```text
 //!  acknowledged │ in flight (≤ 5, in sequence) │ waiting, sealed or not │ open: takes records
@@ -30,12 +33,12 @@ use tokio::{
     time::Instant,
 };
 
-/// Number of out-of-order refusals of the first batch in a row after which the sequence restarts under a new epoch.
+/// Number of consecutive `OutOfOrderSequence` refusals of the oldest batch after which sequence numbers restart under a new producer epoch.
 const MISORDERED_MAX: u32 = 4;
 
 /// Largest sequence number; Kafka's numbers wrap from here to 0.
 const SEQUENCE_MAX: u32 = 0x7fff_ffff;
-/// Largest epoch of a producer id in a batch's header.
+/// Largest producer epoch that fits into a batch's header.
 const EPOCH_MAX: u16 = 0x7fff;
 
 /// Settings of batches and of their delivery.
@@ -43,7 +46,7 @@ const EPOCH_MAX: u16 = 0x7fff;
 pub(super) struct Settings {
     pub(super) batch_bytes: usize,
     pub(super) linger: Duration,
-    /// Compression; `None`: the topic's.
+    /// Compression of batches; `None` uses the topic's `compression` setting.
     pub(super) compression: Option<Compression>,
     pub(super) in_flight_max: usize,
     pub(super) delivery_timeout: Duration,
@@ -62,13 +65,13 @@ pub(super) struct ProducerIdentity {
 pub(super) enum Hold {
     /// A batch is too large, and has to be split.
     Split,
-    /// The same node may accept the batch in a moment.
+    /// The refusal is transient: the same node may accept the batch after a pause.
     Pause,
     /// The connection broke.
     Reconnect,
     /// Another node leads the partition.
     Reroute,
-    /// The partition does not know the producer, or its sequence numbers have a gap: they must begin anew.
+    /// The partition does not know the producer, or the sequence numbers have a gap: numbering must restart under a new producer epoch.
     Renew,
 }
 
@@ -80,7 +83,7 @@ pub(super) enum BatchOutcome {
     Lost(String),
 }
 
-/// Batch to be sent.
+/// Encoded batch that is ready to be sent, with its id in the window and whether it was sent before.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Shipment {
     pub(super) id: u64,
@@ -88,7 +91,7 @@ pub(super) struct Shipment {
     pub(super) repeated: bool,
 }
 
-/// Record with its timestamp.
+/// Borrowed fields of a record that is added to a batch, with its timestamp in milliseconds since 1970.
 pub(super) struct Timed<'a> {
     pub(super) timestamp: i64,
     pub(super) key: Option<&'a [u8]>,
@@ -129,9 +132,9 @@ impl Entry {
 }
 
 pub(super) struct Window {
-    /// Settings of the producer.
+    /// Settings as the application chose them for the producer.
     wanted: Settings,
-    /// Settings within the topic's limits.
+    /// Settings in effect: `wanted`, adjusted to the topic's compression and batch size limit.
     settings: Settings,
     topic: Arc<Topic>,
     place: Arc<Place>,
@@ -145,7 +148,7 @@ pub(super) struct Window {
     renewed: bool,
     hold: Option<Hold>,
     misordered: u32,
-    /// Number of answers in a row that were no acknowledgement: the pause grows with it.
+    /// Number of holds since the last acknowledgement; the pause before a retry grows with it.
     setbacks: u32,
 }
 
@@ -177,7 +180,7 @@ impl Window {
         }
     }
 
-    /// Takes a record; returns its receipt, and whether a batch may be due now.
+    /// Adds a record to the open batch or to a new one; returns the record's receipt, and whether a batch may be due for sending now.
     pub(super) fn push(
         &mut self,
         record: &Timed<'_>,
@@ -244,7 +247,7 @@ impl Window {
         self.entries.is_empty()
     }
 
-    /// Closes the last batch, so that nothing waits for more records; returns the outcomes of all batches.
+    /// Closes the last batch, so that it does not linger for more records; returns futures for the outcomes of all batches.
     pub(super) fn flush(&mut self) -> Vec<Told> {
         if let Some(entry) = self.entries.back_mut() {
             entry.closed = true;
@@ -252,7 +255,7 @@ impl Window {
         self.entries.iter().map(|entry| entry.told.clone()).collect()
     }
 
-    /// Ends the window: it takes no more records, and all that is not acknowledged fails.
+    /// Ends the window: it takes no more records, and all unacknowledged batches fail.
     pub(super) fn end(&mut self, why: &str) {
         self.ended = true;
         while let Some(entry) = self.entries.front() {
@@ -279,7 +282,7 @@ impl Window {
         self.identity = Some(identity);
     }
 
-    /// Time at which the next batch may go: now, later, or not before something else happens.
+    /// Returns when the next batch may be sent: now, at the end of its linger time, or not until the window's state changes.
     pub(super) fn due(&self, now: Instant) -> Due {
         let in_flight = self.entries.iter().filter(|entry| entry.in_flight).count();
         if self.hold.is_some() || in_flight >= self.settings.in_flight_max {
@@ -410,7 +413,7 @@ impl Window {
         }
     }
 
-    /// Notes that the outcome of a batch is unknown. An idempotent producer keeps it to be sent again; otherwise it fails.
+    /// Notes that the outcome of a batch is unknown. An idempotent producer keeps the batch to send it again; otherwise the batch fails.
     fn lose(&mut self, at: usize, why: String) {
         if self.settings.idempotent {
             let entry = &mut self.entries[at];
@@ -447,7 +450,7 @@ impl Window {
         self.hold = self.hold.max(Some(hold));
     }
 
-    /// Ends a hold once nothing is in flight; returns its reason, and the number of setbacks in a row.
+    /// Ends the current hold once nothing is in flight; returns its reason, and the number of holds since the last acknowledgement.
     pub(super) fn release(&mut self) -> Option<(Hold, u32)> {
         if self.in_flight() > 0 {
             return None;
@@ -462,7 +465,7 @@ impl Window {
         Some((hold, self.setbacks))
     }
 
-    /// Splits a batch in two, which share its sequence numbers if it has any. Nothing may be in flight.
+    /// Splits a batch into two halves, which keep the sequence numbers of their records. No batch may be in flight.
     fn split(&mut self, at: usize) {
         let entry = &mut self.entries[at];
         entry.too_large = false;
@@ -530,7 +533,8 @@ impl Window {
         }
     }
 
-    /// Gives up waiting for answers: their batches have an unknown outcome, and all that is not acknowledged may be sent again at once.
+    /// Stops waiting for the answers to all batches in flight, whose outcome is then unknown. Starts no hold, so unacknowledged batches may
+    /// be sent again at once.
     pub(super) fn give_up(&mut self, why: &str) {
         for at in (0..self.entries.len()).rev() {
             if std::mem::take(&mut self.entries[at].in_flight) {
@@ -546,7 +550,8 @@ impl Window {
         }
     }
 
-    /// Error that the oldest batch would have if its time were up now; `None` unless it has waited for `after` beyond its linger time.
+    /// Returns the time-out error that the oldest batch would get if it expired now; `None` unless that batch has waited for `after` beyond
+    /// its linger time.
     pub(super) fn stalled(&self, after: Duration, now: Instant) -> Option<ProduceError> {
         let patience = self.settings.linger.saturating_add(after);
         let entry = self.entries.front().filter(|entry| now.duration_since(entry.born) >= patience)?;
@@ -564,8 +569,8 @@ impl Window {
         }
     }
 
-    /// Fails batches whose delivery time-out is over. If such a batch has a sequence number, all others of unknown outcome fail too: sent
-    /// again under new numbers they could be in the log twice.
+    /// Fails batches whose delivery time-out is over. If such a batch has a sequence number, numbering restarts, and all other batches of
+    /// unknown outcome fail too: sent again under new numbers, they could be in the log twice.
     pub(super) fn expire(&mut self, now: Instant) {
         let over = |entry: &Entry| now >= entry.born + self.settings.delivery_timeout;
         let expired = self.entries.iter().take_while(|entry| over(entry)).count();
@@ -595,7 +600,7 @@ impl Window {
         self.entries.iter().filter(|entry| entry.in_flight).count()
     }
 
-    /// Whether an answer has stopped sending for now.
+    /// Whether sending is suspended by a hold.
     pub(super) fn is_held(&self) -> bool {
         self.hold.is_some()
     }
@@ -610,7 +615,7 @@ impl Window {
         self.expires_at().unwrap_or(now + self.settings.delivery_timeout)
     }
 
-    /// Time at which the oldest record's time-out ends.
+    /// Returns when the delivery time-out of the oldest batch ends; `None` in an empty window.
     pub(super) fn expires_at(&self) -> Option<Instant> {
         self.entries.front().map(|entry| entry.born + self.settings.delivery_timeout)
     }
@@ -624,14 +629,15 @@ pub(super) enum Due {
     Never,
 }
 
-/// Kind of an answer, for counters.
+/// Summary of an answer for the client's counters and routing: an acknowledgement, or a refusal by a node that no longer leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Noted {
     Acked { duplicate: bool },
     NotLeader { again: bool },
 }
 
-/// Applies the topic's settings where the producer has none, and its limits.
+/// Returns the producer's settings adjusted to a topic: the topic's compression if the producer sets none, and a batch size of at most the
+/// topic's `max.batch.bytes`.
 fn within(wanted: &Settings, topic: &Topic) -> Settings {
     let of_topic = |name| topic.settings.iter().find(|(set, _)| set == name).map(|(_, value)| value);
     let mut settings = wanted.clone();

@@ -1,5 +1,5 @@
-//! Task that carries out the decisions of a [`Window`]: finds the leader, sends, waits, gives up. Each partition that is produced to has
-//! one.
+//! Worker: the task that sends a producer's batches to one partition. It carries out the decisions of the partition's [`Window`], the state
+//! machine with the unacknowledged batches: finds the leader, sends, waits for answers, and times batches out.
 
 use super::{
     Idempotence,
@@ -38,13 +38,13 @@ use tokio::{
 
 /// Time without an answer after which the client refreshes its metadata, in case the leader has changed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
-/// Shortest and longest pause before a node is asked again.
+/// Shortest and longest pause before batches are sent again after a transient refusal.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Time that an answer may take beyond the time that the broker was given.
+/// Time that the answer to a produce request may take beyond the time-out that the request gives the broker.
 const ANSWER_SLACK: Duration = Duration::from_secs(1);
 
-/// Partition's window, shared by the producer's handle and the worker.
+/// State of one partition that the producer's handle and the worker share: the window, and signals to wake and end the worker.
 pub(super) struct Lot {
     pub(super) place: Arc<Place>,
     pub(super) window: Mutex<Window>,
@@ -53,13 +53,13 @@ pub(super) struct Lot {
 }
 
 impl Lot {
-    /// Ends the worker when all records in the window have their outcome.
+    /// Tells the worker to end once all records in the window are acknowledged or have failed.
     pub(super) fn end(&self) {
         self.closing.store(true, Relaxed);
         self.wake.notify_one();
     }
 
-    /// Fails each record when its time-out ends. Never returns.
+    /// Fails each batch of the window when its delivery time-out ends. Never returns.
     async fn expire(&self) {
         loop {
             let at = lock(&self.window).looks_at(clock::now());
@@ -69,7 +69,7 @@ impl Lot {
     }
 }
 
-/// Fails all open receipts and closes the window, even when the task ends by a panic or with its runtime.
+/// Closes the window and fails its unacknowledged records, even when the task ends by a panic or because its runtime is dropped.
 impl Drop for Worker {
     fn drop(&mut self) {
         lock(&self.lot.window).end("the producer's task has ended");
@@ -132,7 +132,8 @@ impl Worker {
         }
     }
 
-    /// Applies time-outs, changed leaders and ended holds.
+    /// Updates the window before sending: fails expired batches, stops waiting for a replaced leader, and lifts the stop on sending that
+    /// follows a refusal once all answers are in.
     fn settle(&mut self) {
         let now = clock::now();
         // An expired pause is forgotten: as a timer it would wake the task without end.
@@ -251,7 +252,7 @@ impl Worker {
         self.paused_until = Some(clock::now() + PAUSE_MIN * 5);
     }
 
-    /// Waits until something may have changed.
+    /// Waits for the next event: an answer (which it applies), a wake-up by the producer, a metadata change, or a timer.
     async fn wait(&mut self, changes: &mut watch::Receiver<u64>) {
         let now = clock::now();
         let (at, under_way) = {

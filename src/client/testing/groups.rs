@@ -1,4 +1,4 @@
-//! Groups whose assignment the test decides.
+//! Consumer groups of the fake cluster in the client's tests. The test decides their assignments.
 
 use crate::{
     api::{
@@ -21,14 +21,14 @@ pub(in crate::client) struct Group {
     pub(in crate::client) owner: BTreeMap<TopicPartition, MemberId>,
     granted: BTreeMap<TopicPartition, Generation>,
     commits: BTreeMap<MemberId, u64>,
-    /// Whether the coordinator refuses `Start` requests.
+    /// Whether the coordinator ignores the start offsets that members propose in `Start` requests, and so confirms none.
     pub(in crate::client) starts_refused: bool,
     pub(in crate::client) committed: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) delivered: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) start: Option<Position>,
-    /// Default session time-out of the coordinator, for members that set none.
+    /// Default session time-out of the coordinator in milliseconds, for members that set none; absent: 10 s.
     pub(in crate::client) session_ms: Option<u32>,
-    /// Log of the group's events, for snapshots.
+    /// Log of the group's events in words, which tests compare with what they expect.
     pub(in crate::client) story: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ impl Group {
         self.target = assignments;
     }
 
-    /// Names a member by its place in the list, since its own id is random.
+    /// Returns a name such as `member-1` from the member's place in `members`, since its real id is random.
     fn alias(&self, member: &MemberId) -> String {
         let place = self.members.iter().position(|m| m == member);
         place.map_or_else(|| "a stranger".into(), |place| format!("member-{}", place + 1))
@@ -56,7 +56,8 @@ impl Group {
         Joined { member: named, session_ms, created: false, start }
     }
 
-    /// Handles a heartbeat, and returns its answer if one is due now.
+    /// Handles a heartbeat; returns an answer if the member's generation is not the current one. `arrives` is false when a waiting
+    /// heartbeat is only checked again.
     pub(super) fn heartbeat(
         &mut self,
         heartbeat: &Heartbeat,

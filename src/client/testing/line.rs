@@ -1,5 +1,5 @@
-//! A network line of limited bandwidth that carries one batch at a time in each direction. Small frames do not wait,
-//! since the links of a connection take turns.
+//! A simulated network line of limited bandwidth, which carries one record batch at a time in each direction. Frames without records do not
+//! wait, since the links (streams) of a real connection are interleaved.
 
 use crate::{
     client::pool::lock,
@@ -12,7 +12,7 @@ use std::{
 };
 use tokio::time::{Instant, sleep_until};
 
-/// A direction of the line.
+/// Bandwidth limit for one direction of a connection.
 pub(super) struct Line {
     bytes_per_second: u32,
     free_at: Mutex<Instant>,
@@ -23,7 +23,7 @@ impl Line {
         Arc::new(Self { bytes_per_second, free_at: Mutex::new(Instant::now()) })
     }
 
-    /// Returns when these frames arrive, queued behind all earlier ones.
+    /// Queues these frames behind all earlier ones, and returns the time at which they arrive.
     fn through(&self, frames: &[Frame]) -> Instant {
         let bytes: usize = frames.iter().flat_map(|frame| &frame.body).map(bytes::Bytes::len).sum();
         if bytes == 0 {

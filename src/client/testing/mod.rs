@@ -1,6 +1,7 @@
 //! In-memory cluster for the client's tests: it behaves like a broker, except for the faults that a test scripts.
 //!
-//! The cluster records the produce requests, fetches and credit that it gets, so that tests can assert on them.
+//! The cluster records the produce requests, fetches and grants of push credit that it gets, so that tests can assert on them. A parked
+//! request is a long poll that waits for a change of the cluster's state.
 
 mod groups;
 mod line;
@@ -47,7 +48,7 @@ impl World {
         }
     }
 
-    /// Makes a topic whose partitions are led by the nodes in turn.
+    /// Creates a topic whose partitions get their leaders round-robin from the nodes.
     pub(super) fn topic(&self, name: &str, partitions: u32) -> TopicName {
         let name: TopicName = name.parse().unwrap();
         self.with(|state| state.make_topic(name.clone(), partitions));
@@ -68,7 +69,7 @@ impl World {
         }
     }
 
-    /// Cuts a node off: nothing new reaches it, nothing under way gets an answer, and nobody is told.
+    /// Makes a node silent: new dials hang, requests get no answer, and its connections stay open, so clients see no error.
     pub(super) fn silence(&self, node: u32) {
         self.with(|state| state.silent.insert(NodeId(node)));
     }
@@ -111,7 +112,7 @@ impl Dialer for World {
     }
 }
 
-/// Virtual time and seeded randomness.
+/// Client `Host` for tests: its wall clock follows tokio's virtual time, and its randomness comes from a seed.
 pub(super) struct TestHost {
     begun: Instant,
     random: Mutex<u64>,

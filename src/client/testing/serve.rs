@@ -1,4 +1,4 @@
-//! A node's side of its connections.
+//! Server side of the fake cluster in the client's tests: answers the requests on a node's connections.
 
 use super::{Fault, World, state::State};
 use crate::{
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// How long a frame is under way.
+/// Simulated network delay before a node handles a request.
 const LATENCY: Duration = Duration::from_millis(1);
 
 pub(super) async fn serve(world: World, node: NodeId, connection: Arc<MemoryConnection>) {
@@ -261,7 +261,7 @@ async fn fetched(world: &World, node: NodeId, fetch: Fetch) -> (Fetched, Vec<Byt
     }
 }
 
-/// Guard that counts a subscription as open until it is dropped.
+/// Guard that counts a push subscription as open until the guard is dropped.
 struct Subscribed(World);
 
 impl Drop for Subscribed {
@@ -270,7 +270,8 @@ impl Drop for Subscribed {
     }
 }
 
-/// Serves a subscription: delivers records within its credit, and notes the largest unused record credit in `credit_out_max`.
+/// Serves a push subscription: delivers records within the credit (records and bytes) that the client grants, and notes the largest unused
+/// record credit in `credit_out_max`.
 async fn push(world: World, node: NodeId, mut link: Link, subscribe: Subscribe) {
     world.with(|state| (state.subscriptions, state.subscribed) = (state.subscriptions + 1, state.subscribed + 1));
     let _subscribed = Subscribed(world.clone());

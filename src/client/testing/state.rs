@@ -15,19 +15,19 @@ use std::{
 /// A fault that hits the next produce request, once.
 #[derive(Clone, Debug)]
 pub(in crate::client) enum Fault {
-    /// No fault.
+    /// The request is handled normally; this lets a script place a fault on a later request.
     None,
-    /// The batch is refused and not appended.
+    /// The batch is refused with this code, and not appended.
     Refuse(Code),
-    /// The batch is appended, yet refused.
+    /// The batch is appended, yet the answer is a refusal with this code.
     AppendAndRefuse(Code),
     /// The batch is appended, and the connection breaks before the answer.
     AppendAndCut,
     /// The connection breaks before the batch is appended.
     Cut,
-    /// The answer takes this long.
+    /// The node waits this long before it appends the batch and answers.
     Delay(Duration),
-    /// The batch is appended, and leadership moves to this node before the answer.
+    /// The batch is appended, leadership moves to the node with this id, and the answer is `OutcomeUnknown`.
     AppendAndMove(u32),
     /// Leadership moves to the given node, and the former leader refuses the batch.
     Move(u32),
@@ -42,26 +42,26 @@ pub(in crate::client) struct State {
     pub(in crate::client) down: BTreeSet<NodeId>,
     /// Nodes that have just started, and refuse all requests but `Hello`.
     pub(in crate::client) unready: BTreeSet<NodeId>,
-    /// Nodes that know of no coordinator.
+    /// Nodes that answer a look-up of a group's coordinator without naming a node.
     pub(in crate::client) without_coordinator: BTreeSet<NodeId>,
-    /// Nodes of another cluster.
+    /// Nodes that report another cluster id in their handshake.
     pub(in crate::client) foreign: BTreeSet<NodeId>,
     /// How long it takes to dial a node.
     pub(in crate::client) dial: Duration,
-    /// Bytes a second that a new connection carries, each way.
+    /// Bandwidth of new connections in each direction, in bytes per second; absent: unlimited.
     pub(in crate::client) line: Option<u32>,
     pub(in crate::client) offline: BTreeSet<TopicPartition>,
     pub(in crate::client) topics: BTreeMap<TopicName, (TopicId, u32)>,
     pub(in crate::client) settings: BTreeMap<TopicName, Vec<(String, String)>>,
     pub(in crate::client) parts: BTreeMap<TopicPartition, Part>,
     pub(in crate::client) faults: VecDeque<Fault>,
-    /// Base sequences of produce requests, in the order in which they came.
+    /// Partition, receiving node and base sequence number of each produce request, in the order of arrival.
     pub(in crate::client) seen: Vec<(TopicPartition, NodeId, u32)>,
-    /// Batches that were refused for their size.
+    /// Number of batches that were refused as too large.
     pub(in crate::client) too_large: u32,
     pub(in crate::client) fetches: Vec<(NodeId, Vec<(u32, u64)>)>,
     pub(in crate::client) fetch_bytes_max: u32,
-    /// Positions that leaders were asked for.
+    /// Positions that `ListOffsets` requests asked for, in the order of arrival.
     pub(in crate::client) questions: Vec<Position>,
     pub(in crate::client) metadata_version: u64,
     pub(in crate::client) next_producer: i64,
@@ -69,11 +69,11 @@ pub(in crate::client) struct State {
     pub(in crate::client) coordinator: NodeId,
     pub(in crate::client) credit_out_max: u64,
     pub(in crate::client) subscriptions: u32,
-    /// Number of open subscriptions.
+    /// Number of push subscriptions that are open now.
     pub(in crate::client) subscribed: u32,
-    /// Records that were pushed to listeners.
+    /// Number of records that push subscriptions have delivered.
     pub(in crate::client) pushed: u64,
-    /// Partitions that every leader refuses to serve.
+    /// Partitions whose leader refuses all requests, each with the error code that it answers.
     pub(in crate::client) refusing: BTreeMap<TopicPartition, Code>,
 }
 
@@ -86,7 +86,7 @@ pub(in crate::client) struct Part {
     pub(in crate::client) log: Vec<(u64, Batch)>,
     pub(in crate::client) start: u64,
     pub(in crate::client) end: u64,
-    /// End of the log as a new leader knows it before it asks the other replicas.
+    /// Stale high watermark that a new leader reports in fetch answers, until an offset look-up makes it learn the real end.
     pub(in crate::client) known: Option<u64>,
     pub(in crate::client) producers: BTreeMap<(ProducerId, u16), VecDeque<Appended>>,
 }
@@ -144,13 +144,13 @@ impl State {
         self.metadata_version += 1;
     }
 
-    /// Bytes and compression of the batches in the log.
+    /// Returns the size in bytes and the compression of each batch in a partition's log.
     pub(in crate::client) fn batches(&self, topic: &TopicName, partition: u32) -> Vec<(usize, Compression)> {
         let log = self.parts[&self.at(topic, partition)].log.iter();
         log.map(|(_, batch)| (batch.bytes().len(), batch.header().compression().unwrap())).collect()
     }
 
-    /// Appends without a client.
+    /// Appends a batch with these values directly to a partition's log, without a produce request.
     pub(in crate::client) fn append(&mut self, topic: &TopicName, partition: u32, values: &[&str]) {
         let mut builder = crate::batch::Builder::default();
         for value in values {
@@ -160,7 +160,7 @@ impl State {
         self.parts.get_mut(&at).unwrap().push(builder.build().unwrap());
     }
 
-    /// Values in the log, in order.
+    /// Returns the values of all records in a partition's log, in order.
     pub(in crate::client) fn values(&self, topic: &TopicName, partition: u32) -> Vec<String> {
         let records = self.parts[&self.at(topic, partition)].log.iter().flat_map(|(_, batch)| batch.records());
         records.map(|r| String::from_utf8(r.unwrap().value.unwrap().to_vec()).unwrap()).collect()
@@ -186,7 +186,7 @@ impl State {
         MetadataAnswer { version: self.metadata_version, nodes: self.addresses(), topics, news: self.news() }
     }
 
-    /// Returns a version that changes with the metadata, a leader or its silence.
+    /// Returns the metadata change counter, which changes with the metadata version, any leader epoch, or the number of silent nodes.
     pub(super) fn news(&self) -> u64 {
         self.metadata_version + self.parts.values().map(|part| part.epoch).sum::<u64>() + self.silent.len() as u64
     }
@@ -272,7 +272,7 @@ impl Part {
         self.end += count;
     }
 
-    /// Whole batches from `offset` on, the first of them whatever its size.
+    /// Returns whole batches from `offset` on, up to `bytes_max` bytes in all; the first batch is returned even if it is larger.
     pub(super) fn read(&self, offset: u64, bytes_max: usize) -> Vec<Bytes> {
         let mut out = Vec::new();
         let mut size = 0;

@@ -1,4 +1,4 @@
-//! A client that is closed while something is under way, or whose tasks are gone.
+//! Tests of a client that is closed while requests are under way, or whose background tasks are aborted.
 
 use crate::{
     client::{
@@ -31,7 +31,7 @@ async fn a_connection_that_is_made_while_the_client_is_closed_is_closed_too() {
     assert_eq!(cluster.connection(NodeId(2)).await.err(), Some(RequestError::Closed));
 }
 
-/// Host whose tasks a test can abort, as dropping a runtime would.
+/// Client `Host` that remembers the tasks it spawns, so that a test can abort them as dropping a runtime would.
 struct Frail {
     host: TestHost,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -57,7 +57,8 @@ async fn frail(world: &World) -> (Client, Arc<Frail>) {
     (builder.bootstrap("node-1").connect().await.unwrap(), host)
 }
 
-/// A client's runtime may end before the program does, for example when each of a program's tests has its own runtime.
+/// Waiting calls fail instead of hanging when the client's tasks are gone. A client's runtime may end before the application does, for
+/// example when each of the application's tests has its own runtime.
 #[tokio::test(start_paused = true)]
 async fn whoever_waits_is_told_when_the_clients_tasks_are_gone() {
     let world = World::new(1);
@@ -84,7 +85,7 @@ async fn whoever_waits_is_told_when_the_clients_tasks_are_gone() {
     assert!(matches!(found, Err(LookupError::Unreachable { .. })), "{found:?}");
 }
 
-/// A consumer that stood still, or committed nothing any more, would be worse than one that has ended.
+/// A group member closes when any of its background tasks is aborted: hanging, or silently committing nothing, would be worse.
 #[tokio::test(start_paused = true)]
 async fn a_member_ends_with_any_of_its_tasks() {
     for nth in 0..4 {

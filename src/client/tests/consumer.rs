@@ -1,4 +1,4 @@
-//! Consuming by assignment.
+//! Tests of consumers outside of a group, which are given their partitions or topics directly.
 
 use crate::{
     batch::{Compression, RecordHeader},
@@ -313,7 +313,7 @@ async fn damage_is_said_and_not_given() {
     assert!(outcomes.iter().any(|o| matches!(o, Err(ConsumeError::Damaged { offset: 1, .. }))), "{outcomes:?}");
 }
 
-/// With little room in the buffer the leaders have their turns: none waits until another one's backlog is read.
+/// With a small prefetch buffer the leaders are fetched from round-robin: no leader waits until another's backlog is read.
 #[tokio::test(start_paused = true)]
 async fn who_catches_up_with_a_small_buffer_reads_from_all_leaders() {
     let world = World::new(3);
@@ -334,7 +334,7 @@ async fn who_catches_up_with_a_small_buffer_reads_from_all_leaders() {
     assert!(given.iter().all(|n| *n >= 30), "{given:?}");
 }
 
-/// A partition that a node keeps refusing is requested in a second fetch, without restarting the one in progress.
+/// A partition that a node keeps refusing is requested in a second fetch, without restarting the slow fetch of the node's other partition.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
     let world = World::new(1);
@@ -359,7 +359,7 @@ async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
 }
 
-/// An offset look-up goes to the new leader as soon as there is one.
+/// An offset look-up that waits at a silent leader goes to the new leader as soon as one is elected.
 #[tokio::test(start_paused = true)]
 async fn a_position_is_not_waited_for_at_a_leader_that_is_replaced() {
     let world = World::new(2);
@@ -411,7 +411,8 @@ async fn a_wait_of_nothing_is_no_reason_to_ask_without_a_pause() {
     assert!(client.stats().fetch_requests <= 100, "{:?}", client.stats());
 }
 
-/// An unreadable partition is reported once, by name. Other partitions go on meanwhile, and it resumes when it is repaired.
+/// An unreadable partition is reported once, by an error that names it. Other partitions go on meanwhile, and the unreadable one resumes
+/// when it is repaired.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_cannot_be_read_is_no_silence() {
     let world = World::new(1);
@@ -482,7 +483,7 @@ async fn a_record_arrives_as_it_was_sent() {
     }
 }
 
-/// A consumer that follows a topic reads partitions that are added, from their first record on, wherever it began.
+/// A consumer that follows a whole topic reads added partitions from their first record on, even if its own start position is `Latest`.
 #[tokio::test(start_paused = true)]
 async fn partitions_that_are_added_to_a_followed_topic_are_consumed_too() {
     let world = World::new(2);

@@ -1,4 +1,4 @@
-//! Tests of consumers whose topic is deleted.
+//! Tests of consumers and producers whose topic is deleted.
 
 use crate::{
     client::{Client, ConsumeError, Consumer, Delivery, LookupError, Record, consumer::Credit, testing::World},

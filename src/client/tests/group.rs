@@ -387,7 +387,7 @@ async fn what_leaves_goes_with_the_commit_of_it_and_not_with_a_later_heartbeat()
     assert_eq!(partitions(&second), [1]);
 }
 
-/// The ordinary loop commits in the background and polls again: the records of that next poll must not be in the commit.
+/// A typical consumer loop calls `commit_async` and polls again at once: the records of that next poll must not be in the commit.
 #[tokio::test(start_paused = true)]
 async fn a_commit_in_the_background_is_of_what_was_given_when_it_was_called() {
     let world = World::new(1);
@@ -417,7 +417,7 @@ fn members(world: &World) -> usize {
     world.with(|state| state.groups[&group()].members.len())
 }
 
-/// A hanging program loses its partitions to other members, and joins again when it polls.
+/// A member whose application stops polling loses its partitions to other members, and joins again at its next poll.
 #[tokio::test(start_paused = true)]
 async fn who_asks_for_nothing_loses_its_partitions_to_others() {
     let world = World::new(1);
@@ -540,8 +540,8 @@ async fn a_member_is_told_that_the_client_was_closed() {
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
 }
 
-/// An existing group applies a member's start position to a topic that it has never read. Committed offsets take
-/// precedence, with a notice.
+/// A member's start position applies in a topic that its existing group has never read. Where the group has committed offsets they take
+/// precedence, and the member gets a notice.
 #[tokio::test(start_paused = true)]
 async fn a_start_holds_where_nothing_is_committed() {
     let world = World::new(1);
@@ -569,7 +569,7 @@ async fn a_start_holds_where_nothing_is_committed() {
     assert_eq!(take(&mut second, 1).await, [(0, 1, false)]);
 }
 
-/// A consumer that commits manually is told which records it handled in vain.
+/// A consumer that commits manually gets a notice of the records that it had not committed when their partition went to another member.
 #[tokio::test(start_paused = true)]
 async fn what_leaves_before_it_was_committed_is_said() {
     let world = World::new(1);
@@ -588,7 +588,8 @@ async fn what_leaves_before_it_was_committed_is_said() {
     assert_eq!(first.notices(), [Notice::Uncommitted { topic, partition: 1, offsets: 0..2 }]);
 }
 
-/// Buffered records are withheld while the coordinator is silent, and the program keeps polling for them.
+/// Buffered records are withheld while the coordinator is silent for long. A poll that waits all that time keeps the member in its group,
+/// and gets the records when the coordinator is back.
 #[tokio::test(start_paused = true)]
 async fn who_waits_while_the_coordinator_is_away_for_long_is_given_what_there_is_when_it_is_back() {
     let world = World::new(2);
@@ -614,7 +615,7 @@ async fn who_waits_while_the_coordinator_is_away_for_long_is_given_what_there_is
     assert_eq!(client.stats().joins, 1, "it was a member all the time");
 }
 
-/// A cancelled join leaves no member that others wait for.
+/// Cancelling `subscribe` in the middle of the join removes the member from the group again, so that other members do not wait for it.
 #[tokio::test(start_paused = true)]
 async fn a_subscribe_that_is_dropped_leaves_no_member_behind() {
     let world = World::new(1);

@@ -1,4 +1,5 @@
-//! Records pushed to a listener.
+//! Tests of listeners, to which nodes push records on subscriptions (one stream each) within a credit: a limit on the records and bytes
+//! that are sent and not handled yet.
 
 use crate::{
     client::{
@@ -86,7 +87,7 @@ async fn a_listener_follows_leaders() {
     listening.stop().await.unwrap();
 }
 
-/// A node that dies without a word closes no connection.
+/// A listener moves to the new leader when the old one dies silently, without closing its connection.
 #[tokio::test(start_paused = true)]
 async fn a_listener_leaves_a_node_that_says_nothing_any_more() {
     let world = World::new(2);
@@ -107,7 +108,7 @@ async fn a_listener_leaves_a_node_that_says_nothing_any_more() {
     drop(listening);
 }
 
-/// Subscriptions are merged, since each takes one of a connection's few links and a share of the credit.
+/// Subscriptions at one node are merged, since each takes one of a connection's few streams and a share of the credit.
 #[tokio::test(start_paused = true)]
 async fn partitions_that_move_one_by_one_share_subscriptions() {
     let world = World::new(2);
@@ -131,7 +132,8 @@ async fn partitions_that_move_one_by_one_share_subscriptions() {
     listening.stop().await.unwrap();
 }
 
-/// Ends a group's listener by `end` while it handles the second of three records; checks that it commits two records and leaves.
+/// Ends a group member's listener by calling `end` while the listener handles the second of three records; checks that the member commits
+/// two records and leaves.
 async fn in_a_group(end: impl AsyncFnOnce(Listening)) {
     let world = World::new(1);
     let topic = world.topic("t", 1);
@@ -200,7 +202,7 @@ fn refuse(world: &World, topic: &crate::types::TopicName, partition: u32, code: 
     });
 }
 
-/// A partition that nobody can serve for now holds up no other, and goes on when it is back.
+/// A partition that is offline or unreadable does not hold up the listener's other partitions, and resumes when it is back.
 #[tokio::test(start_paused = true)]
 async fn a_listener_outlives_a_partition_that_is_offline() {
     let world = World::new(2);
@@ -229,7 +231,7 @@ async fn a_listener_outlives_a_partition_that_is_offline() {
     }
 }
 
-/// A listener's group learns at once of its end, whatever the cause, and of the records it handled.
+/// A listener that ends with an error commits the records that it has handled, and leaves its group at once.
 #[tokio::test(start_paused = true)]
 async fn a_listener_that_fails_leaves_its_group() {
     let world = World::new(1);

@@ -11,7 +11,7 @@ use crate::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Number of coordinators: enough to spread over five nodes.
+/// Number of group coordinators in the test cluster: enough to spread over five nodes.
 const COORDINATORS: u64 = 16;
 
 #[test]

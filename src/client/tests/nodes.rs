@@ -1,4 +1,4 @@
-//! Consumers against whole nodes, in virtual time.
+//! Tests of consumers against a simulated cluster of real nodes, in virtual time.
 
 use crate::{
     client::{Client, Consumer, NewTopic, Record, consumer::Notice},
@@ -48,7 +48,7 @@ fn a_position_by_time_is_the_first_of_several_records_with_that_time() {
     assert_eq!(found, [Some(0), Some(0), Some(1), Some(4), None]);
 }
 
-/// A group that is too slow for the retention: it is told what it did not read, and its lag is what is still to be read.
+/// When retention removes records before a group reads them, the consumer gets a notice of them, and they do not count as the group's lag.
 #[test]
 fn what_retention_removes_before_a_group_reads_it_is_said_and_is_no_lag() {
     TestCluster::builder().nodes(1).run(|cluster| async move {

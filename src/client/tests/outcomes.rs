@@ -1,4 +1,4 @@
-//! Each record has its outcome, in time, and no failure is hidden.
+//! Tests that each produced record is acknowledged or fails in time, and that no failure goes unreported.
 
 use crate::{
     api::Code,
@@ -91,7 +91,7 @@ async fn a_failure_that_no_receipt_told_is_told_by_the_next_flush() {
     assert_eq!(producer.close().await.unwrap_err().failures, 1);
 }
 
-/// A cancelled flush has reported no failure to its caller.
+/// A cancelled flush has reported nothing to its caller, so the next flush must still report all failures.
 #[tokio::test(start_paused = true)]
 async fn a_flush_that_is_dropped_takes_no_failure_with_it() {
     let (world, topic, client) = one_node(&[]).await;
@@ -107,7 +107,7 @@ async fn a_flush_that_is_dropped_takes_no_failure_with_it() {
     producer.flush().await.unwrap();
 }
 
-/// Each record fits into a batch, but its header is far larger than its value.
+/// Headers count towards a batch's size: records with a large header and a tiny value must not produce batches above the topic's limit.
 #[tokio::test(start_paused = true)]
 async fn headers_count_for_the_size_of_a_batch() {
     let (world, topic, client) = one_node(&[("max.batch.bytes", "1024")]).await;
@@ -131,7 +131,7 @@ async fn the_largest_batches_that_may_be_set_take_small_records() {
     assert_eq!(world.with(|state| state.values(&topic, 0)).len(), 3_000);
 }
 
-/// The limit is lowered while batches of the old size wait.
+/// The topic's `max.batch.bytes` is lowered while batches of the old size wait: they are split, and all records arrive in order.
 #[tokio::test(start_paused = true)]
 async fn batches_that_have_become_too_large_are_sent_in_parts() {
     for idempotent in [true, false] {
@@ -255,7 +255,8 @@ async fn what_is_null_and_what_is_empty_stays_so() {
     assert_eq!(given, sent);
 }
 
-/// The topic says zstd, one producer says lz4, and some batches are too small to be compressed.
+/// Batches of different compression in one log are all read: zstd from the topic's setting, lz4 from a producer's, and none for a batch
+/// that is too small to be compressed.
 #[tokio::test(start_paused = true)]
 async fn a_batch_is_read_as_it_was_compressed() {
     let (world, topic, client) = one_node(&[("compression", "zstd")]).await;
@@ -306,7 +307,7 @@ mod published {
         assert_eq!(world.with(|state| state.values(&topic, 0)), expected);
     }
 
-    /// The topic is there, the partition is not.
+    /// Records for a missing partition of an existing topic fail without delaying the records for its other partition.
     #[tokio::test(start_paused = true)]
     async fn messages_to_a_partition_that_is_not_there_hold_up_no_others() {
         let (world, topic, client) = one_node(&[]).await;

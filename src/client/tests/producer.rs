@@ -87,7 +87,7 @@ async fn keys_choose_partitions_and_offsets_are_dense() {
     assert_eq!(client.stats().connections, 3, "one connection per node");
 }
 
-/// Time passes between two readings of the clock: a linger time may be over at the second.
+/// A batch is still sent promptly when its linger time ends between two readings of the clock in the sending task.
 #[tokio::test(start_paused = true)]
 async fn a_linger_that_ends_between_two_looks_sends_the_batch() {
     let world = World::new(1);
@@ -180,7 +180,8 @@ async fn a_node_that_falls_silent_is_left_when_another_leads() {
     assert_eq!(world.with(|state| state.values(&topic, 0)), numbers(0..10));
 }
 
-/// Time allowed to follow a new leader: a few network delays for metadata, dial and batch, plus one pause between metadata requests.
+/// Time that a producer may take to switch to a new leader: a few network delays for metadata, dial and batch, plus one pause between
+/// metadata requests.
 const NEWS: Duration = Duration::from_millis(12 + 20);
 
 /// However long an election takes, the client learns its outcome at once, without repeated metadata requests.
@@ -485,7 +486,7 @@ async fn a_partition_that_was_added_can_be_named() {
     producer.send(named(3)).await.unwrap().await.unwrap();
 }
 
-/// While no request fails, only the periodic metadata refresh finds added partitions.
+/// Keys spread over added partitions after the periodic metadata refresh, the only one that happens while no request fails.
 #[tokio::test(start_paused = true)]
 async fn keys_spread_over_partitions_that_were_added_by_and_by() {
     let world = World::new(2);

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 const SOON: Duration = Duration::from_secs(1);
 
-/// Bandwidth in bytes per second, and the size of a large record.
+/// Bandwidth of the simulated network in bytes per second; `LARGE` is the size of a large record in bytes.
 const RATE: u32 = 1_000_000;
 const LARGE: usize = 250_000;
 
@@ -37,7 +37,7 @@ async fn an_answer_that_takes_long_to_arrive_arrives() {
     assert_eq!(client.stats().connections_lost, 0);
 }
 
-/// Each partition has its pipeline, and all of them share the line.
+/// Slow transmission causes no time-out or retry, although the produce requests of 16 partitions share one connection of low bandwidth.
 #[tokio::test(start_paused = true)]
 async fn batches_that_take_long_to_leave_are_sent_once() {
     let world = World::new(1);
@@ -84,7 +84,7 @@ async fn a_node_that_knows_no_coordinator_does_not_answer_for_the_others() {
     }
 }
 
-/// The client may learn of an election before the new leader does.
+/// A leader that refuses with `NotLeader` is retried soon, since the client may learn of an election before the new leader does.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_does_not_know_its_role_yet_is_asked_again_soon() {
     for refusals in 1..4 {
@@ -220,7 +220,7 @@ async fn a_node_of_another_cluster_is_refused() {
     assert!(error.to_string().contains("another cluster"), "{error}");
 }
 
-/// Programs use the longest duration to mean "never".
+/// `Duration::MAX` works as a time-out or linger time without overflow, since applications use it to mean "never".
 #[tokio::test(start_paused = true)]
 async fn the_longest_duration_is_a_setting_like_others() {
     let world = World::new(1);

@@ -1,4 +1,5 @@
-//! Tests of a client's request routing, and of its reaction to a node that shuts down: with a tap between client and world.
+//! Tests of a client's request routing, and of its reaction to a node that shuts down. An interceptor, the tap, sits between the client and
+//! the fake cluster (`World`).
 
 use crate::{
     api::{Code, Kind, Message, Refused, TopicCreated},
@@ -18,7 +19,8 @@ use std::{
 };
 use tokio::{sync::mpsc, time::Instant};
 
-/// Interceptor that logs requests, refuses fetches at closing nodes, and confirms new topics without making them. Clones share state.
+/// Interceptor that logs requests, refuses fetches at nodes marked as shutting down, and confirms new topics without creating them. Clones
+/// share state.
 #[derive(Clone, Default)]
 struct Tap {
     sent: Arc<Mutex<Vec<(NodeId, Kind)>>>,
@@ -41,7 +43,7 @@ impl Tap {
         self.sent.lock().unwrap().iter().filter(|(_, sent)| *sent == kind).count()
     }
 
-    /// Returns the tap's own answer, unless the frame goes on to the node.
+    /// Logs a request, and returns the tap's own answer to it; `None` lets the request go on to the node.
     fn answer(&self, node: NodeId, frame: &Frame) -> Option<Message> {
         self.sent.lock().unwrap().push((node, frame.message.kind()));
         match frame.message {
@@ -149,7 +151,7 @@ fn group() -> GroupName {
     "g".parse().unwrap()
 }
 
-/// Joins the group as its only member, and assigns partition 0 to it.
+/// Starts a consumer as the group's only member, and assigns partition 0 to that member.
 async fn member(world: &World, client: &Client, topic: &TopicName) -> Consumer {
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group(), [topic.clone()]).await.unwrap();

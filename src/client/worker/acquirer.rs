@@ -1,4 +1,8 @@
-//! Acquires records within the worker's credit, partition by partition. A leader without records is watched by a long poll.
+//! Acquirer: the task of a work queue's worker that leases records from partition leaders, one partition after the other, and turns each
+//! record into a job for the application. A leader without records is watched by a long poll.
+//!
+//! The worker's credit is the number of records and bytes that it may hold at a time. A verdict tells the leader what became of a leased
+//! record: done, failed or returned.
 
 use super::{
     Hold, Job, Shared, WorkError,
@@ -30,13 +34,13 @@ use tokio::{sync::mpsc, time::Instant};
 const RECORDS_MAX: usize = 1_000;
 /// Timeout of the long poll at a leader that has no records.
 const WATCH_WAIT: Duration = Duration::from_secs(30);
-/// The time that an answer may take beyond the requested wait.
+/// Time that the answer to an `Acquire` request may take beyond the time for which the request lets the leader wait.
 const ANSWER_SLACK: Duration = Duration::from_secs(5);
 /// Pause before a node that refused or did not answer is asked again.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Interval at which topics are checked for added partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
-/// The minimum time for which sending a verdict is retried.
+/// Minimum time for which sending a verdict is retried; if the record's lease is longer, its length applies.
 const PATIENCE_MIN: Duration = Duration::from_secs(30);
 
 type Routes = BTreeMap<NodeId, BTreeMap<TopicPartition, Route>>;
@@ -51,7 +55,7 @@ pub(super) struct Acquirer {
     watches: FuturesUnordered<BoxFuture<'static, Notified>>,
     watched: BTreeSet<NodeId>,
     pauses: BTreeMap<NodeId, Instant>,
-    /// Partition that is asked first, until it has supplied a whole credit's worth of records or has no more.
+    /// Partition that is asked first, until it has supplied as many records as the worker's credit allows at a time, or has no more.
     turn: Option<TopicPartition>,
     /// Number of records that may still be acquired from the partition in `turn`.
     turn_left: usize,
@@ -131,7 +135,7 @@ impl Acquirer {
         }
     }
 
-    /// Chooses the partition whose turn it is among those that may have records, and returns its leader.
+    /// Chooses the partition to ask next, round-robin among those that may have records, and returns its leader.
     fn next_turn(&mut self, now: Instant) -> Option<NodeId> {
         let is_free =
             |node: &NodeId| !self.watched.contains(node) && self.pauses.get(node).is_none_or(|until| *until <= now);
@@ -145,7 +149,7 @@ impl Acquirer {
         Some(route.node)
     }
 
-    /// Updates the partitions' leaders; returns whether each partition has one.
+    /// Updates `routes` from the client's metadata; returns whether every partition has a known leader.
     fn follow(&mut self) -> Result<bool, WorkError> {
         let cluster = &self.shared.inner.cluster;
         let (mut routes, mut is_whole) = (Routes::new(), true);
@@ -183,7 +187,7 @@ impl Acquirer {
         Box::pin(async move { inner.cluster.call(node, acquire, wait + ANSWER_SLACK).await })
     }
 
-    /// Acquires records from a node, and watches it if it has none.
+    /// Acquires records from a node and turns them into jobs; starts a long poll at the node if it has no records.
     async fn take(&mut self, node: NodeId, room: Room) -> Result<(), WorkError> {
         // The request has its own task, so that its records are returned to the queue even if the acquirer stops waiting for them.
         let (given, hears) = tokio::sync::oneshot::channel();
@@ -326,10 +330,11 @@ impl Acquirer {
     }
 }
 
-/// Answer whose records have not become jobs yet. Dropping it in that state returns them to their queue, unprocessed.
+/// Answer to an `Acquire` request whose records have not become jobs yet. If it is dropped in that state, the records return to their queue
+/// unprocessed.
 struct Unopened {
     frame: Frame,
-    /// Channel on which the records are returned; `None` once they become jobs.
+    /// Channel on which the records are returned to their queue; `None` once the records become jobs.
     returns: Option<mpsc::UnboundedSender<Settling>>,
 }
 
@@ -365,7 +370,7 @@ fn size(record: &Record) -> usize {
     len(&record.key) + len(&record.value) + headers
 }
 
-/// Decodes batches into records by offset, each with its leader's epoch. Undecodable data is left out.
+/// Decodes batches into a map from offset to record, each with the epoch of the leader that appended it. Undecodable data is left out.
 fn read(part: Bytes) -> BTreeMap<u64, (Record, u64)> {
     let mut records = BTreeMap::new();
     for batch in batch::split_trusted(part).map_while(Result::ok) {

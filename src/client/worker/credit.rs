@@ -1,9 +1,10 @@
-//! Credit of a worker, in records and in bytes. It is reserved before a request, and a job holds its part until it is settled.
+//! Credit of a work queue's worker: the number of records and bytes that it may hold at a time. The acquirer (the task that leases records
+//! from brokers) asks for no more than the free credit. Each job (a leased record) holds its share until the broker has its outcome.
 
 use crate::sabotage::{self, Bug};
 use tokio::sync::watch;
 
-/// Amount of credit.
+/// Amount of credit: a number of records and a number of bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Room {
     pub(super) records: usize,
@@ -16,7 +17,7 @@ pub(super) struct Credit {
     used: watch::Sender<Room>,
 }
 
-/// Credit that one job holds; free again when it is dropped.
+/// Credit that one job holds; dropping the share frees that credit.
 pub(super) struct Share {
     of: watch::Sender<Room>,
     room: Room,
@@ -27,7 +28,7 @@ impl Credit {
         Self { limit, used: watch::Sender::default() }
     }
 
-    /// Waits until there is room for a record, and returns all that is free.
+    /// Waits until credit for at least one record and one byte is free, and returns all free credit.
     pub(super) async fn free(&self) -> Room {
         let (Room { records, bytes }, mut used) = (self.limit, self.used.subscribe());
         let used = used.wait_for(|used| used.records < records && used.bytes < bytes).await;
@@ -35,7 +36,7 @@ impl Credit {
         Room { records: records - used.records, bytes: bytes - used.bytes }
     }
 
-    /// Takes credit for a record that has arrived.
+    /// Takes the credit for one record of `bytes` bytes that has arrived.
     pub(super) fn take(&self, bytes: usize) -> Share {
         let room = Room { records: usize::from(!sabotage::on(Bug::JobsTakeNoCredit)), bytes };
         self.used.send_modify(|used| *used = Room { records: used.records + room.records, bytes: used.bytes + bytes });

@@ -1,4 +1,7 @@
 //! Errors of workers, and failures of jobs.
+//!
+//! A worker leases records from a work queue, and each leased record is a job. The job's verdict (done, failed or returned) is sent to the
+//! partition's leader.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -24,30 +27,30 @@ pub enum WorkError {
     /// Records could not be read.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
-    /// There is no such queue.
+    /// The group has no work queue in the named topic, or none in any topic.
     #[error("{}there is no queue {group}", topic.as_ref().map(|topic| format!("in topic {topic} ")).unwrap_or_default())]
     NoQueue {
-        /// The group that owns the queue.
+        /// Group whose queue was looked for.
         group: GroupName,
-        /// The topic that was named.
+        /// Topic that lacks the queue; absent when no topic was named and none has a queue for the group.
         topic: Option<TopicName>,
     },
     /// The partition's leader refused the request.
     #[error("{topic}/{partition}: {}", refused.message)]
     Refused {
-        /// The topic.
+        /// Topic of the partition.
         topic: TopicName,
-        /// The partition.
+        /// Number of the partition.
         partition: u32,
         /// The broker's refusal.
         refused: Refused,
     },
-    /// The lease had ended: the record goes to another worker, or has left the queue in another way.
+    /// The record's lease ended before the verdict took effect: the record goes to another worker, or has left the queue in another way.
     #[error("the lease of {topic}/{partition}:{offset} is over: the record goes to another worker")]
     Lost {
-        /// The topic.
+        /// Topic of the record.
         topic: TopicName,
-        /// The partition.
+        /// Partition of the record.
         partition: u32,
         /// The record's offset.
         offset: u64,
@@ -70,7 +73,7 @@ impl WorkError {
         }
     }
 
-    /// The broker's code, when it refused.
+    /// Returns the error code of the broker's refusal; `None` when no broker refused.
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Request(error) => error.code(),

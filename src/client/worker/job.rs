@@ -1,4 +1,7 @@
-//! Jobs: leased records in the hands of the program.
+//! Jobs: records of a work queue that are leased to this worker and handed to the application ("the program").
+//!
+//! Each job ends with a verdict, which is sent to the partition's leader: done, failed or returned. To settle a job is to give that
+//! verdict. The worker's credit is the number of records and bytes that it may hold at a time.
 
 use super::{Failure, WorkError, credit::Share, settler::Settling};
 use crate::{
@@ -16,11 +19,11 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// A record to be worked on. Its lease is renewed for as long as the job exists. Dropping the job returns the record to its queue at once,
-/// and the attempt counts.
+/// A leased record to be worked on. Its lease is renewed for as long as the job exists. Dropping the job returns the record to its queue at
+/// once, and counts as a failed attempt.
 #[must_use = "a job that is dropped goes to another worker"]
 pub struct Job {
-    /// The record; `attempt` and `redelivered` say whether others had it before.
+    /// The leased record; its `attempt` and `redelivered` fields say whether a worker had it before.
     pub record: Delivery,
     pub(super) hold: Hold,
 }
@@ -51,7 +54,7 @@ impl Job {
         self.hold.fail(failure.into()).await
     }
 
-    /// Returns the record unprocessed: it goes to another worker, and the attempt does not count.
+    /// Returns the record to its queue unprocessed: it goes to another worker, and the attempt does not count.
     pub async fn give_back(self) -> Result<(), WorkError> {
         self.hold.say(Verdict::Return).await
     }
@@ -97,7 +100,7 @@ impl Hold {
         }
     }
 
-    /// Rejects a record that no worker can process.
+    /// Sends the record to the dead-letter topic with the reason `why`, because no worker can process it.
     pub(super) fn refuse(mut self, why: &str) {
         self.settle(Verdict::Reject { reason: why.into() }, None);
     }
@@ -136,7 +139,7 @@ impl Drop for Hold {
 #[must_use = "a worker without somebody who takes its jobs does nothing"]
 pub struct Jobs {
     pub(super) taken: mpsc::UnboundedReceiver<Result<Job, WorkError>>,
-    /// Error that arrived after the jobs of a batch, kept for the next call.
+    /// Error that arrived while `batch` was collecting jobs, kept for the next call.
     pub(super) failed: Option<WorkError>,
     /// Channel that closes when the worker's last task ends.
     pub(super) end: watch::Receiver<()>,
@@ -166,7 +169,7 @@ impl Jobs {
         }))
     }
 
-    /// Stops taking records. The future waits for outstanding jobs, and until all verdicts have been sent.
+    /// Stops acquiring records. The returned future waits until all jobs that were handed out have ended and their verdicts have been sent.
     pub fn close(self) -> impl Future<Output = ()> + Send + use<> {
         let Self { taken, mut end, .. } = self;
         drop(taken);

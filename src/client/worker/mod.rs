@@ -1,4 +1,7 @@
-//! Work queues: records are given to workers one by one, and again until one of them is done with it.
+//! Workers of work queues: each record is leased to one worker, and again after a failure, until a worker is done with it.
+//!
+//! A leased record is a job. Each job ends with a verdict (done, failed or returned); to settle a job is to send that verdict to the
+//! partition's leader. The worker's credit is the number of records and bytes that it may hold at a time.
 //!
 //! ```text
 //!  Acquirer ─ takes as many records as there is room for, from one partition after the other ─▶ Jobs ─▶ Job ─ done, fail, dropped
@@ -38,7 +41,7 @@ use tokio::{
     time::Instant,
 };
 
-/// Length of a lease that is assumed until an answer gives it, in milliseconds.
+/// Lease length that is assumed until a leader has reported the real one, in milliseconds.
 const LEASE_MS_DEFAULT: u64 = 30_000;
 /// Default limit on the bytes of records that a worker holds.
 const BYTES_DEFAULT: usize = 64 << 20;
@@ -73,7 +76,7 @@ struct Shared {
     group: GroupName,
     topics: Vec<Arc<Topic>>,
     credit: Credit,
-    /// Records held by jobs, each with the channel that tells its job of a lost lease.
+    /// Leases of the records that jobs hold, by partition and offset, each with the channel that tells its job when the lease is lost.
     held: Mutex<BTreeMap<(TopicPartition, u64), Held>>,
     /// Length of the shortest lease among the worker's queues, in milliseconds.
     lease_ms: watch::Sender<u64>,
@@ -83,8 +86,8 @@ struct Shared {
 
 struct Held {
     lease: crate::api::Lease,
-    /// Start and length of the lease, in queues that keep an order. The start is when the last request that the leader confirmed was
-    /// sent, so the job ends here before the leader gives its key to another worker.
+    /// Start and length of the lease; set only in queues that keep an order. The start is when the last request that the leader confirmed
+    /// was sent, so this worker ends the job before the leader gives a record of the same key to another worker.
     term: Option<(Instant, Duration)>,
     _lost: oneshot::Sender<()>,
 }
@@ -94,7 +97,7 @@ impl Worker {
         Self { inner, group, topics: Vec::new(), concurrency: 1, bytes_max: BYTES_DEFAULT }
     }
 
-    /// Restricts the worker to these topics. Default: all that have a queue for the group.
+    /// Restricts the worker to these topics. Default: all topics that have a queue for the group.
     pub fn topics(mut self, topics: impl IntoIterator<Item = TopicName>) -> Self {
         self.topics.extend(topics);
         self
@@ -106,15 +109,15 @@ impl Worker {
         self
     }
 
-    /// Limits the bytes of keys, values and headers that the worker has at a time. A single record may exceed it, so
-    /// that none is too large to be worked on. Default: 64 MiB.
+    /// Limits the bytes of keys, values and headers that the worker holds at a time. A single record may exceed the limit, so that no
+    /// record is too large to be worked on. Default: 64 MiB.
     pub fn bytes_max(mut self, bytes: usize) -> Self {
         self.bytes_max = bytes.max(1);
         self
     }
 
     /// Hands each record to `handle`, in a task of its own, until an error ends the worker. `Ok` settles the record as done. After an error
-    /// or a panic it is redelivered after the queue's back-off, or dead-lettered when its attempts are used up; [`Failure::dead`]
+    /// or a panic the record is redelivered after the queue's back-off, or dead-lettered when its attempts are used up; [`Failure::dead`]
     /// dead-letters it at once.
     ///
     /// Leases are renewed meanwhile. If a lease is lost all the same, because the cluster was unreachable for too long, its handler's
@@ -201,8 +204,8 @@ fn is_queue_of(setting: &str, group: &GroupName) -> bool {
 }
 
 impl Shared {
-    /// Waits for a node's answer, and fails early once other nodes lead all these partitions. Refreshes metadata meanwhile, since nothing
-    /// else does while the worker's credit is used up.
+    /// Waits for a node's answer, and fails early once other nodes lead all these partitions. Refreshes metadata meanwhile, since no other
+    /// task refreshes them while the worker's credit is used up.
     async fn while_leading<T>(
         &self,
         node: NodeId,
@@ -235,7 +238,7 @@ impl Shared {
         hears
     }
 
-    /// Notes that a renewal which was sent at this time is confirmed.
+    /// Notes that the leader confirmed a renewal of this lease: the lease now counts from `sent`, the time at which the renewal was sent.
     fn renewed(&self, partition: TopicPartition, lease: &crate::api::Lease, sent: Instant) {
         let mut held = lock(&self.held);
         let held = held.get_mut(&(partition, lease.first)).filter(|held| held.lease.lease == lease.lease);
@@ -244,14 +247,14 @@ impl Shared {
         }
     }
 
-    /// Ends jobs whose leases were not renewed in time, and returns when the next one would end.
+    /// Ends the jobs of ordered queues whose leases were not renewed in time; returns when the next such lease would run out.
     fn end_overdue(&self, now: Instant) -> Option<Instant> {
         let (mut held, end) = (lock(&self.held), |held: &Held| held.term.map(|(since, length)| since + length));
         held.retain(|_, held| end(held).is_none_or(|end| now < end));
         held.values().filter_map(end).min()
     }
 
-    /// Drops a lease and notifies the job that holds it. This worker may have got the record again under another lease.
+    /// Forgets a lease and notifies the job that holds it. Does nothing if this worker holds the record under another lease by now.
     fn let_go(&self, partition: TopicPartition, lease: &crate::api::Lease) {
         let (mut held, record) = (lock(&self.held), (partition, lease.first));
         if held.get(&record).is_some_and(|held| held.lease.lease == lease.lease) {

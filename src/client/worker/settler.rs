@@ -1,4 +1,8 @@
-//! Sends verdicts to leaders in batches, and renews the leases of unsettled records.
+//! Settler: the task of a work queue's worker that sends verdicts to partition leaders in batches, and renews the leases of the records
+//! that have no verdict yet.
+//!
+//! A job is a leased record, and its verdict says what became of it: done, failed or returned. Each job holds a part of the worker's
+//! credit, the number of records and bytes that the worker may hold at a time.
 
 use super::{Shared, WorkError, credit::Share};
 use crate::{
@@ -28,13 +32,13 @@ use tokio::{
     time::Instant,
 };
 
-/// Maximum records per request: even with the longest failure reasons they fit into the head of a frame.
+/// Maximum number of verdicts per request: even with the longest failure reasons they fit into the size limit of a request.
 const RECORDS_MAX: usize = 1_000;
 /// Pause before a verdict is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Pause before a renewal that failed is repeated.
 const RENEW_AGAIN: Duration = Duration::from_millis(200);
-/// Number of renewals within the length of a lease.
+/// Number of times that a lease is renewed within one lease length.
 pub(super) const RENEWALS: u32 = 3;
 
 /// A verdict on a record, to be sent to its partition.
@@ -42,7 +46,7 @@ pub(super) struct Settling {
     pub(super) partition: TopicPartition,
     pub(super) lease: Lease,
     pub(super) verdict: Verdict,
-    /// Deadline for retries, by which the lease has ended anyway.
+    /// Time after which the verdict is no longer retried; the lease has ended by then anyway.
     pub(super) until: Instant,
     pub(super) answer: Option<oneshot::Sender<Result<(), WorkError>>>,
     /// Whether the verdict was sent before, and may have been applied then.
@@ -124,7 +128,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
     }
 }
 
-/// Sends waiting verdicts, one request to a node at a time. Returns whether some have no known leader.
+/// Sends waiting verdicts, with at most one request in flight per node. Returns whether some verdict's partition has no known leader.
 fn tell(
     shared: &Arc<Shared>,
     open: &mut Open,
@@ -216,7 +220,7 @@ fn renew(shared: &Arc<Shared>, flights: &FuturesUnordered<BoxFuture<'static, Lan
     is_led
 }
 
-/// Handles an answer. Returns whether a retry is needed.
+/// Applies the answer to a `Settle` or `Renew` request. Returns whether any part of the request has to be sent again.
 fn land(shared: &Shared, landed: Landed, open: &mut Open, busy: &mut BTreeSet<NodeId>) -> bool {
     let mut is_again = false;
     match landed {
@@ -270,7 +274,8 @@ fn passes(refused: &Refused) -> bool {
     refused.code.is_retriable() || matches!(refused.code, Code::UnknownGroup | Code::Offline)
 }
 
-/// Reports a verdict's result to its job. With neither refusal nor standing, the verdict timed out.
+/// Reports the result of a verdict to its job. `standing` is the leader's answer for the record or its refusal; `Err(None)` means that the
+/// verdict timed out.
 fn answer(shared: &Shared, settling: Settling, standing: Result<Standing, Option<Refused>>) {
     let Some(answer) = settling.answer else { return };
     let topic = shared.topics.iter().find(|topic| topic.id == settling.partition.topic);

@@ -1,4 +1,4 @@
-//! Tests of a coordinator's answers about topics, and their timing.
+//! Tests of a coordinator's leader: its proposals about topics, the groups that it refuses or forgets, and committed offsets.
 
 use super::*;
 use crate::{
@@ -12,13 +12,13 @@ use crate::{
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use tokio::sync::watch;
 
-/// A cluster that does not change.
+/// A `ClusterView` whose topics and metadata version never change.
 #[derive(Default)]
 struct FixedCluster {
     leaders: Leaders,
     version: u64,
     topics: BTreeMap<TopicId, TopicFacts>,
-    /// The number of calls to `topics`: one for each proposal.
+    /// The number of calls to `topics`, which the coordinator makes once for each proposal of the topic list.
     asked: AtomicUsize,
 }
 
@@ -53,7 +53,7 @@ impl ClusterView for FixedCluster {
     }
 }
 
-/// A coordinator that has applied nothing, and leads.
+/// A coordinator's leader without Raft, whose machine has applied no entries.
 struct World {
     view: Arc<FixedCluster>,
     coordinator: CoordinatorLogic,

@@ -1,4 +1,7 @@
 //! A consumer group of Kafka's classic protocol, and its members.
+//!
+//! The group's *leader* is the member that assigns partitions. The group's *roster* is the copy of its last stable generation that is
+//! stored in the coordinator's log.
 
 mod roster;
 
@@ -13,18 +16,19 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Limit on the protocols in a join. Real clients name a few; the limit bounds the cost of comparing members' lists.
+/// Limit on the assignment protocols in a join. Real clients name a few; the limit bounds the cost of comparing members' lists.
 const PROTOCOLS_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Empty,
-    /// Waits for members to join, at most until `until`. With `is_gathering`, the first members wait for more to arrive.
+    /// The group waits for members to join, at most until `until`. `is_gathering` marks the first rebalance of an empty group, which waits
+    /// for more members even if all known ones have joined.
     Preparing {
         until: Instant,
         is_gathering: bool,
     },
-    /// Waits for the leader's assignment, at most until `until`.
+    /// The group waits for its leader's assignment, at most until `until`.
     Completing {
         until: Instant,
     },
@@ -45,7 +49,7 @@ struct Member {
     syncing: Option<Reply<Synced>>,
     /// The deadline of the member's session.
     expires: Instant,
-    /// Whether the member was restored from the group's stored roster, and has not contacted this leader yet.
+    /// Whether the member was restored from the roster after the coordinator moved, and has not contacted the new coordinator yet.
     is_restored: bool,
 }
 
@@ -205,7 +209,7 @@ impl Group {
         self.members.insert(id, member);
     }
 
-    /// Handles a known member's rejoin, sent because something changed or it missed a reply.
+    /// Handles a known member's rejoin, which it sends because of a rebalance, a changed subscription or a lost reply.
     fn join_again(&mut self, join: Join, now: Instant, reply: Reply<Joined>) {
         let id = join.member.clone();
         let is_news = self.members[&id].protocols != join.protocols;
@@ -219,7 +223,7 @@ impl Group {
         }
     }
 
-    /// Replaces a static member that is back under a new id; it keeps its assignment.
+    /// Replaces the static member `before`, which has rejoined with the same instance id, by a new member id with the same assignment.
     fn replace(&mut self, before: &str, join: Join, now: Instant, reply: Reply<Joined>) {
         let (id, may_skip) = (join.fresh.clone(), join.may_skip);
         let Some(mut old) = self.members.remove(before) else { return reply.answer(Ok(Err(Wrong::UnknownMember))) };
@@ -343,7 +347,7 @@ impl Group {
         votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(name, _)| name.to_owned()).unwrap_or_default()
     }
 
-    /// Returns the requesting member if it belongs to this generation.
+    /// Returns the requesting member if it belongs to the current generation, or else the error to answer with.
     fn check(&mut self, who: &Who) -> Result<&mut Member, Wrong> {
         let of_instance = who.instance.as_ref().map(|instance| self.instances.get(instance));
         match of_instance {
@@ -385,7 +389,7 @@ impl Group {
         self.send_assignments(now);
     }
 
-    /// Answers waiting syncs once the generation is stable and stored.
+    /// Answers the waiting sync requests once the generation is stable and the log is up to date with it.
     fn send_assignments(&mut self, now: Instant) {
         if self.state == State::Stable && self.is_stored {
             let (kind, protocol) = (self.kind.clone(), self.protocol.clone());

@@ -8,7 +8,7 @@ use crate::{
 use bytes::Bytes;
 use std::time::Duration;
 
-/// The reply slot of a member's request, which either the coordinator or the protocol's rules may refuse.
+/// The channel for the answer to a member's request. The outer error is the coordinator's refusal, the inner one a protocol error.
 pub(in crate::consumer_group) type Reply<T> = AnswerSlot<Result<T, Wrong>>;
 
 /// A request to a coordinator's replica on this node.
@@ -19,7 +19,7 @@ pub(in crate::consumer_group) enum Request {
     Heartbeat(Who, Reply<()>),
     Leave(GroupName, Vec<(String, Option<String>)>, AnswerSlot<Vec<Result<(), Wrong>>>),
     Commit(Who, Vec<api::CommitOffset>, Reply<api::Committed>),
-    /// Deletes committed offsets, under the rules for a commit.
+    /// Deletes committed offsets; allowed whenever the sender may commit.
     Uncommit(Who, Vec<TopicPartition>, Reply<api::Committed>),
     /// Asks for all committed offsets of a group.
     Offsets(GroupName, AnswerSlot<Vec<CommittedOffset>>),
@@ -28,7 +28,7 @@ pub(in crate::consumer_group) enum Request {
 }
 
 impl Request {
-    /// Refuses the request without trying it.
+    /// Answers the request with the refusal `why`, without carrying it out.
     pub(in crate::consumer_group) fn refuse(self, why: &Refused) {
         match self {
             Self::Join(_, reply) => reply.answer(Err(why.clone())),
@@ -50,11 +50,11 @@ pub enum Wrong {
     MemberIdRequired(String),
     /// The group does not know the member (any more).
     UnknownMember,
-    /// The member is of another generation.
+    /// The request names a generation other than the group's current one.
     IllegalGeneration,
     /// The group is rebalancing: the member must join again.
     Rebalancing,
-    /// The members have no protocol in common, or some of them are native.
+    /// The members have no assignment protocol in common, or the group has members that speak Highwater's native protocol.
     InconsistentProtocol,
     /// Another member has taken over this static member's instance id.
     FencedInstance,
@@ -71,11 +71,11 @@ pub struct Join {
     pub group: GroupName,
     /// The member's id; empty when it has none.
     pub member: String,
-    /// An unused member id, in case one is needed.
+    /// An unused member id, which the member gets if it has none.
     pub fresh: String,
     /// The instance id of a static member, which survives restarts.
     pub instance: Option<String>,
-    /// The client's name.
+    /// The id that the Kafka client gives itself (`client.id`).
     pub client: String,
     /// The client's host.
     pub host: String,
@@ -89,7 +89,7 @@ pub struct Join {
     pub protocols: Vec<(String, Bytes)>,
     /// Whether a new member must repeat its join with the id it is given (KIP-394), so that a lost reply leaves no phantom member.
     pub is_asked_twice: bool,
-    /// Whether the client can be told to skip the assignment because one exists.
+    /// Whether the client, if it is the group's leader, can be told to skip computing an assignment because the group has one (KIP-814).
     pub may_skip: bool,
 }
 
@@ -109,17 +109,17 @@ pub struct Joined {
     pub kind: String,
     /// The chosen assignment protocol.
     pub protocol: String,
-    /// The member that assigns partitions.
+    /// The id of the group's leader: the member that assigns partitions.
     pub leader: String,
     /// The member's id.
     pub member: String,
-    /// For the leader: each member's id, instance id and metadata.
+    /// Each member's id, instance id and protocol metadata if the reply goes to the group's leader; otherwise empty.
     pub members: Vec<(String, Option<String>, Bytes)>,
     /// Whether the leader can skip assigning, because nothing has changed.
     pub skip_assignment: bool,
 }
 
-/// The sender of a request.
+/// The identity that a member states in a request.
 #[derive(Clone, Debug)]
 pub struct Who {
     /// The consumer group.
@@ -128,7 +128,7 @@ pub struct Who {
     pub member: String,
     /// The instance id of a static member.
     pub instance: Option<String>,
-    /// The generation that the member knows; −1 is none.
+    /// The generation that the member knows; −1 if it knows none.
     pub generation: i32,
 }
 
@@ -141,7 +141,7 @@ pub struct Sync {
     pub kind: Option<String>,
     /// The assignment protocol that the member expects.
     pub protocol: Option<String>,
-    /// The assignments, by member id.
+    /// The assignments by member id; only the group's leader sends any.
     pub assignments: Vec<(String, Bytes)>,
 }
 
@@ -156,7 +156,7 @@ pub struct Synced {
     pub assignment: Bytes,
 }
 
-/// A group with its members.
+/// The description of a group and its members, as Kafka's `DescribeGroups` returns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
     /// The group's state, by Kafka's name for it.
@@ -176,13 +176,13 @@ pub struct Member {
     pub id: String,
     /// The instance id of a static member.
     pub instance: Option<String>,
-    /// The client's name.
+    /// The id that the member's Kafka client gives itself (`client.id`).
     pub client: String,
     /// The client's host.
     pub host: String,
-    /// The member's protocol metadata.
+    /// The member's metadata for the chosen assignment protocol; for a consumer, its subscription.
     pub metadata: Bytes,
-    /// The member's assignment.
+    /// The member's assignment, as the group's leader encoded it.
     pub assignment: Bytes,
 }
 
@@ -199,8 +199,8 @@ pub struct Overview {
     pub members: usize,
 }
 
-/// Parses the subscribed topics, which begin a consumer's metadata in every version. Returns `None` for metadata of another shape,
-/// which is not an error: only the members need to understand it.
+/// Parses the subscribed topics from a consumer's protocol metadata, where every version has them first. Returns `None` for metadata of
+/// another shape, which is not an error: only the members need to understand their metadata.
 pub fn subscribed(metadata: &[u8]) -> Option<Vec<&str>> {
     let (_version, rest) = metadata.split_first_chunk::<2>()?;
     let (count, mut rest) = rest.split_first_chunk::<4>()?;

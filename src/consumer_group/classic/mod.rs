@@ -1,6 +1,9 @@
 //! Kafka's classic group protocol: members assign partitions among themselves, and the coordinator only brings them together.
 //! Member metadata stays opaque.
 //!
+//! A group's *roster* is the copy of its last stable generation that is stored in the coordinator's log. *Native* members speak Highwater's
+//! own protocol.
+//!
 //! ```text
 //!  Empty ──join──▶ Preparing ──all have joined, or time is up──▶ Completing ──the leader's assignment──▶ Stable
 //!                      ▲                                             │                                      │
@@ -11,7 +14,7 @@
 //!   (`store`). A new leader continues from the rosters. Offsets are stored in the log like those of native members.
 //! - A generation has one protocol, which all of its members support, and one leader among them.
 //! - Every waiting request is answered: by the next state, or by the end of the term.
-//! - Bytes of all members together are bounded (`BYTES_MAX`).
+//! - The memory of all members together is bounded (`BYTES_MAX`).
 //!
 //! This module reads no clock: callers pass the current time.
 
@@ -42,13 +45,13 @@ pub(super) struct Classic {
     /// Each group's next deadline.
     due: BTreeSet<(Instant, GroupName)>,
     bytes: usize,
-    /// Groups that have lost their last member.
+    /// Groups that have lost their last member since the last call to `take_emptied`.
     emptied: Vec<GroupName>,
     store: store::Store,
 }
 
 impl Classic {
-    /// How many members a group has, with those that have only been given an id.
+    /// Returns the number of a group's members, including those that were given an id and have not joined with it yet.
     pub(super) fn members(&self, group: &GroupName) -> usize {
         self.groups.get(group).map_or(0, Group::len)
     }
@@ -75,7 +78,7 @@ impl Classic {
         }
     }
 
-    /// Restarts every member's session at `now`, after a period in which the leader could not receive heartbeats.
+    /// Restarts every member's session timer at `now`, after a period in which the coordinator could not receive heartbeats.
     pub(super) fn hear_all(&mut self, now: Instant) {
         let names: Vec<_> = self.groups.keys().cloned().collect();
         for name in &names {
@@ -130,7 +133,7 @@ impl Classic {
         left.unwrap_or_else(|| members.iter().map(|_| Err(Wrong::UnknownMember)).collect())
     }
 
-    /// Checks that a member may commit offsets now. A non-member may while the group has no members.
+    /// Checks that the sender may commit offsets now. A client that is no member may commit only while the group has no members.
     pub(super) fn commit(&mut self, who: &Who, now: Instant) -> Result<(), Wrong> {
         let is_outside = who.generation < 0 && who.member.is_empty() && who.instance.is_none();
         match self.with(&who.group, now, |group| group.commit(who, is_outside, now)) {
@@ -140,7 +143,7 @@ impl Classic {
         }
     }
 
-    /// Whether a member of the group may read one of the topics.
+    /// Whether a member of the group subscribes to one of the topics, or has a subscription that cannot be parsed.
     pub(super) fn may_read(&self, name: &GroupName, topics: &BTreeSet<&str>) -> bool {
         self.groups.get(name).is_some_and(|group| group.may_read(topics))
     }
@@ -163,7 +166,7 @@ impl Classic {
         }
     }
 
-    /// Changes a group and updates its deadline. A group left without members is removed.
+    /// Runs `change` on a group, then updates its deadline and the byte count. A group left without members is removed.
     fn with<T>(&mut self, name: &GroupName, now: Instant, change: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let group = self.groups.get_mut(name)?;
         let (bytes, before, had_members) = (group.bytes(), group.due(), group.len() > 0);

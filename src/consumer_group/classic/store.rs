@@ -1,6 +1,8 @@
-//! Keeps the rosters in the log equal to the leader's stable groups. A group that rebalances keeps its last roster.
+//! Keeps the rosters in the coordinator's log equal to the stable Kafka groups in its leader's memory. A *roster* is the stored copy of a
+//! group's generation, members and assignments. A group that rebalances keeps its last roster.
 //!
-//! A group whose roster cannot be stored, for its size or the cluster's feature level, has none: its members join again at a new leader.
+//! A roster is not stored if it is too large, or if the cluster's *feature level* (which says what commands all nodes understand) is too
+//! low. The group then has none, and its members join again when the coordinator gets a new leader.
 
 use super::{BYTES_MAX, Classic, Group};
 use crate::{
@@ -11,7 +13,7 @@ use crate::{
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
-/// Size limit of a roster, in bytes: that of the largest other command in a log.
+/// Size limit of a roster, in bytes. It equals the limit of a record batch, so that a roster is no larger than other commands in a log.
 const ROSTER_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
 
 #[derive(Default)]
@@ -21,14 +23,14 @@ pub(super) struct Store {
     level: u32,
     /// Groups that may differ from their rosters.
     pub(super) changed: BTreeSet<GroupName>,
-    /// Groups with a proposal in flight; each has one at most.
+    /// Groups with a roster proposal in flight; a group has at most one such proposal at a time.
     proposed: BTreeSet<GroupName>,
-    /// End of the pause after a failed proposal.
+    /// The time until which no roster is proposed, after a failed proposal.
     pub(super) paused_until: Option<Instant>,
 }
 
 impl Classic {
-    /// Loads the rosters, on the first call only. The leader must have applied all entries of earlier terms.
+    /// Rebuilds the groups from the stored rosters, on the first call only. The leader must have applied all entries of earlier terms.
     pub(in crate::consumer_group) fn restore(&mut self, machine: &CoordinatorMachine, now: Instant) {
         if std::mem::replace(&mut self.store.is_restored, true) {
             return;
@@ -42,7 +44,8 @@ impl Classic {
         }
     }
 
-    /// Returns the commands to propose in a cluster of this feature level, and releases the assignments of groups that need none.
+    /// Returns the roster commands to propose at the cluster's feature `level`. Groups that need no command send their members the
+    /// assignments that were waiting for the log.
     pub(in crate::consumer_group) fn rosters_to_store(
         &mut self,
         machine: &CoordinatorMachine,
@@ -80,7 +83,7 @@ impl Classic {
         commands
     }
 
-    /// Records that a group's roster proposal is decided. After a failure, `again` is the time until which proposing is paused.
+    /// Records that a group's roster proposal has its outcome. After a failure, `again` is the time until which proposing is paused.
     pub(in crate::consumer_group) fn roster_decided(&mut self, name: GroupName, again: Option<Instant>) {
         self.store.proposed.remove(&name);
         self.store.changed.insert(name);

@@ -61,7 +61,7 @@ impl World {
         self.classic.rosters_to_store(&self.machine, limits::FEATURE_LEVEL, self.now)
     }
 
-    /// Applies the roster commands that the leader proposes.
+    /// Applies the commands that the coordinator proposes to store its groups' stable generations (rosters).
     fn store(&mut self) {
         for store in self.proposals() {
             self.classic.roster_decided(store.group.clone(), None);
@@ -74,7 +74,7 @@ impl World {
         assert_eq!(self.proposals(), []);
     }
 
-    /// A new leader that starts from a checkpoint.
+    /// Returns the coordinator as a new leader would have it, restored from this one's checkpoint.
     fn moved(&self) -> Self {
         let mut next = Self { now: self.now, ..Self::new() };
         next.machine.restore(&self.machine.checkpoint()).unwrap();

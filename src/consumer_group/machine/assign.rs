@@ -48,9 +48,9 @@ pub fn assign(
 struct Shares<'a> {
     wants: &'a BTreeMap<MemberId, BTreeSet<TopicId>>,
     held: BTreeMap<&'a MemberId, BTreeSet<TopicPartition>>,
-    /// Members by load, emptiest first.
+    /// The members with their numbers of partitions, fewest first.
     loads: BTreeSet<(usize, &'a MemberId)>,
-    /// Each topic's subscribers by load, emptiest first.
+    /// Each topic's subscribers with their numbers of partitions, fewest first.
     wanting: BTreeMap<TopicId, BTreeSet<(usize, &'a MemberId)>>,
 }
 

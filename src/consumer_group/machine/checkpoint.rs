@@ -1,4 +1,4 @@
-//! A coordinator's state as bytes: a version byte, then an rmp-serde map. Ordered, so equal states are equal bytes.
+//! A coordinator's state as bytes: a version byte, then a MessagePack map. Keys are ordered, so equal states encode to equal bytes.
 
 use super::{CoordinatorMachine, Group, Roster, TopicFacts, state::Cursor};
 use crate::{
@@ -10,7 +10,7 @@ use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
 use std::{borrow::Cow, collections::BTreeMap};
 
-/// Version of the layout; changes with it.
+/// Version of the checkpoint's layout, stored as its first byte. A checkpoint of any other version is refused.
 pub const CHECKPOINT_VERSION: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
@@ -29,7 +29,8 @@ struct Stored<'a> {
     next_session: u64,
     #[serde(rename = "f", default)]
     generation_floor: Generation,
-    /// Rosters of classic groups; omitted when empty, so that all releases write the same bytes during an upgrade.
+    /// The last stable generation of each group of Kafka's classic protocol. Omitted when empty, so that old and new releases write the
+    /// same bytes during an upgrade.
     #[serde(rename = "r", default, skip_serializing_if = "BTreeMap::is_empty")]
     rosters: Cow<'a, BTreeMap<GroupName, Roster>>,
 }

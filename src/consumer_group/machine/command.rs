@@ -1,4 +1,4 @@
-//! Commands of a consumer group coordinator. Bodies are rmp-serde maps with one-letter names.
+//! The commands in the Raft log of a consumer group coordinator. Their bodies are MessagePack maps with one-letter keys.
 
 use super::{Roster, spec::Kind};
 use crate::types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition};
@@ -6,28 +6,28 @@ use bytes::Bytes;
 use highwater_raft::machine::Command as Raw;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Kind of [`Join`].
+/// Number that identifies the [`Join`] command in the log.
 pub const JOIN: u8 = 1;
-/// Kind of [`Leave`].
+/// Number that identifies the [`Leave`] command in the log.
 pub const LEAVE: u8 = 2;
-/// Kind of [`Expire`].
+/// Number that identifies the [`Expire`] command in the log.
 pub const EXPIRE: u8 = 3;
-/// Kind of [`Reconciled`].
+/// Number that identifies the [`Reconciled`] command in the log.
 pub const RECONCILED: u8 = 4;
-/// Kind of [`Commit`].
+/// Number that identifies the [`Commit`] command in the log.
 pub const COMMIT: u8 = 5;
-/// Kind of [`Start`].
+/// Number that identifies the [`Start`] command in the log.
 pub const START: u8 = 6;
-/// Kind of [`Reset`].
+/// Number that identifies the [`Reset`] command in the log.
 pub const RESET: u8 = 7;
-/// Kind of [`Delete`].
+/// Number that identifies the [`Delete`] command in the log.
 pub const DELETE: u8 = 8;
-/// Kind of [`TopicsChanged`].
+/// Number that identifies the [`TopicsChanged`] command in the log.
 pub const TOPICS_CHANGED: u8 = 9;
 
-/// Kind of [`DeleteOffsets`].
+/// Number that identifies the [`DeleteOffsets`] command in the log.
 pub const DELETE_OFFSETS: u8 = 10;
-/// Kind of [`StoreRoster`].
+/// Number that identifies the [`StoreRoster`] command in the log.
 pub const STORE_ROSTER: u8 = 11;
 
 /// Adds a member or changes its subscription. Creates the group if it does not exist.
@@ -43,10 +43,10 @@ pub struct Join {
     /// Topics to subscribe to, whether or not the coordinator knows them.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicName>,
-    /// The member's session timeout in milliseconds; the default when 0.
+    /// The member's session timeout in milliseconds; 0 stands for `limits::SESSION_GRACE_MS_DEFAULT`.
     #[serde(rename = "w", default)]
     pub session_ms: u32,
-    /// The kind of group; used only if this join creates the group.
+    /// The way the group tracks its progress. Only `Kind::Offset` is accepted; a join with `Kind::Lease` is refused.
     #[serde(rename = "k", default)]
     pub kind: Kind,
     /// The start position for partitions without a committed offset; `latest` if absent. Used only if this join creates the group.
@@ -54,7 +54,7 @@ pub struct Join {
     pub start: Option<Position>,
 }
 
-/// Ends a membership.
+/// Removes a member from its group at the member's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leave {
     /// The consumer group.
@@ -79,7 +79,8 @@ pub struct Expire {
     pub session: u64,
 }
 
-/// A member's report of the partitions it consumes. Revoked partitions that it no longer lists go to other members.
+/// A member's report of the partitions it consumes. Partitions that the member was told to give up, and no longer lists, go to other
+/// members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciled {
     /// The consumer group.
@@ -91,12 +92,12 @@ pub struct Reconciled {
     /// The newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// The partitions that the member consumes, each with the next offset that was not yet given to it.
+    /// The partitions that the member consumes, each with the offset after the last record delivered to the member.
     #[serde(rename = "o", default)]
     pub owned: Vec<(TopicPartition, u64)>,
 }
 
-/// An offset of a [`Commit`], [`Start`] or [`Reset`].
+/// One partition's offset in a [`Commit`] or [`Reset`]. A [`Start`] carries plain offsets instead.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitOffset {
     /// The topic and partition.
@@ -105,7 +106,7 @@ pub struct CommitOffset {
     /// The next offset to consume.
     #[serde(rename = "o", default)]
     pub offset: u64,
-    /// Epoch of the leader that the last record came from.
+    /// The leader epoch of the last consumed record.
     #[serde(rename = "l", default)]
     pub leader_epoch: u64,
     /// Opaque metadata from the client.
@@ -119,13 +120,13 @@ pub struct Commit {
     /// The consumer group; created if it does not exist and no member is named.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// The committing member; absent for a commit from outside, while the group has no members.
+    /// The committing member; `None` for a commit by a non-member, which is allowed only while the group has no members.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
     /// The newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// The commit's number in the member's own count, from 1. A commit that arrives after a later one is refused; 0 skips this check.
+    /// The commit's serial number, which the member counts from 1. A commit that arrives after a later one is refused; 0 skips this check.
     #[serde(rename = "n", default)]
     pub n: u64,
     /// The offsets to commit.
@@ -133,8 +134,9 @@ pub struct Commit {
     pub offsets: Vec<CommitOffset>,
 }
 
-/// Sets the start offsets of partitions that have no committed offset; others stay unchanged. A partition's owner sends it after
-/// resolving the group's start position, and gets no records until it is in the log, so later owners start at the same offset.
+/// Sets the start offsets of partitions that have no committed offset; other partitions stay unchanged. A partition's owner sends this
+/// command after resolving the group's start position, and gets no records until the command is in the log, so later owners start at the
+/// same offset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
     /// The consumer group.
@@ -151,7 +153,7 @@ pub struct Start {
     pub offsets: Vec<(TopicPartition, u64)>,
 }
 
-/// Moves the committed offsets of a group without members.
+/// Sets the committed offsets of a group without members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reset {
     /// The consumer group.
@@ -181,13 +183,13 @@ pub struct DeleteOffsets {
     pub partitions: Vec<TopicPartition>,
 }
 
-/// Replaces or removes the roster of a group of Kafka's classic protocol.
+/// Replaces or removes the roster (the stored generation, members and assignments) of a group of Kafka's classic protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreRoster {
     /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// The new roster, if any.
+    /// The new roster; `None` removes the stored one.
     #[serde(rename = "r", default)]
     pub roster: Option<Roster>,
 }
@@ -206,7 +208,7 @@ pub struct TopicFacts {
 /// A change of the cluster's topics, relative to [`CoordinatorMachine::topics`](super::CoordinatorMachine::topics).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicsChanged {
-    /// The metadata version of the change. The command is ignored unless this is newer than the last version applied.
+    /// The version of the cluster's metadata after the change. The command is ignored unless this is newer than the last version applied.
     #[serde(rename = "v", default)]
     pub version: u64,
     /// Topics that are new or have more partitions.
@@ -220,27 +222,27 @@ pub struct TopicsChanged {
 /// Any command of a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// See [`Join`].
+    /// Adds a member or changes its subscription; see [`Join`].
     Join(Join),
-    /// See [`Leave`].
+    /// Removes a member at its request; see [`Leave`].
     Leave(Leave),
-    /// See [`Expire`].
+    /// Removes a member whose session timed out; see [`Expire`].
     Expire(Expire),
-    /// See [`Reconciled`].
+    /// Records which partitions a member consumes; see [`Reconciled`].
     Reconciled(Reconciled),
-    /// See [`Commit`].
+    /// Commits offsets; see [`Commit`].
     Commit(Commit),
-    /// See [`Start`].
+    /// Sets start offsets where none is committed; see [`Start`].
     Start(Start),
-    /// See [`Reset`].
+    /// Sets the offsets of a group without members; see [`Reset`].
     Reset(Reset),
-    /// See [`Delete`].
+    /// Removes a group without members; see [`Delete`].
     Delete(Delete),
-    /// See [`TopicsChanged`].
+    /// Updates the coordinator's list of topics; see [`TopicsChanged`].
     TopicsChanged(TopicsChanged),
-    /// See [`DeleteOffsets`].
+    /// Deletes committed offsets; see [`DeleteOffsets`].
     DeleteOffsets(DeleteOffsets),
-    /// See [`StoreRoster`].
+    /// Stores or removes a Kafka group's last stable generation; see [`StoreRoster`].
     StoreRoster(StoreRoster),
 }
 

@@ -1,4 +1,8 @@
 //! Joins, leaves, expiries and members' reports: the commands that change a group's members and the owners of its partitions.
+//!
+//! A partition's *owner* is the member that consumes it, and its *target* is the member that the assignment intends for it. An owner that
+//! is not the target has the partition *revoked*; the target is *granted* it once the owner has given it up. A member's *report*
+//! (`Reconciled`) lists the partitions that it consumes, and how far their records were delivered.
 
 use super::{
     CoordinatorMachine, Effect, Expire, Group, GroupSpec, Join, Kind, Leave, Member, Reconciled, Refusal, Reply,
@@ -186,14 +190,14 @@ impl Group {
         self.grant(told)
     }
 
-    /// Ends ownership in topics that are gone.
+    /// Removes the owners of partitions whose topics were deleted. Returns the members that lost a partition.
     fn drop_gone(&mut self, topics: &BTreeMap<TopicId, TopicFacts>) -> BTreeSet<MemberId> {
         let gone: Vec<_> = self.owners.keys().filter(|p| !topics.contains_key(&p.topic)).copied().collect();
         gone.iter().filter_map(|partition| self.owners.remove(partition)).map(|owner| owner.member).collect()
     }
 
-    /// Grants each free partition to its target. Starts a new generation if this, or the caller's earlier changes (`told`), altered
-    /// any member's assignment.
+    /// Grants each partition without an owner to its target. `told` holds the members whose assignment the caller has changed; it is
+    /// returned with the new owners added. A new generation starts unless that set is empty.
     fn grant(&mut self, mut told: BTreeSet<MemberId>) -> BTreeSet<MemberId> {
         let granted = Generation(self.generation.0 + 1);
         for (partition, member) in &self.target {
@@ -224,7 +228,7 @@ impl Group {
         }
     }
 
-    /// Ends an ownership; records delivered but not committed count one more attempt.
+    /// Takes a partition from its owner. Records that were delivered but not committed count one more delivery attempt.
     fn release(&mut self, partition: TopicPartition) {
         self.owners.remove(&partition);
         if let Some(cursor) = self.cursors.get_mut(&partition) {
@@ -232,7 +236,7 @@ impl Group {
         }
     }
 
-    /// Returns the partitions for which the member reports more delivered records than are known.
+    /// Returns the member's partitions, with the reported offsets, in which its report shows deliveries beyond those recorded.
     fn progress(&self, command: &Reconciled) -> Vec<(TopicPartition, u64)> {
         let is_news = |partition: &TopicPartition, delivered: u64| match self.cursors.get(partition) {
             Some(cursor) => {
@@ -270,7 +274,8 @@ impl Cursor {
         }
     }
 
-    /// Records the offset up to which a member reports deliveries: to itself and, as far as it can tell, to earlier owners.
+    /// Records the offset up to which the owner reports that records were delivered: to that member or, as far as it can tell, to earlier
+    /// owners.
     fn reported(&mut self, delivered: u64) {
         self.delivered = self.delivered.max(delivered);
         if std::mem::take(&mut self.unsure) {

@@ -46,7 +46,8 @@ use bytes::Bytes;
 use highwater_raft::machine::{At, Command as Raw, Damaged, Machine};
 use std::collections::BTreeMap;
 
-/// Returns the index, 0 to `coordinators` − 1, of a group's coordinator. It must never change, or groups would lose their offsets.
+/// Returns the index, 0 to `coordinators` − 1, of a group's coordinator. This mapping must never change, or groups would lose their
+/// offsets.
 pub fn coordinator_of(group: &GroupName, coordinators: u64) -> u64 {
     u64::from(crc32c::crc32c(group.as_str().as_bytes())) % coordinators.max(1)
 }
@@ -62,12 +63,13 @@ pub struct CoordinatorMachine {
     next_group: u64,
     next_member: u64,
     next_session: u64,
-    /// The highest generation of any deleted group. New groups start there, so a recreated group accepts nothing meant for the old one.
+    /// The highest generation of any deleted group. New groups start at this generation, so that a group recreated under the same name
+    /// accepts no request meant for the old one.
     generation_floor: Generation,
-    /// Total size of the client metadata stored with committed offsets; derived from `groups`.
+    /// Total bytes of the client metadata stored with committed offsets; derived from `groups`.
     metadata_bytes: u64,
     rosters: BTreeMap<GroupName, Roster>,
-    /// Total size of the rosters; derived from `rosters`.
+    /// Total bytes of the rosters (the stored generations of groups of Kafka's classic protocol); derived from `rosters`.
     roster_bytes: usize,
 }
 
@@ -82,17 +84,17 @@ impl CoordinatorMachine {
         self.groups.get(name)
     }
 
-    /// Returns the topics as this coordinator knows them. Its leader proposes any differences from the cluster's metadata.
+    /// Returns the topics as this coordinator knows them. The coordinator's leader proposes any differences from the cluster's metadata.
     pub fn topics(&self) -> &BTreeMap<TopicId, TopicFacts> {
         &self.topics
     }
 
-    /// Returns the metadata version of the known topics.
+    /// Returns the version of the cluster's metadata from which the coordinator's topics were taken; 0 before the first update.
     pub fn topics_version(&self) -> u64 {
         self.topics_version
     }
 
-    /// Returns the total size of the client metadata stored with committed offsets.
+    /// Returns the total bytes of the client metadata stored with committed offsets.
     pub fn metadata_bytes(&self) -> u64 {
         self.metadata_bytes
     }

@@ -125,7 +125,7 @@ fn is_known(topics: &BTreeMap<TopicId, TopicFacts>, partition: TopicPartition) -
 }
 
 impl Group {
-    /// Checks that the member owns the partition, and has owned it without a break since generation `found`.
+    /// Checks that the member owns the partition, and has owned it without a break since `found`, the generation that the member states.
     fn may_commit(&self, member: &MemberId, found: Generation, partition: TopicPartition) -> Result<(), Refusal> {
         match self.owners.get(&partition) {
             _ if sabotage::on(Bug::GenerationUnchecked) => Ok(()),

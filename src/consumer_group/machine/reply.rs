@@ -14,13 +14,13 @@ pub enum Reply {
     Joined {
         /// The member's id.
         member: MemberId,
-        /// The session that begins with this join.
+        /// The id of the session that begins with this join.
         session: u64,
         /// The member's session timeout, in milliseconds.
         session_ms: u32,
         /// The group's generation.
         generation: Generation,
-        /// Whether this join made the group.
+        /// Whether this join created the group.
         created: bool,
         /// Position at which the group starts in partitions without a committed offset.
         start: Position,
@@ -29,7 +29,7 @@ pub enum Reply {
     Left,
     /// The member's session timed out, and it was removed.
     Expired,
-    /// The member has rejoined since, so nothing expired.
+    /// The member was not expired, because it has rejoined since the session in the `Expire` command began.
     Kept,
     /// The member's report of its partitions was recorded.
     Reconciled {
@@ -41,20 +41,20 @@ pub enum Reply {
         /// The refusals, each with its offset's index in the command.
         refused: Vec<(u32, Refusal)>,
     },
-    /// The committed offsets of those partitions in the command that the member owns.
+    /// A `Start` command was applied: each of its partitions that the member owns now has a committed offset.
     Started {
-        /// The start offset of each partition.
+        /// The committed offset of each such partition: the one from the command, unless the partition had one before.
         offsets: Vec<(TopicPartition, u64)>,
     },
     /// Offsets were reset or deleted.
     Reset,
-    /// A roster was stored or removed.
+    /// The roster (the last stable generation) of a group of Kafka's classic protocol was stored or removed.
     Stored,
-    /// The group is gone.
+    /// The group was deleted.
     Deleted,
-    /// Topics are known as of this version.
+    /// The coordinator's list of topics was updated, or was newer than the command already.
     TopicsKnown {
-        /// The newest version applied.
+        /// The version of the cluster's metadata that the list of topics now reflects.
         version: u64,
     },
     /// The command was refused and changed nothing.
@@ -99,9 +99,9 @@ pub enum Refusal {
     /// A later commit of the member was applied already.
     #[error("commit {n} of the member came behind its commit {last}")]
     OldCommit {
-        /// The number of the refused commit.
+        /// The serial number that the member gave the refused commit.
         n: u64,
-        /// The number of the last applied commit.
+        /// The serial number of the member's last applied commit.
         last: u64,
     },
     /// The coordinator knows no such topic or partition.
@@ -110,7 +110,7 @@ pub enum Refusal {
         /// The topic and partition.
         partition: TopicPartition,
     },
-    /// Only a group without members can be reset, deleted, or committed to from outside.
+    /// The group has members, so it cannot be reset or deleted, and non-members cannot commit or delete its offsets.
     #[error("group {group} has {members} members")]
     NotEmpty {
         /// The consumer group.
@@ -118,7 +118,7 @@ pub enum Refusal {
         /// The group's number of members.
         members: u32,
     },
-    /// The join asked for a work queue, which has no members and cannot be joined.
+    /// The join asked for `Kind::Lease`, which is never accepted: a work queue has no members and cannot be joined.
     #[error("group {group} asks for leases: a work queue has no members")]
     LeasesUnsupported {
         /// The consumer group.
@@ -157,15 +157,15 @@ pub enum Refusal {
     /// The bytes of a command do not decode.
     #[error("command {kind} does not decode: {why}")]
     Malformed {
-        /// The command's kind.
+        /// The number that identifies the command's type in the log.
         kind: u8,
-        /// A description of the problem.
+        /// The decoder's error message.
         why: String,
     },
     /// The command is of a kind that this version does not know.
     #[error("command {kind} is not known to this version")]
     UnknownCommand {
-        /// The command's kind.
+        /// The number that identifies the command's type in the log.
         kind: u8,
     },
 }
@@ -204,7 +204,7 @@ impl Advice for Refusal {
 /// A side effect of an entry, carried out by the coordinator's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// The assignments of these members have changed: answer their parked heartbeats.
+    /// The assignments of these members have changed, so the leader answers the heartbeats that they have waiting.
     Assigned {
         /// The consumer group.
         group: GroupName,
@@ -213,7 +213,8 @@ pub enum Effect {
         /// The affected members.
         members: Vec<MemberId>,
     },
-    /// A session begins, or continues at a new leader: propose [`Expire`](super::Expire) if the member is silent for `session_ms`.
+    /// A member's session begins, or continues at a new leader. The leader starts a timer, and proposes [`Expire`](super::Expire) if the
+    /// member is silent for `session_ms`.
     Watch {
         /// The consumer group.
         group: GroupName,
@@ -224,7 +225,7 @@ pub enum Effect {
         /// The session timeout in milliseconds.
         session_ms: u32,
     },
-    /// A member was removed: answer its parked heartbeat and drop its timer.
+    /// A member was removed, so the leader answers its waiting heartbeat and drops its session timer.
     Gone {
         /// The consumer group.
         group: GroupName,

@@ -1,4 +1,4 @@
-//! Rosters: the last stable generation of each group of Kafka's classic protocol, from which a new leader continues.
+//! Rosters: the last stable generation of each group of Kafka's classic protocol, from which a coordinator's new leader continues.
 
 use super::{CoordinatorMachine, Refusal, Reply, StoreRoster};
 use crate::{limits, types::GroupName};
@@ -6,20 +6,20 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 
-/// A generation with its members and their assignments.
+/// The last stable generation of a Kafka group, with its members and their assignments.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
     /// The generation's number.
     #[serde(rename = "e")]
     pub generation: i32,
-    /// The protocol type.
+    /// The protocol type, such as `consumer`.
     #[serde(rename = "k")]
     pub kind: String,
     /// The chosen assignment protocol.
     #[serde(rename = "p")]
     pub protocol: String,
-    /// The member that assigns partitions.
+    /// The id of the group's leader: the member that assigns partitions.
     #[serde(rename = "l")]
     pub leader: String,
     /// The members by id.
@@ -34,7 +34,7 @@ pub struct RosterMember {
     /// The instance id of a static member.
     #[serde(rename = "i")]
     pub instance: Option<String>,
-    /// The client's name.
+    /// The id that the member's Kafka client gives itself (`client.id`).
     #[serde(rename = "c")]
     pub client: String,
     /// The client's host.
@@ -49,15 +49,15 @@ pub struct RosterMember {
     /// The supported assignment protocols, each with the member's metadata.
     #[serde(rename = "p")]
     pub protocols: Vec<(String, Opaque)>,
-    /// The member's assignment.
+    /// The member's assignment, as the group's leader encoded it.
     #[serde(rename = "a")]
     pub assignment: Opaque,
 }
 
 impl Roster {
-    /// Returns an upper bound of the encoded size.
+    /// Returns an upper bound on the roster's encoded size, in bytes.
     pub fn bytes(&self) -> usize {
-        /// Upper bound on the encoding overhead of one struct or pair: its keys, lengths and numbers.
+        /// Upper bound on the bytes that encoding adds to one struct or pair: its keys, lengths and numbers.
         const FRAMING: usize = 64;
         let member = |(id, member): (&String, &RosterMember)| {
             let names =
@@ -79,7 +79,7 @@ impl CoordinatorMachine {
         &self.rosters
     }
 
-    /// Returns the total [size](Roster::bytes) of the rosters.
+    /// Returns the total [size](Roster::bytes) of the rosters, in bytes.
     pub fn roster_bytes(&self) -> usize {
         self.roster_bytes
     }

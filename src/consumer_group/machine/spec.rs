@@ -3,14 +3,15 @@
 use crate::types::Position;
 use serde::{Deserialize, Serialize};
 
-/// The kind of cursor that a group uses.
+/// The way a group tracks its progress through a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Kind {
-    /// An offset per partition; partitions are shared out among members.
+    /// The group commits one offset per partition, and its members divide the partitions among them.
     #[default]
     #[serde(rename = "o")]
     Offset,
-    /// Leases on single records. Work queues consume this way; they belong to topics and have no members at a coordinator.
+    /// Leases on single records. No group has this kind, because a join that asks for it is always refused; the variant is kept for the
+    /// stored format. Work queues do not use it: they belong to topics and have no members at a coordinator.
     #[serde(rename = "l")]
     Lease,
 }
@@ -18,16 +19,16 @@ pub enum Kind {
 /// A group's identity and settings at its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSpec {
-    /// The group's identity within its coordinator: a group made again under the same name has another.
+    /// The group's id within its coordinator. A group that is deleted and recreated under the same name gets a new id.
     #[serde(rename = "i", default)]
     pub id: u64,
     /// The version of this specification; always 1, as no command changes a specification.
     #[serde(rename = "e", default)]
     pub epoch: u64,
-    /// The kind of cursor.
+    /// The way the group tracks its progress; always `Kind::Offset`.
     #[serde(rename = "k", default)]
     pub kind: Kind,
-    /// Where a partition without a committed offset starts.
+    /// The position at which the group starts in a partition without a committed offset.
     #[serde(rename = "s")]
     pub start: Position,
 }

@@ -20,7 +20,7 @@ pub struct Member {
     /// The generation in which the member's assignment changed last.
     #[serde(rename = "e", default)]
     pub changed: Generation,
-    /// The number of the member's last commit, by the member's own count.
+    /// The serial number that the member gave its last commit; commits with a lower number are refused.
     #[serde(rename = "n", default)]
     pub commits: u64,
 }
@@ -31,7 +31,7 @@ pub struct Committed {
     /// The next offset to consume.
     #[serde(rename = "o", default)]
     pub offset: u64,
-    /// Epoch of the leader that the last record came from.
+    /// The leader epoch of the last consumed record.
     #[serde(rename = "l", default)]
     pub leader_epoch: u64,
     /// Opaque metadata from the client.
@@ -59,7 +59,7 @@ pub(super) struct Cursor {
     /// The number of owners that received the records from `committed` to `handed` and lost the partition without committing them.
     #[serde(rename = "x", default)]
     pub(super) attempts: u32,
-    /// Whether an owner expired without reporting how far it got, which makes `handed` meaningless.
+    /// Whether an earlier owner expired without reporting how far it had read. `handed` is meaningless until a later owner reports.
     #[serde(rename = "u", default)]
     pub(super) unsure: bool,
 }
@@ -72,7 +72,7 @@ pub(super) struct Owner {
     /// The generation in which the member got the partition.
     #[serde(rename = "e", default)]
     pub(super) granted: Generation,
-    /// The generation in which the member was told to give the partition up.
+    /// The generation in which the member was told to give the partition up; `None` while it may keep the partition.
     #[serde(rename = "r", default)]
     pub(super) revoked: Option<Generation>,
 }
@@ -82,10 +82,10 @@ pub(super) struct Owner {
 pub struct Assigned {
     /// The topic and partition.
     pub partition: TopicPartition,
-    /// The committed offset; absent when the group's start applies.
+    /// The committed offset; `None` if there is none, so that the member begins at the group's start position.
     pub committed: Option<u64>,
-    /// End of the records delivered to earlier owners; 0 if all of those are committed, [`DELIVERED_UNKNOWN`] if an owner expired without
-    /// reporting its progress.
+    /// The offset after the last record delivered to earlier owners. It is 0 if all those records are committed, and [`DELIVERED_UNKNOWN`]
+    /// if an owner expired without reporting its progress.
     pub delivered: u64,
     /// How many earlier owners were given the records from `committed` to `delivered`.
     pub attempts: u32,
@@ -110,8 +110,8 @@ pub struct Group {
     pub(super) owners: BTreeMap<TopicPartition, Owner>,
     #[serde(rename = "c", default)]
     pub(super) cursors: BTreeMap<TopicPartition, Cursor>,
-    /// The time the group last had a member or an outside commit or reset, in milliseconds since 1970; 0 if no entry recorded one. Only the
-    /// leader reads it, to remove unused groups.
+    /// The last time that the group had a member, or a commit or reset by a non-member, in milliseconds since 1970; 0 if no entry recorded
+    /// such a time. Only the coordinator's leader reads it, to remove unused groups.
     #[serde(rename = "u", default, skip_serializing_if = "is_never")]
     pub(super) used_ms: u64,
 }
@@ -134,12 +134,12 @@ impl Group {
         }
     }
 
-    /// Returns when a group without members was last used, in milliseconds since 1970; `Some(0)` if no time was recorded.
+    /// Returns when the group was last used, in milliseconds since 1970: `Some(0)` if no time was recorded, `None` while it has members.
     pub fn idle_since_ms(&self) -> Option<u64> {
         self.members.is_empty().then_some(self.used_ms)
     }
 
-    /// Returns the group's specification.
+    /// Returns the group's id, kind and start position.
     pub fn spec(&self) -> &GroupSpec {
         &self.spec
     }
@@ -182,7 +182,7 @@ impl Group {
         self.cursors.get(&partition)?.committed.as_ref()
     }
 
-    /// Returns a partition's current owner, even one that has yet to confirm a revocation.
+    /// Returns a partition's current owner, even if that member was told to give the partition up and has not confirmed it yet.
     pub fn owner(&self, partition: TopicPartition) -> Option<&MemberId> {
         self.owners.get(&partition).map(|owner| &owner.member)
     }
@@ -192,7 +192,7 @@ impl Group {
         self.target.get(&partition)
     }
 
-    /// Returns all partitions that have a cursor, an owner or a target.
+    /// Returns all partitions in which the group has recorded progress, a current owner or an intended owner.
     pub fn partitions(&self) -> BTreeSet<TopicPartition> {
         self.cursors.keys().chain(self.owners.keys()).chain(self.target.keys()).copied().collect()
     }

@@ -1,4 +1,4 @@
-//! The coordinator's copy of the topic list. Assignment is a function of the log, so partition counts are in the log.
+//! The coordinator's copy of the cluster's topic list. Assignments must follow from the log alone, so partition counts are in the log too.
 
 use super::{Committed, CoordinatorMachine, Effect, Group, Reply, TopicFacts, TopicsChanged};
 use crate::{
@@ -7,7 +7,7 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A topic that is new or has more partitions.
+/// A topic that is new or has gained partitions, with its partition counts before (`from`) and after (`to`).
 struct Grown {
     topic: TopicId,
     from: u32,
@@ -62,7 +62,7 @@ impl CoordinatorMachine {
         Grown { topic, from, to }
     }
 
-    /// Forgets a deleted topic and its offsets; its id is never reused.
+    /// Forgets a deleted topic and all groups' offsets in it. A topic's id is never reused, so those offsets cannot be needed again.
     fn forget(&mut self, topic: TopicId, touched: &mut BTreeSet<TopicId>) {
         let Some(facts) = self.topics.remove(&topic) else { return };
         self.names.remove(&facts.name);
@@ -78,7 +78,8 @@ impl CoordinatorMachine {
 }
 
 impl Group {
-    /// Starts partitions added during the group's life at offset 0, whatever its start position: their records are newer than the group.
+    /// Commits offset 0 for partitions added to a topic that the group uses, whatever the group's start position: all their records are
+    /// newer than the group.
     fn start_added(&mut self, grown: &Grown, topics: &BTreeMap<TopicId, TopicFacts>) {
         let Some(facts) = topics.get(&grown.topic) else { return };
         let wanted = self.members.values().any(|member| member.topics.contains(&facts.name));

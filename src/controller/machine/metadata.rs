@@ -1,4 +1,7 @@
 //! Cluster metadata: a snapshot of the controller's state, which each node compares with the replicas it hosts.
+//!
+//! A *group* is a Raft group, and its *founders* are the replicas that it began with. A replica whose data is lost or damaged is *dying*.
+//! Its *successor* is a new replica on the same node, which copies the log as a learner and then replaces the dying one among the voters.
 
 use super::settings::Settings;
 use crate::types::{NodeId, TopicId, TopicName, TopicPartition};
@@ -6,16 +9,16 @@ use highwater_raft::{DirectoryId, GroupId, ReplicaId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A node's addresses, each `host:port`, or empty if it has no such listener.
+/// A node's addresses, each `host:port`, or empty if the node has no such listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
     /// The advertised address for clients of the native protocol.
     #[serde(rename = "n", default)]
     pub native: String,
-    /// The address for data and bulk traffic from other nodes.
+    /// The address to which other nodes send log entries and bulk data.
     #[serde(rename = "p", default)]
     pub peer: String,
-    /// The address for control traffic from other nodes.
+    /// The address to which other nodes send control traffic, such as heartbeats and votes.
     #[serde(rename = "c", default)]
     pub control: String,
     /// The HTTP address for health, metrics and administration.
@@ -26,7 +29,7 @@ pub struct Addresses {
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// The id of the node's data directory; absent for a seed that has not registered yet.
+    /// The id of the node's data directory; absent for a seed (a founding node listed in the config) that has not registered yet.
     #[serde(rename = "d", default)]
     pub directory: Option<DirectoryId>,
     /// The node's addresses.
@@ -51,13 +54,13 @@ pub enum ReplicaState {
     /// The replica is copying the log in order to replace a dying one.
     #[serde(rename = "l")]
     Learner,
-    /// The replica has the log, and may be made a voter.
+    /// The replica is a learner that has caught up with the log, and may be made a voter.
     #[serde(rename = "r")]
     Ready,
     /// The replica's data is lost or damaged, and it is to be removed from the voters.
     #[serde(rename = "d")]
     Dying,
-    /// A permanent learner.
+    /// The replica is a permanent learner: a copy of the controller group on a node that does not vote in that group.
     #[serde(rename = "o")]
     Observer,
 }
@@ -74,7 +77,8 @@ pub struct Replica {
     /// The replica's life-cycle state.
     #[serde(rename = "s")]
     pub state: ReplicaState,
-    /// The data directory that holds a dying replica whose node restarted with another. If this directory returns, the replica is intact.
+    /// The former data directory of a dying replica whose node restarted with a different directory. If the node comes back with the former
+    /// one, the replica is intact.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub left_in: Option<DirectoryId>,
 }
@@ -105,7 +109,7 @@ pub struct Placement {
     /// The group's purpose.
     #[serde(rename = "p")]
     pub purpose: Purpose,
-    /// The replicas that initialise the group, all with this membership. Never changes.
+    /// The group's first replicas and their nodes. Each of them starts its log with this membership, which never changes here.
     #[serde(rename = "f", default)]
     pub founders: BTreeMap<ReplicaId, NodeId>,
     /// The group's replicas, the preferred leader first. A successor directly follows the replica that it replaces.
@@ -119,27 +123,28 @@ impl Placement {
         self.replicas.iter().filter(|r| r.state == ReplicaState::Voter).count()
     }
 
-    /// Returns the size of a majority.
+    /// Returns the number of voters that make a majority of the group.
     pub fn quorum(&self) -> usize {
         self.founders.len() / 2 + 1
     }
 
-    /// Whether a majority is damaged or lost. Such a group cannot elect, and is not repaired until a lost directory is back.
+    /// Whether too few intact voters remain for a majority. Such a group cannot elect a leader, and is not repaired until a node comes back
+    /// with a lost data directory.
     pub fn is_offline(&self) -> bool {
         self.voters() < self.quorum()
     }
 
-    /// Nodes whose replica is damaged or lost, and has not been replaced.
+    /// Returns the nodes whose replica of this group is damaged or lost, and has not been replaced.
     pub fn damaged(&self) -> Vec<NodeId> {
         self.replicas.iter().filter(|r| r.state == ReplicaState::Dying).map(|r| r.node).collect()
     }
 
-    /// The node that should lead when all is well.
+    /// Returns the preferred leader: the node that should lead the group while all replicas are healthy.
     pub fn preferred(&self) -> Option<NodeId> {
         self.nodes().first().copied()
     }
 
-    /// Nodes with a replica (or its successor), the preferred leader first.
+    /// Returns the nodes that host a replica of this group other than an observer, each once, the preferred leader first.
     pub fn nodes(&self) -> Vec<NodeId> {
         let mut nodes = Vec::with_capacity(self.replicas.len());
         for replica in self.replicas.iter().filter(|r| r.state != ReplicaState::Observer) {
@@ -150,12 +155,12 @@ impl Placement {
         nodes
     }
 
-    /// A replica by id.
+    /// Returns the group's replica with this id.
     pub fn replica(&self, id: ReplicaId) -> Option<&Replica> {
         self.replicas.iter().find(|r| r.id == id)
     }
 
-    /// Returns the replica that a node should host: opened, or created if the node has none with this id. A dying replica is
+    /// Returns the replica that a node should host. The node opens it, or creates it if none with this id is on disk. A dying replica is
     /// returned only while it has no successor, and is never created: its remaining data is left untouched.
     pub fn hosted_by(&self, node: NodeId) -> Option<&Replica> {
         let mut here = self.replicas.iter().filter(|r| r.node == node);
@@ -163,7 +168,7 @@ impl Placement {
     }
 
     /// Returns the voters that the group's leader should set, given Raft's `actual` ones; one membership change always suffices. A lost
-    /// voter keeps its seat until a successor is ready, so that the quorum never shrinks.
+    /// voter stays among the voters until a successor is ready, so that the quorum never shrinks.
     pub fn voters_wanted(&self, actual: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
         let in_state = |state| self.replicas.iter().filter(move |r| r.state == state).map(|r| r.id);
         let mut wanted: BTreeSet<_> = in_state(ReplicaState::Voter).chain(in_state(ReplicaState::Ready)).collect();
@@ -188,7 +193,7 @@ pub struct Topic {
     /// The number of replicas of each partition.
     #[serde(rename = "r", default)]
     pub replication_factor: u32,
-    /// The settings that differ from the defaults.
+    /// The settings that were set explicitly; all others have their defaults.
     #[serde(rename = "s", default)]
     pub settings: Settings,
     /// The Raft groups of the topic's partitions, in order from partition 0.
@@ -196,7 +201,7 @@ pub struct Topic {
     pub partitions: Vec<GroupId>,
 }
 
-/// The cluster's metadata. Nodes publish clones; nothing in it changes without a new `version`.
+/// The cluster's metadata. Each node publishes immutable snapshots of it, and every change raises `version`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
     /// The metadata version, which rises with each change; 0 before the bootstrap.
@@ -223,12 +228,12 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    /// The name of a topic.
+    /// Returns the name of the topic with this id.
     pub fn name_of(&self, topic: TopicId) -> Option<&TopicName> {
         self.names.get(&topic)
     }
 
-    /// A topic by id.
+    /// Returns the topic with this id.
     pub fn topic(&self, topic: TopicId) -> Option<&Topic> {
         self.topics.get(self.names.get(&topic)?)
     }
@@ -243,7 +248,7 @@ impl Metadata {
         self.groups.get(&self.group_of(partition)?)
     }
 
-    /// Returns the replicas that a node should host. The node removes any others.
+    /// Returns the replicas that a node should host. The node removes any other replica that it has.
     pub fn hosted_by(&self, node: NodeId) -> impl Iterator<Item = (GroupId, &Placement, &Replica)> {
         self.groups.iter().filter_map(move |(id, group)| group.hosted_by(node).map(|replica| (*id, group, replica)))
     }

@@ -1,8 +1,8 @@
-//! The rules of the controller, as a function of its log: nodes, topics, placement, ids.
+//! The controller's deterministic state machine: it applies the commands of its log to nodes, topics, the placement of replicas, and ids.
 //!
 //! **Invariants**
-//! * An id is given out once: Raft groups from 1,024, replicas from 2^16, producers in blocks.
-//! * The replicas of a group live on different nodes, except for a dying one and its successor.
+//! * An id is given out once. Ids of partitions' Raft groups count from 1,024, those of replicas from 2^16; producer ids come in blocks.
+//! * The replicas of a group live on different nodes, except for a dying one (lost or damaged) and its successor (its replacement).
 //! * A replica whose data is gone is never asked to vote again: its successor has another id, catches up as a learner, and is swapped in by
 //!   one membership change ([`Placement::voters_wanted`]).
 //! * A group that lost a majority is offline: none of its replicas is replaced.
@@ -41,7 +41,8 @@ use highwater_raft::{
 };
 use std::sync::Arc;
 
-/// Side effects of an entry on the leader: there are none. Every node acts on the metadata that it has applied.
+/// The type of side effects that an applied entry asks of the leader. The controller has none. Every node acts on the metadata that it has
+/// applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {}
 
@@ -68,12 +69,12 @@ impl Default for ControllerMachine {
 }
 
 impl ControllerMachine {
-    /// Highest feature level that the cluster has used. It never goes down.
+    /// Returns the cluster's feature level, the number that says which commands and settings may be used. The level never goes down.
     pub fn feature_level(&self) -> u32 {
         self.feature_level
     }
 
-    /// A snapshot of the metadata as applied.
+    /// Returns a snapshot of the metadata after all commands applied so far.
     pub fn metadata(&self) -> Arc<Metadata> {
         self.metadata.clone()
     }

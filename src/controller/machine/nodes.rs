@@ -1,4 +1,4 @@
-//! Bootstrap, registration of nodes, producer ids.
+//! The controller's handling of the commands that bootstrap the cluster, register nodes, and allocate producer ids.
 
 use super::{
     Bootstrap, ControllerMachine, Node, Placement, Purpose, Refusal, RegisterNode, Replica, ReplicaState, Reply, Seed,
@@ -14,7 +14,7 @@ use highwater_raft::{GroupId, ReplicaId};
 use std::collections::BTreeMap;
 
 pub(super) const CONTROLLER: GroupId = GroupId(limits::CONTROLLER_GROUP);
-/// Bits of the cluster id that are in its producer ids.
+/// Mask of the low 23 bits of the cluster id, which become the high bits of every producer id.
 const CLUSTER_BITS: u64 = (1 << 23) - 1;
 
 impl ControllerMachine {
@@ -79,7 +79,7 @@ impl ControllerMachine {
         Ok(Reply::Registered { cluster_id, controller, lost })
     }
 
-    /// Returns a node's replica of the controller group, adding an observer if it has none.
+    /// Returns a node's replica of the controller group, adding an observer (a permanent learner) if the node has none.
     fn controller_replica_of(&mut self, node: NodeId) -> ReplicaId {
         let hosted = self.metadata.groups.get(&CONTROLLER).and_then(|group| group.hosted_by(node));
         if let Some(replica) = hosted {

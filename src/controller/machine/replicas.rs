@@ -1,4 +1,5 @@
-//! Replacement of replicas whose data is gone or damaged.
+//! Replacement of replicas whose data is gone or damaged. Such a replica is *dying*, its replacement is its *successor*, and the membership
+//! change that exchanges the two is a *swap*. A group without a majority of intact voters is *offline*.
 //!
 //! ```text
 //!  A voter   A voter              A voter              A voter
@@ -6,7 +7,7 @@
 //!  C voter ▶ C dying      up    ▶ C dying  (one change ▶ D voter
 //!            D learner  ───────▶  D ready    of voters)
 //! ```
-//! Each step is a fact that a node reports; a repeated report changes nothing. A successor lives on the same node as the replica it
+//! Each step is taken when a node reports it; a repeated report changes nothing. A successor lives on the same node as the replica it
 //! replaces and directly follows it in the placement, so preferred leaders do not move.
 //!
 //! If a majority is lost there is nothing to copy from: no successor starts, and the remaining data stays. The majority may turn
@@ -62,7 +63,7 @@ impl ControllerMachine {
         Ok(Reply::Noted)
     }
 
-    /// Marks all replicas of a node as lost with its directory. Returns how many.
+    /// Marks all replicas of a node as lost, because the node no longer has the data directory `left_in`. Returns their number.
     pub(super) fn lose_replicas_of(&mut self, node: NodeId, left_in: DirectoryId) -> u32 {
         let alive = |r: &&Replica| r.node == node && r.state != ReplicaState::Dying;
         let of = |(id, group): (&GroupId, &Placement)| {
@@ -75,7 +76,7 @@ impl ControllerMachine {
         u32::try_from(lost.len()).unwrap_or(u32::MAX)
     }
 
-    /// Restores a node's replicas of offline groups when it returns with the directory that holds them.
+    /// Restores a node's replicas of offline groups when the node returns with the data directory that holds them.
     pub(super) fn regain_replicas_of(&mut self, node: NodeId, directory: DirectoryId) {
         let regains = |(id, group): (&GroupId, &Placement)| {
             let here = || group.replicas.iter().filter(|r| r.node == node);
@@ -96,7 +97,8 @@ impl ControllerMachine {
         }
     }
 
-    /// Marks a replica as lost. A possible voter is dying until Raft removes it; a learner is replaced at once.
+    /// Marks a replica as lost. If Raft may count it as a voter, it stays as dying until Raft removes it; a learner or observer gets a new
+    /// id at once.
     fn lose(&mut self, group: GroupId, lost: ReplicaId, left_in: Option<DirectoryId>) {
         let Ok(&Replica { state, .. }) = self.find(group, lost) else { return };
         let left_in = left_in.filter(|_| state == ReplicaState::Voter);

@@ -12,7 +12,7 @@ use thiserror::Error;
 /// Outcome of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The cluster exists.
+    /// The cluster is bootstrapped, by this command or by an earlier one with the same cluster id.
     Bootstrapped {
         /// The cluster's id.
         cluster_id: u64,
@@ -44,24 +44,24 @@ pub enum Reply {
     },
     /// The report about a replica or group was recorded, or was already known.
     Noted,
-    /// Producer ids: `first .. first + count`.
+    /// A block of producer ids, `first .. first + count`, was reserved for the node that asked.
     ProducerBlock {
         /// The first id of the block.
         first: ProducerId,
         /// The number of ids.
         count: u64,
     },
-    /// Nothing was changed.
+    /// The command was refused, and changed nothing.
     Refused(Refusal),
 }
 
-/// Why a command changed nothing.
+/// The reason why a command was refused. A refused command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
-    /// No other command is accepted before the bootstrap.
+    /// The cluster is not bootstrapped yet, so only the bootstrap command is accepted.
     #[error("the cluster is not bootstrapped yet")]
     NotBootstrapped,
-    /// A cluster is bootstrapped once.
+    /// The cluster was already bootstrapped with a different cluster id.
     #[error("the cluster is bootstrapped with id {cluster_id:016x}")]
     Bootstrapped {
         /// The existing cluster's id.
@@ -73,13 +73,13 @@ pub enum Refusal {
         /// A description of the problem.
         why: &'static str,
     },
-    /// A node id outside `1..2^16`.
+    /// The node id is outside `1..2^16`.
     #[error("{node} is not a node id: they are 1 to {}", limits::NODE_ID_END - 1)]
     BadNode {
         /// The node's id.
         node: NodeId,
     },
-    /// A node that never registered.
+    /// The command names a node that never registered.
     #[error("node {node} is not known")]
     UnknownNode {
         /// The node's id.
@@ -97,7 +97,7 @@ pub enum Refusal {
         /// The topic's id.
         id: TopicId,
     },
-    /// The creation arrived late: another request created the topic, and it was deleted since.
+    /// The creation arrived late: another request created the topic, which has been deleted since.
     #[error("topic {name} was created and deleted while this request was on its way")]
     TopicDeleted {
         /// The topic's name.
@@ -123,7 +123,7 @@ pub enum Refusal {
         /// The requested replication factor.
         replication_factor: u32,
     },
-    /// More partitions than a topic may have.
+    /// The topic would have more partitions than the limit per topic.
     #[error("{partitions} partitions are above the limit of {} per topic", limits::PARTITIONS_PER_TOPIC_MAX)]
     TooManyPartitions {
         /// The number of partitions that the topic would have.
@@ -139,13 +139,13 @@ pub enum Refusal {
         /// The requested number of partitions.
         wanted: u32,
     },
-    /// A node would host more replicas than it can hold in memory.
+    /// A node would host more replicas than the fixed limit per node, `limits::REPLICAS_PER_NODE_MAX`.
     #[error("node {node} would host more than {} replicas", limits::REPLICAS_PER_NODE_MAX)]
     NodesFull {
         /// The first node that would host too many replicas.
         node: NodeId,
     },
-    /// A node lacks the memory for its share of a topic.
+    /// A node has reported too little memory for the replicas of the topic that it would host.
     #[error("node {node} has memory for {room} replicas and would host more")]
     NoMemory {
         /// The first node that lacks the memory.
@@ -172,13 +172,13 @@ pub enum Refusal {
     /// An unknown setting, or an invalid value.
     #[error(transparent)]
     BadSetting(#[from] SettingError),
-    /// No such group.
+    /// The Raft group does not exist, or no longer does.
     #[error("group {group} does not exist (any more)")]
     UnknownGroup {
         /// The Raft group.
         group: GroupId,
     },
-    /// No such replica.
+    /// The Raft group has no replica with this id, or no longer has.
     #[error("group {group} has no replica {replica} (any more)")]
     UnknownReplica {
         /// The Raft group.
@@ -192,15 +192,15 @@ pub enum Refusal {
     /// The bytes of a command do not decode.
     #[error("command {kind} does not decode: {why}")]
     Malformed {
-        /// The command's kind.
+        /// The number that identifies the command's type in the log.
         kind: u8,
         /// A description of the problem.
         why: String,
     },
-    /// A command kind that this version does not know.
+    /// The command is of a type that this release does not know.
     #[error("command {kind} is not known to this version")]
     UnknownCommand {
-        /// The command's kind.
+        /// The number that identifies the command's type in the log.
         kind: u8,
     },
 }

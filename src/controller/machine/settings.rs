@@ -1,4 +1,7 @@
 //! Topic settings: names, values and defaults, all derived from one table.
+//!
+//! A *queue* is a work queue that a group of workers has on the topic; a record is *settled* once the queue is done with it. The *feature
+//! level* is a number that says which settings the cluster may use; each release knows them up to some level.
 
 use crate::{
     advice::Advice,
@@ -10,29 +13,29 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use thiserror::Error;
 
-/// How long records are kept, milliseconds, or `unlimited` (also `-1`).
+/// Name of the setting for how long records are kept: milliseconds, or `unlimited` (also `-1`).
 pub const RETENTION_MS: &str = "retention.ms";
-/// How many bytes of a partition are kept, or `unlimited` (also `-1`).
+/// Name of the setting for how much of a partition is kept: bytes, or `unlimited` (also `-1`).
 pub const RETENTION_BYTES: &str = "retention.bytes";
 /// The maximum size of a batch, in bytes.
 pub const MAX_BATCH_BYTES: &str = "max.batch.bytes";
-/// The codec for producers that choose none themselves: `none`, `lz4` or `zstd`. The broker recompresses nothing.
+/// Name of the setting for the codec of producers that choose none themselves: `none`, `lz4` or `zstd`. The broker recompresses nothing.
 pub const COMPRESSION: &str = "compression";
-/// How far a record's timestamp may be ahead of the broker's clock, milliseconds, or `unlimited` (also `-1`).
+/// Name of the setting for how far a record's timestamp may be ahead of the broker's clock: milliseconds, or `unlimited` (also `-1`).
 const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
-/// Source of records' timestamps: the producer (`CreateTime`) or the leader's clock (`LogAppendTime`).
+/// Name of the setting for the source of timestamps: the producer (`CreateTime`) or the leader's clock (`LogAppendTime`).
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const LOG_APPEND_TIME: &str = "LogAppendTime";
-/// Prefix of settings that only the Kafka gateway reads. It checks their names and values.
+/// Prefix of settings that only the Kafka gateway reads. The gateway checks their names and values.
 const KAFKA_PREFIX: &str = "kafka.";
 const KAFKA: &str = "kafka.NAME";
 /// Maximum number of `kafka.` settings per topic.
 const KAFKA_SETTINGS_MAX: usize = 32;
-/// Maximum bytes of the name and value of a `kafka.` setting.
+/// Maximum length in bytes of the name and value of a `kafka.` setting together.
 const KAFKA_SETTING_BYTES_MAX: usize = 256;
-/// The setting that keeps records past their retention: `groups` keeps those that a queue has not settled, `none` keeps none.
+/// Name of the setting that keeps records past their retention: `groups` keeps those that a queue has not settled, `none` keeps none.
 const RETENTION_HOLD: &str = "retention.hold";
-/// The partition size in bytes up to which queues hold records back, or `unlimited` (also `-1`).
+/// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
 /// Names of all settings except `queue.GROUP` and `kafka.NAME`.
 pub const NAMES: &[&str] = &[
@@ -46,10 +49,10 @@ pub const NAMES: &[&str] = &[
     RETENTION_MS,
 ];
 
-/// Settings that replicas of an older release refuse, with the [`limits::FEATURE_LEVEL`] that knows them.
+/// Settings that replicas of an older release refuse, each with the lowest [`limits::FEATURE_LEVEL`] that knows it.
 const LATER: &[(&str, u32)] =
     &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD, 2), (RETENTION_HOLD_BYTES, 2)];
-/// The name pattern of queue settings, of which a topic has one per group.
+/// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
 const QUEUE: &str = "queue.GROUP";
 
 const UNLIMITED: &str = "unlimited";
@@ -103,17 +106,19 @@ impl Advice for SettingError {
 pub struct Settings(BTreeMap<String, String>);
 
 impl Settings {
-    /// Iterates over the settings that differ from the defaults, by name.
+    /// Iterates over the settings that were set explicitly, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// How long records are kept, milliseconds; `None` is for ever. `default` is the node's setting.
+    /// Returns how long records are kept, in milliseconds; `None` is for ever. `default`, from the node's config, applies if the topic has
+    /// no such setting.
     pub fn retention_ms(&self, default: Option<u64>) -> Option<u64> {
         self.limit(RETENTION_MS, default)
     }
 
-    /// How many bytes of a partition are kept; `None` is unlimited. `default` is the node's setting.
+    /// Returns how many bytes of a partition are kept; `None` is unlimited. `default`, from the node's config, applies if the topic has no
+    /// such setting.
     pub fn retention_bytes(&self, default: Option<u64>) -> Option<u64> {
         self.limit(RETENTION_BYTES, default)
     }
@@ -123,7 +128,7 @@ impl Settings {
         self.0.get(RETENTION_HOLD).is_none_or(|value| value != "none")
     }
 
-    /// Returns the partition size in bytes up to which queues hold records back; `None` is unlimited.
+    /// Returns the partition size in bytes up to which unsettled records outlast their retention; `None` is unlimited.
     pub fn retention_hold_bytes(&self) -> Option<u64> {
         self.limit(RETENTION_HOLD_BYTES, None)
     }
@@ -148,12 +153,12 @@ impl Settings {
         self.0.get(TIMESTAMP_TYPE).is_some_and(|value| value == LOG_APPEND_TIME)
     }
 
-    /// The topic's queue for a group.
+    /// Returns the definition of the topic's queue for a group of workers, if there is one.
     pub fn queue(&self, group: &GroupName) -> Option<QueueSpec> {
         self.0.get(&format!("{QUEUE_SETTING}{group}"))?.parse().ok()
     }
 
-    /// All queues of the topic.
+    /// Iterates over the topic's queues, each with the name of its group of workers.
     pub fn queues(&self) -> impl Iterator<Item = (GroupName, QueueSpec)> {
         let of_queues = self.0.iter().skip_while(|(name, _)| name.as_str() < QUEUE_SETTING);
         let queue = |(name, spec): (&String, &String)| {
@@ -222,7 +227,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Applies a setting at a feature level. Settings above it are unknown, as they are to replicas of that release.
+    /// Sets a setting as the cluster's feature `level` allows. A setting that needs a higher level is refused as unknown, just as replicas
+    /// of an older release refuse it.
     pub(super) fn apply(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
         match later(name) {
             Some((_, since)) if since > level => Err(unknown(name)),
@@ -267,7 +273,7 @@ fn checked(name: &'static str, value: &str) -> Result<String, SettingError> {
     }
 }
 
-/// The lowest `max.batch.bytes` that still admits a record of useful size.
+/// The lowest allowed `max.batch.bytes`, in bytes; a smaller batch would hold no record of useful size.
 const BATCH_BYTES_LEAST: u64 = 1_024;
 
 fn unknown(name: &str) -> SettingError {

@@ -19,7 +19,7 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// Name of a setting, operation and value.
+/// A requested change of one setting: its name, Kafka's code of the operation, and the value.
 type Edit<'a> = (&'a str, i8, Option<&'a str>);
 
 impl Serve for AlterConfigsRequest {

@@ -1,4 +1,5 @@
-//! Raw Kafka requests and their encoded replies.
+//! Raw Kafka requests and their encoded replies. Both count against the node's memory pools: a permit is a reservation of bytes in a pool,
+//! and the response pool is the one for replies.
 
 use super::{
     client::Client,
@@ -9,12 +10,12 @@ use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
-/// Size up to which an answer takes nothing of the response pool.
+/// Size in bytes up to which an answer reserves nothing in the response pool.
 const SMALL_REPLY_BYTES: usize = 64 << 10;
 /// Longest wait of an answer above `SMALL_REPLY_BYTES` for room in the response pool.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Why a connection ends.
+/// The reason why a connection is closed, for the log.
 #[derive(Debug)]
 pub(super) struct Ended(pub(super) String);
 
@@ -48,7 +49,7 @@ pub(super) struct Reply {
     pub(super) _permit: Option<BytePermit>,
 }
 
-/// A request's answer, which is polled when it is the oldest of its connection. Nothing is sent for `None`.
+/// Future of a request's answer, polled once the request is the oldest unanswered one of its connection. Nothing is sent for `None`.
 pub(super) type PendingReply = LocalBoxFuture<'static, Result<Option<Reply>, Ended>>;
 
 /// A request of Kafka's protocol. Requests that need only a plain response implement [`Serve`] instead.
@@ -59,7 +60,7 @@ pub(super) trait Api: Sized {
 
 /// A request that is answered by one message. It is handled only after all earlier requests of its connection are answered.
 pub(super) trait Serve: RequestResponsePair + 'static {
-    /// Whether the request may wait for other clients. If so it releases its byte permit, which they may need.
+    /// Whether the request may wait for other clients' requests. If so, it releases its permit first, as those requests may need the bytes.
     const WAITS: bool = false;
 
     async fn serve(self, client: &Client, version: i16) -> Self::Response;
@@ -103,7 +104,7 @@ pub(super) fn failed(why: impl Into<Ended>) -> PendingReply {
     std::future::ready(Err(why.into())).boxed_local()
 }
 
-/// Drops repeated entries of a request. An answer to each repeat would let a small request take gigabytes.
+/// Drops repeated entries of a request. Answering each repeat would let a small request cause an answer of gigabytes.
 pub(super) fn distinct<T, K: Ord>(mut entries: Vec<T>, key: impl Fn(&T) -> K) -> Vec<T> {
     let mut seen = BTreeSet::new();
     entries.retain(|entry| seen.insert(key(entry)));

@@ -10,7 +10,7 @@ use super::{
 use futures_util::FutureExt;
 use std::rc::Rc;
 
-/// The newest version whose body is known.
+/// The newest version of the ApiVersions request that the gateway can decode.
 const NEWEST: i16 = 4;
 
 impl Api for ApiVersionsRequest {

@@ -13,7 +13,7 @@ pub(in crate::gateway) struct Served {
     pub(in crate::gateway) key: i16,
     pub(super) oldest: i16,
     pub(super) newest: i16,
-    /// The native request whose right it needs.
+    /// The kind of native request that needs the same access right as this Kafka request.
     pub(in crate::gateway) kind: Kind,
 }
 
@@ -98,7 +98,7 @@ const PRODUCE_OLDEST: i16 = 3;
 /// Size limit of handshake requests and unknown requests, in bytes. A client id alone may have 32 KiB.
 const SMALL_FRAME_BYTES_MAX: u32 = 64 << 10;
 
-/// Finds the row of a request, if this version of it is answered.
+/// Finds a request in `SERVED` or `REFUSED`, if the gateway answers this version of it.
 fn find(key: i16, version: i16) -> Option<&'static Served> {
     SERVED.iter().chain(REFUSED).find(|served| served.key == key).filter(|served| match key {
         PRODUCE => (PRODUCE_OLDEST..=served.newest).contains(&version),
@@ -108,8 +108,8 @@ fn find(key: i16, version: i16) -> Option<&'static Served> {
     })
 }
 
-/// Returns the size limit of a request's frame. It does not depend on earlier requests: a client that knows the versions from another
-/// connection may begin with any request, and would repeat a refused one for ever.
+/// Returns the size limit of a request's frame, in bytes. The limit does not depend on earlier requests: a client that knows the versions
+/// from another connection may begin with any request, and would repeat a refused one for ever.
 pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
     match key {
         _ if find(key, version).is_none() => SMALL_FRAME_BYTES_MAX,
@@ -119,7 +119,7 @@ pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
     }
 }
 
-/// Checks the caller's right and dispatches a request to its handler.
+/// Checks the caller's access right and dispatches a request to its handler.
 pub(super) async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
     let Call { key, version, .. } = call;
     let Some(served) = find(key, version) else {

@@ -25,14 +25,14 @@ use std::{
 /// Longest wait for an answer about topics or groups.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// A client at the other end of a connection.
+/// State of one Kafka connection, which its request handlers share.
 pub(super) struct Client {
     pub(super) broker: Broker,
     pub(super) env: Env,
     pub(super) sequences: RefCell<Sequences>,
-    /// The index of the Kafka listener that the client used; it is directed to the same listener of other nodes.
+    /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener with the same index.
     listener: usize,
-    /// The consumer session, started by the first fetch.
+    /// The actor that holds the connection's waiting fetches; started by the first fetch.
     session: OnceCell<Session>,
 }
 
@@ -53,12 +53,12 @@ impl Client {
         self.session.get_or_init(|| Session::start(self.broker.clone()))
     }
 
-    /// The session, if there is one.
+    /// Returns the consumer session, if a fetch has started it.
     pub(super) fn has_session(&self) -> Option<&Session> {
         self.session.get()
     }
 
-    /// Nodes that live and serve Kafka's clients.
+    /// Returns the endpoints of the reachable nodes that serve Kafka's clients.
     pub(super) fn nodes(&self) -> BTreeMap<NodeId, Endpoint> {
         let endpoint = |(node, address): (NodeId, String)| {
             let (host, port) = address.rsplit_once(':')?;
@@ -127,17 +127,17 @@ pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> Error
     }
 }
 
-/// A node's id in Kafka's protocol.
+/// Converts a node's id to Kafka's type; −1 if it does not fit.
 pub(super) fn id_of(node: NodeId) -> i32 {
     i32::try_from(node.0).unwrap_or(-1)
 }
 
-/// A leader's epoch in Kafka's protocol.
+/// Converts a leader epoch to Kafka's type; −1 if it does not fit.
 pub(super) fn epoch_of(epoch: u64) -> i32 {
     i32::try_from(epoch).unwrap_or(-1)
 }
 
-/// An offset in Kafka's protocol.
+/// Converts an offset to Kafka's signed type, saturating at `i64::MAX`.
 pub(super) fn offset_of(offset: u64) -> i64 {
     i64::try_from(offset).unwrap_or(i64::MAX)
 }

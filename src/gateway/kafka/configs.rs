@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 /// The way a Kafka setting maps to this broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// The Kafka setting maps to Highwater's topic setting of this name.
+    /// The Kafka setting maps to the Highwater topic setting that the variant names.
     Ours(&'static str),
     /// Only the default is supported; other values are refused.
     Only,
-    /// The setting tunes a feature that Highwater lacks. The topic keeps the value as `kafka.NAME`, since tools compare
+    /// The setting tunes a feature that Highwater lacks. The topic stores the value as `kafka.NAME`, since tools read it back and compare
     /// it with what they set.
     Kept,
 }
@@ -86,12 +86,13 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting("unclean.leader.election.enable", Type::Boolean, "false", Effect::Kept),
 ];
 
-/// The value of [`Effect::Ours`] settings for no limit, which Kafka writes as −1.
+/// The value that means "no limit" in [`Effect::Ours`] settings; Kafka writes it as −1.
 const UNLIMITED: &str = "unlimited";
-/// Kafka's default for `max.message.bytes`, which tools send along: this broker's limit plus Kafka's room for a header.
+/// Kafka's default for `max.message.bytes`, which tools send unchanged: this broker's limit of 1 MiB plus 12 bytes for Kafka's log
+/// overhead.
 const MESSAGE_BYTES_OF_KAFKA: &str = "1048588";
 
-/// The only `Effect::Kept` setting that has an effect: Produce reads it.
+/// Stored name of the only `Effect::Kept` setting that has an effect: Produce refuses records that are older than it allows.
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "kafka.message.timestamp.before.max.ms";
 
 /// Changes of a topic's settings, keyed by this broker's setting names; `None` restores the default.
@@ -116,7 +117,7 @@ impl Setting {
         format!("kafka.{}", self.name)
     }
 
-    /// Checks a value and adds the changes that set it; `None` goes back to the default.
+    /// Validates a value for this setting, and adds to `changes` the topic settings that store it; `None` restores the default.
     pub(super) fn change(&self, value: Option<&str>, changes: &mut Changes) -> Result<(), String> {
         let value = value.map(str::trim);
         value.map_or(Ok(()), |value| self.check(value))?;

@@ -1,4 +1,4 @@
-//! CreateTopics.
+//! CreateTopics: validates and creates topics, translating their settings from Kafka's names.
 
 use super::{
     answer::{Serve, repeated},

@@ -1,4 +1,4 @@
-//! DeleteTopics, by name or id.
+//! DeleteTopics: deletes topics, given by name or by id.
 
 use super::{
     answer::Serve,

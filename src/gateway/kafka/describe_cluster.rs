@@ -10,7 +10,7 @@ use super::{
     },
 };
 
-/// Type of endpoint that clients use; the other one is for tools that talk to KRaft controllers.
+/// Kafka's code for the endpoint type of brokers; the other type is for tools that talk to KRaft controllers.
 const BROKERS: i8 = 1;
 
 impl Serve for DescribeClusterRequest {

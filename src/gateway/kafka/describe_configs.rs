@@ -16,7 +16,7 @@ use super::{
 pub(super) const TOPIC: i8 = 2;
 pub(super) const BROKER: i8 = 4;
 
-/// Kafka's codes for the source of a setting's value.
+/// Kafka's codes for the source of a setting's value: the topic, the node's config, or the built-in default.
 const OF_TOPIC: i8 = 1;
 const OF_NODE: i8 = 4;
 const DEFAULT: i8 = 5;

@@ -1,4 +1,4 @@
-//! DescribeGroups: members with their metadata.
+//! DescribeGroups: the state of consumer groups, and their members with metadata and assignments.
 
 use super::{
     answer::{Serve, distinct},

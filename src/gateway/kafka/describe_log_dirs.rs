@@ -1,4 +1,4 @@
-//! DescribeLogDirs: how much each partition takes on this node's disk.
+//! DescribeLogDirs: the bytes that each partition takes on this node's disk.
 
 use super::{
     answer::Serve,

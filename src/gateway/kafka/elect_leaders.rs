@@ -1,5 +1,5 @@
 //! ElectLeaders: starts no election, since Raft elects leaders and nodes move leadership back to preferred replicas by themselves. The
-//! answer reports the partitions for which that has not happened yet.
+//! answer reports the partitions that do not have the wanted leader yet.
 
 use super::{
     answer::Serve,

@@ -90,7 +90,7 @@ impl From<&Wrong> for ErrorCode {
     }
 }
 
-/// Coordinator requests that allow only some error codes: Java clients fail on a code they do not expect.
+/// Requests whose answers may carry only certain error codes: Java clients fail on a code that they do not expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     OffsetFetch,
@@ -121,7 +121,8 @@ impl Refusal {
     }
 }
 
-/// The subject of a request. Different codes make clients look up a leader, a coordinator or the controller again.
+/// The subject of a request. It selects the error code, and so whether the client looks again for a leader, a coordinator or the
+/// controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum About {
     Partition,

@@ -21,9 +21,9 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 /// The first version that names topics by their ids.
 const BY_ID: i16 = 13;
-/// Link id under which fetches enter the session: a Kafka connection has only one stream of requests.
+/// Id of the request stream under which all fetches enter the consumer session: a Kafka connection has only one such stream.
 const LINK: u64 = 1;
-/// The back-off for a client that could not be served for lack of memory or of a ready leader.
+/// The back-off, in milliseconds, for a client that could not be served for lack of memory or of a ready leader.
 const REST_MS: u16 = 100;
 
 impl Api for FetchRequest {
@@ -39,7 +39,7 @@ impl Api for FetchRequest {
     }
 }
 
-/// Each partition's result, with its share of the fetched bytes.
+/// Each partition's fetch result, with its record batches.
 type Found = BTreeMap<TopicPartition, (api::FetchedPartition, Vec<Bytes>)>;
 
 async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRequest) -> Result<Option<Reply>, Ended> {
@@ -100,11 +100,11 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
     Ok(Some(Reply { pieces, _permit: permit }))
 }
 
-/// Why a partition is not read.
+/// The reason why a partition of a fetch is answered without reading records.
 enum Unread {
     Refused {
         code: ErrorCode,
-        /// Whether an immediate retry would get the same refusal. The fetch may then wait briefly, since Java clients retry at once.
+        /// Whether an immediate retry would get the same refusal. The answer may then be delayed briefly, since Java clients retry at once.
         lasts: bool,
     },
     /// The client has read beyond the offset at which its last epoch ended in this log (KIP-595).

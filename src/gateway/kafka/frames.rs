@@ -1,4 +1,5 @@
-//! Reading length-prefixed frames from the socket, allocating only as bytes arrive.
+//! Reading length-prefixed frames from the socket, allocating only as bytes arrive. The bytes are first reserved in one of the node's
+//! memory pools, of which each connection may hold only a share.
 
 use super::{
     answer::{Call, Ended},
@@ -16,7 +17,7 @@ use tokio::{
     time::timeout,
 };
 
-/// Size of a request's first fields: API key, version and correlation id.
+/// Bytes of a request's first fields: API key, version and correlation id.
 const HEAD_BYTES: usize = 8;
 /// Largest step by which a frame's buffer grows, so that memory follows the bytes received.
 const STEP_BYTES: usize = 256 << 10;
@@ -27,13 +28,13 @@ const ROOM_BYTES: usize = limits::BATCH_BYTES_MAX as usize + (64 << 10);
 const FIRST_BYTES: usize = 4 << 10;
 /// Interval at which a connection that has used up its share of a pool tries again.
 const SHARE_AGAIN: Duration = Duration::from_millis(5);
-/// How long a new client may be silent.
+/// Longest wait for the first request of a new connection.
 const FIRST_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long a client may be silent between two requests: as Kafka's `connections.max.idle.ms`.
+/// Longest idle time between two requests: the default of Kafka's `connections.max.idle.ms`.
 const IDLE_MAX: Duration = Duration::from_secs(600);
-/// How long a client may take for the next bytes of a frame.
+/// Longest wait for the next bytes of a partly received frame.
 const BYTES_WAIT_MAX: Duration = Duration::from_secs(30);
-/// How long a frame waits for room in its pool. Meanwhile the socket's buffers fill up, which slows the client.
+/// Longest wait for room in a frame's pool. Meanwhile the socket's buffers fill up, which slows the client.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Reader of a connection's request frames.

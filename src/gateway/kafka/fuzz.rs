@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 pub(crate) struct RequestDecoder {
     pub(crate) key: i16,
     pub(crate) versions: RangeInclusive<i16>,
-    /// Encodes the frame of a request without entries, if the codec has the version.
+    /// Encodes the frame of a default (empty) request, given API key and version; `None` if the codec lacks that version.
     pub(crate) empty: fn(i16, i16) -> Option<Bytes>,
     /// Decodes a frame and encodes it again; `None` if it does not decode.
     pub(crate) recode: fn(i16, i16, Bytes) -> Option<Bytes>,
@@ -67,7 +67,7 @@ pub(crate) fn request(data: &[u8]) {
     }
 }
 
-/// Makes a request of each kind and version.
+/// Returns the fuzzer's seed inputs: an empty request of each kind and version.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let of = |one: &'static RequestDecoder| one.versions.clone().filter_map(|version| (one.empty)(one.key, version));
     DECODERS.iter().flat_map(of).map(Vec::from).collect()

@@ -20,7 +20,7 @@ pub(super) fn parse(id: &str) -> Result<GroupName, NameError> {
     }
 }
 
-/// Finds the id that [`parse`] turns into this name.
+/// Returns the Kafka group id that [`parse`] turns into this name.
 pub(super) fn show(name: &GroupName) -> String {
     let id = unescape(name.as_str()).filter(|id| parse(id).is_ok_and(|parsed| parsed == *name));
     id.unwrap_or_else(|| name.to_string())

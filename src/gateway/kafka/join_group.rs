@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The first version in which a member joins twice, the first time only to get its id.
 const ASKS_TWICE: i16 = 4;
-/// The first version in which a leader can be told to skip the assignment.
+/// The first version in which the group's leader can be told to skip computing the assignment.
 const MAY_SKIP: i16 = 9;
 /// The first version with a nullable protocol name, and with the protocol type in the response.
 const NULLABLE: i16 = 7;

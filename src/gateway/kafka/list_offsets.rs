@@ -18,16 +18,16 @@ use crate::{
 };
 use futures_util::{StreamExt, stream};
 
-/// Partitions that one request looks up side by side: each may read from the disk.
+/// Maximum partitions that one request looks up concurrently: each look-up may read from the disk.
 const LOOK_UPS_AT_ONCE: usize = 64;
 
-/// Special values that clients send in place of a timestamp.
+/// Special values that clients send in place of a timestamp: for the latest offset, the earliest, and that of the largest timestamp.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const LARGEST_TIME: i64 = -3;
-/// The earliest offset on local disk, which is the only storage here.
+/// Special timestamp that asks for the earliest offset on local disk, which is this broker's only storage.
 const EARLIEST_LOCAL: i64 = -4;
-/// Queries for offsets that are in tiered storage or waiting for upload.
+/// Special timestamps that ask for offsets in tiered storage or awaiting upload, of which this broker has none.
 const ELSEWHERE: std::ops::RangeInclusive<i64> = -6..=-5;
 
 /// Result of a look-up: offset, its record's timestamp, and leader epoch. Only the end of the log is given an epoch: clients commit the

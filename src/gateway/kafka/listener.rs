@@ -31,12 +31,13 @@ struct Shared {
     tls: Arc<ArcSwapOption<ServerConfig>>,
     needs_tls: bool,
     caller: Caller,
-    /// The index among the node's Kafka listeners.
+    /// The index of this listener among the node's Kafka listeners.
     listener: usize,
 }
 
 impl Gateway {
-    /// Listens until the node drains, and returns the bound address. Must be called within a tokio runtime.
+    /// Accepts Kafka clients until the node begins to shut down, and returns the bound address. `place` is the listener's index among the
+    /// node's Kafka listeners. Must be called within a tokio runtime.
     pub async fn listen_kafka(
         &self,
         listener: &Listener,

@@ -50,7 +50,7 @@ impl Serve for OffsetDeleteRequest {
     }
 }
 
-/// Deletes offsets, and returns the topics that keep theirs because members may read them.
+/// Deletes committed offsets. Returns the topics whose offsets were kept because members of the group may be subscribed to them.
 async fn delete(
     client: &Client,
     group: GroupName,

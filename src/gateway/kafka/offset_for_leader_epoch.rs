@@ -48,7 +48,8 @@ async fn end(client: &Client, topic: &str, asked: &OffsetForLeaderPartition) -> 
     Ok(end_of_epoch(client, at, asked.leader_epoch).await.map_err(said)?.unwrap_or((-1, -1)))
 }
 
-/// Finds the newest epoch at or below `asked`, and the offset at which it ended. `None` for an epoch that has not begun.
+/// Finds the newest leader epoch at or below `asked`, and the offset at which that epoch ended. Returns `None` if `asked` is negative or
+/// has not begun.
 pub(super) async fn end_of_epoch(
     client: &Client,
     at: TopicPartition,

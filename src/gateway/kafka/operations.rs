@@ -13,10 +13,10 @@ const CLUSTER_ACTION: i32 = 1 << 9;
 const DESCRIBE_CONFIGS: i32 = 1 << 10;
 const ALTER_CONFIGS: i32 = 1 << 11;
 const IDEMPOTENT_WRITE: i32 = 1 << 12;
-/// Operations that need a listener with `manage`.
+/// Operations that are allowed only on a listener whose config sets `manage`.
 const MANAGING: i32 = CREATE | DELETE | ALTER | CLUSTER_ACTION | ALTER_CONFIGS;
 
-/// Operations that each kind of resource has.
+/// Operations that apply to each kind of resource: topic, group and cluster.
 pub(super) const TOPIC: i32 = READ | WRITE | CREATE | DELETE | ALTER | DESCRIBE | DESCRIBE_CONFIGS | ALTER_CONFIGS;
 pub(super) const GROUP: i32 = READ | DELETE | DESCRIBE;
 pub(super) const CLUSTER: i32 =

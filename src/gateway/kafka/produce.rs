@@ -27,10 +27,10 @@ pub(super) mod sequences;
 
 /// The first version that names topics by their ids.
 const BY_ID: i16 = 13;
-/// The value of an unknown offset or time.
+/// Kafka's value for an unknown offset or timestamp.
 const UNKNOWN: i64 = -1;
 
-/// A batch that was handed to its partition.
+/// A batch that was handed to its partition and awaits its acknowledgement.
 struct Pending {
     partition: TopicPartition,
     producer: Option<Producer>,
@@ -198,7 +198,7 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
     })
 }
 
-/// Translates a partition's refusal; see [`sequences`] for that of an unknown producer.
+/// Translates a partition's refusal to Kafka's error code. For a producer that the partition does not know, see [`sequences`].
 async fn refusal(client: &Client, at: TopicPartition, producer: Option<Producer>, refused: Refused) -> Refusal {
     if let Some(producer) = producer
         && refused.code == Code::UnknownProducer

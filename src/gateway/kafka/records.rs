@@ -9,10 +9,11 @@ use bytes::Bytes;
 
 /// The oldest version of Produce whose clients know zstd.
 const KNOWS_ZSTD: i16 = 7;
-/// The position of the magic byte, the same as in older formats.
+/// The position of the magic byte (the format's version) in a batch, the same as in older formats.
 const MAGIC_AT: usize = 16;
 
-/// Validates a partition's batch and sets its largest timestamp from its records: some clients omit it, and searches need it.
+/// Validates a partition's batch, and sets its largest timestamp from its records: some clients omit that field, and look-ups by time need
+/// it.
 pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Refusal> {
     let invalid = |why: &str| Refusal(ErrorCode::InvalidRecord, why.to_owned());
     let records = records.unwrap_or_default();

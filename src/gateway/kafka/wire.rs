@@ -22,7 +22,7 @@ macro_rules! message {
 }
 pub(in crate::gateway) use message;
 
-/// A decoder of a request's frame.
+/// Creates a decoder for a request's frame, with limits on list lengths and tagged fields.
 pub(super) fn decoder(frame: Bytes) -> Result<Decoder, DecodeError> {
     let mut limits = DecodeLimits::default();
     limits.max_array_elements = ENTRIES_MAX;
@@ -44,7 +44,7 @@ pub(super) fn pass_header(decoder: &mut Decoder, flexible: bool) -> Result<(), D
     RequestHeader::decode(decoder, version).map(drop)
 }
 
-/// The name that a client gives itself in the header of each request.
+/// Reads the client id from a request's header: the name that the client gives itself.
 pub(super) fn client_id(frame: Bytes) -> Result<Option<StrBytes>, DecodeError> {
     let mut decoder = decoder(frame)?;
     Ok(RequestHeader::decode(&mut decoder, ApiVersion::new(request_header_version(false)))?.client_id)
@@ -73,7 +73,7 @@ pub(super) fn encode<R: RequestResponsePair>(
     Ok(out.freeze())
 }
 
-/// A topic's id as Kafka's clients see it.
+/// Converts a topic's id to the UUID that Kafka's clients see.
 pub(super) fn uuid(topic: TopicId) -> Uuid {
     Uuid::from_bytes(topic.0)
 }

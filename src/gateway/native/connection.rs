@@ -1,4 +1,4 @@
-//! Serving of one native connection: the `Hello` handshake, its links, and its shutdown.
+//! Serving of one native connection: the `Hello` handshake, its links (ordered streams of frames), and its shutdown.
 
 use super::{
     link::{Judged, Reply, read, write},
@@ -23,20 +23,20 @@ use tokio::{
 
 /// The oldest protocol version that this node speaks.
 const VERSION_MIN: u16 = 1;
-/// The newest protocol version that this node speaks; its clients accept long lists ([`limits::ANSWER_HEAD_BYTES_MAX`]).
+/// The newest protocol version that this node speaks; clients of this version accept larger answers ([`limits::ANSWER_HEAD_BYTES_MAX`]).
 const VERSION_MAX: u16 = 2;
 
 /// Size limit of a `Hello`, in bytes: a client that has not introduced itself gets little memory.
 const HELLO_BYTES_MAX: usize = 4096;
-/// How long a client may take from its connection to its Hello.
+/// Longest wait for the `Hello` of a new connection.
 const HELLO_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time that a refused client has to read the refusal before its connection is closed.
 const GOODBYE_WAIT: Duration = Duration::from_secs(1);
-/// Requests of a connection, over all links, that may wait for their answers.
+/// Maximum unanswered requests of a connection, over all its links.
 const REQUESTS_PER_CONNECTION_MAX: u32 = 4096;
 
 impl Gateway {
-    /// Serves a connection on the current arbiter until it ends.
+    /// Serves a connection on the current thread until the connection ends. `seat` is its slot under the node's connection limit.
     pub(in crate::gateway) async fn serve(self, connection: Arc<dyn Connection>, mut seat: Seat, mut caller: Caller) {
         let pools = self.0.pools.of_connection();
         let (first, version) = match self.meet(&*connection, &pools, &mut seat, &mut caller).await {
@@ -105,7 +105,7 @@ impl Gateway {
         session.close();
     }
 
-    /// Exchanges Hello and Welcome; the first link then carries requests.
+    /// Exchanges `Hello` and `Welcome`. Returns the first link, which then carries requests, and the agreed protocol version.
     async fn meet(
         &self,
         connection: &dyn Connection,
@@ -224,7 +224,8 @@ impl Gateway {
     }
 }
 
-/// Installs a link's admission check: bytes are taken from a pool before they are kept. Frames over `longest` are refused.
+/// Installs a link's admission check, which reserves a frame's bytes in a memory pool before they are buffered, and refuses frames of more
+/// than `longest` bytes. Returns the link, and the queue of the check's results.
 fn judge(mut link: Link, broker: &Broker, pools: &Pools, longest: usize) -> (Link, Judged) {
     let (judged, broker, pools) = (Judged::default(), broker.clone(), pools.clone());
     let of_gate = judged.clone();

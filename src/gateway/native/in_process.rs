@@ -1,4 +1,4 @@
-//! Clients in the same process: the same frames over channels, no port.
+//! Connections of clients in the node's own process, which exchange native frames over channels instead of a socket.
 
 use crate::{
     auth::Caller,

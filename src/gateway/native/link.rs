@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 /// Maximum unanswered requests of a link; at the limit the link is not read.
 pub(super) const REQUESTS_PER_LINK_MAX: usize = 256;
 
-/// A reply to a request; `permit` is held until it is sent.
+/// A reply to a request; `permit`, the reservation of its memory, is held until the reply is sent.
 pub(super) struct Reply {
     pub(super) message: Message,
     pub(super) body: Vec<Bytes>,
@@ -38,7 +38,7 @@ impl From<Refused> for Reply {
     }
 }
 
-/// An answer that is ready, or a future of one. The future is polled once its request is the link's oldest.
+/// An answer that is ready, or a future of one. The future is polled once its request is the link's oldest unanswered one.
 pub(super) enum PendingAnswer {
     Now(Reply),
     Later(LocalBoxFuture<'static, Reply>),
@@ -50,7 +50,7 @@ impl<T: Into<Reply>> From<T> for PendingAnswer {
     }
 }
 
-/// The admission results of received frames, in order.
+/// The admission results of received frames, in order: for each frame a reservation of its memory, or a refusal.
 #[derive(Clone, Default)]
 pub(super) struct Judged(Arc<Mutex<VecDeque<Result<BytePermit, Refused>>>>);
 
@@ -84,7 +84,7 @@ pub(super) struct Pending {
     _counted: [OwnedSemaphorePermit; 2],
 }
 
-/// Reads requests until the link ends or the connection is over. `take` returns `None` for frames that need no answer.
+/// Reads requests and passes each to `take`, until the link or the connection ends. `take` returns `None` for frames that need no answer.
 pub(super) async fn read(
     mut receiver: Box<dyn LinkReceiver>,
     judged: Judged,
@@ -156,7 +156,7 @@ async fn oldest(waiting: &mut VecDeque<Pending>) -> (Pending, Reply) {
     (pending, reply)
 }
 
-/// Sends answers and deliveries until the link has ended and all is answered.
+/// Sends answers and push deliveries until the link has ended and all its requests are answered.
 pub(super) async fn write(
     mut sender: Box<dyn LinkSender>,
     mut pending: mpsc::UnboundedReceiver<Pending>,

@@ -1,4 +1,4 @@
-//! The native protocol over QUIC.
+//! Listener for the native protocol over QUIC.
 
 use crate::{
     auth::{Admission, Caller, admission},
@@ -16,7 +16,7 @@ use rustls::pki_types::CertificateDer;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-/// How long a handshake may take.
+/// Timeout for a connection's QUIC handshake.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A QUIC listener for the native protocol.
@@ -25,7 +25,7 @@ pub struct Native {
 }
 
 impl Gateway {
-    /// Listens until the node drains. Must be called within a tokio runtime, which drives the socket.
+    /// Accepts native clients until the node begins to shut down. Must be called within a tokio runtime, which drives the socket.
     pub fn listen(&self, listener: &Listener, certificates: &Certificates) -> Result<Native, ListenError> {
         let admits = match admission(listener)? {
             Admission::Anybody => "everybody who reaches it",
@@ -86,7 +86,7 @@ impl Gateway {
         }
     }
 
-    /// Admits or refuses an incoming connection. `config` overrides the endpoint's.
+    /// Admits or refuses an incoming connection. `config`, if given, replaces the endpoint's QUIC config for this connection.
     fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, caller: Caller) {
         let clients = &self.0.clients;
         if clients.are_many() && !incoming.remote_address_validated() {
@@ -124,13 +124,13 @@ impl Gateway {
     }
 }
 
-/// Computes the flow-control window of a new connection, in each direction, from the number of open connections.
+/// Computes the flow-control window of a new connection, in bytes for each direction, from the number of open connections.
 fn window_bytes(connections: u32) -> u32 {
     let share = limits::CONNECTION_WINDOWS_BYTES / connections.max(1);
     share.clamp(limits::CONNECTION_WINDOW_BYTES_MIN, limits::CONNECTION_WINDOW_BYTES_MAX)
 }
 
-/// The name in the certificate that a client showed.
+/// Returns the name in the certificate that the client presented, if it presented one.
 fn certificate_of(connection: &quinn::Connection) -> Option<String> {
     let shown = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     tls::name_in(shown.first()?)
@@ -146,7 +146,7 @@ fn endpoint_config(identity: &Identity, env: &Env) -> EndpointConfig {
     config
 }
 
-/// Why a connection was not made.
+/// The reason why a QUIC handshake did not complete.
 enum NoHandshake {
     /// The handshake was refused by either side.
     Refused(String),
@@ -181,7 +181,7 @@ impl Native {
         self.endpoint.local_addr()
     }
 
-    /// Closes all connections that are left, and waits until their clients have been told.
+    /// Closes all remaining connections, and waits up to a second until their clients have been told.
     pub async fn close(&self) {
         self.endpoint.close(quinn::VarInt::from_u32(0), b"this node is shutting down");
         let _ = timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;

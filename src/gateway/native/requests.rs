@@ -1,4 +1,7 @@
 //! Dispatch of native requests to their handlers.
+//!
+//! A link is one ordered stream of frames within a connection, and a frame's head is its encoded message. The control pool bounds the
+//! memory of all requests but produce; the response pool bounds that of answers.
 
 use super::link::{PendingAnswer, Reply, later};
 use crate::{
@@ -17,16 +20,16 @@ use tokio::{sync::mpsc, time::timeout};
 
 /// Timeout for an answer about metadata, offsets, groups or leases. The wait that a heartbeat asks for is added to it.
 const CONTROL_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Longest time that a heartbeat may park.
+/// Longest time that a heartbeat may wait for its member's assignment to change.
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Dispatcher of one link's requests.
 pub(super) struct Requests {
     pub(super) broker: Broker,
     pub(super) session: Session,
-    /// The connection's leases in work queues.
+    /// Owner of the work-queue records that are leased to this connection.
     pub(super) holder: Leaseholder,
-    /// The longest answer head that the client accepts.
+    /// Size limit of an answer's head that the client accepts, in bytes.
     pub(super) head_bytes_max: u32,
     pub(super) responses: BytePool,
     pub(super) link: u64,
@@ -37,7 +40,7 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Starts the request in a frame; returns `None` for kinds that have no answer.
+    /// Starts to handle the request in `frame`; returns `None` for requests that get no answer.
     pub(super) fn take(&mut self, frame: Frame, permit: BytePermit) -> Option<PendingAnswer> {
         let correlation = frame.correlation;
         let body = frame.body();
@@ -138,9 +141,9 @@ fn within(
     })
 }
 
-/// The number of entries from which a metadata answer's size is checked.
+/// The number of topics plus partitions from which a metadata answer's encoded size is checked.
 const ENTRIES_MANY: usize = 500;
-/// Head size above which an answer holds bytes of the response pool until it is sent.
+/// Size of a head, in bytes, above which an answer reserves bytes of the response pool until it is sent.
 const HEAD_BYTES_SMALL: usize = 64 << 10;
 
 /// Checks the size of an answer that may be a long list: a frame too large for the client would end its whole connection.

@@ -7,7 +7,7 @@ use std::{
     sync::{Mutex, MutexGuard},
 };
 
-/// Dials a listener of a cluster named `test`.
+/// QUIC client endpoint that connects to one native listener of the test cluster.
 struct Dial {
     endpoint: quinn::Endpoint,
     address: std::net::SocketAddr,

@@ -1,4 +1,4 @@
-//! Health and metrics, as load balancers and people ask for them.
+//! Test of the HTTP endpoints for health and metrics.
 
 use super::*;
 use crate::gateway::http::{Admin, Health};

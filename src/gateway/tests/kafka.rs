@@ -27,7 +27,8 @@ use tokio::{
 };
 
 impl World {
-    /// Registers node 2, which reports a feature level. Level 0 is the first release, or a node that was not heard.
+    /// Registers node 2 with a feature level, which tells what kinds of log entry its release can read. Level 0 stands for the first
+    /// release, or for a node that has not reported yet.
     async fn second_node(&self, level: u32) {
         let (node, directory) = (NodeId(2), highwater_raft::DirectoryId(Default::default()));
         let register = Command::RegisterNode(RegisterNode { node, directory, addresses: Default::default() });
@@ -99,7 +100,7 @@ impl Client {
         self.ask(1, message!(IncrementalAlterConfigsRequest { resources })).await.responses[0].error_code
     }
 
-    /// Correlation id and the rest of the next answer; `None` when the connection was closed.
+    /// Returns the correlation id and the remaining bytes of the next answer; `None` when the connection was closed.
     async fn receive(&mut self) -> Option<(i32, Vec<u8>)> {
         let answer = async {
             let len = self.stream.read_i32().await.ok()?;
@@ -112,7 +113,7 @@ impl Client {
     }
 }
 
-/// Produce of version 3 to partition 0 of the topic.
+/// Encodes the body of a Produce of version 3 to partition 0 of the test topic.
 fn produce(acks: i16, records: &[u8]) -> Vec<u8> {
     let mut body = BytesMut::new();
     body.put_i16(-1);
@@ -124,7 +125,7 @@ fn produce(acks: i16, records: &[u8]) -> Vec<u8> {
     body.to_vec()
 }
 
-/// Fetch of version 4 from an offset of partition 0.
+/// Encodes the body of a Fetch of version 4 from an offset of partition 0.
 fn fetch(offset: i64, wait_ms: i32) -> Vec<u8> {
     fetch_from(&[offset], wait_ms)
 }
@@ -279,7 +280,7 @@ async fn a_partition_that_is_asked_for_many_times_is_sent_once() {
     .await;
 }
 
-/// Java's clients ask again at once, for as long as the election takes.
+/// Java's clients repeat a refused fetch at once, for as long as the election takes, so the gateway delays its refusal.
 #[tokio::test(start_paused = true)]
 async fn who_wants_records_while_nobody_leads_rests_between_two_requests() {
     local(async {

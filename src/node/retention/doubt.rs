@@ -1,4 +1,4 @@
-//! A plausibility check of this node's wall clock. Records expired by a wrong clock are lost on all replicas.
+//! A plausibility check of this node's wall clock. Retention needs it, because records that a wrong clock expires are lost on all replicas.
 
 use crate::{
     limits,
@@ -32,7 +32,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Returns the time if the clock can be trusted, and logs each change of that verdict.
+    /// Returns `now_ms`, the wall clock's reading at the instant `at`, if the clock can be trusted, and logs each change of that verdict.
     pub(super) fn believed(&mut self, at: Instant, now_ms: u64, others: &Others) -> Option<u64> {
         let doubt = self.look(at, now_ms, others);
         let same = |one: &Doubt, other: &Doubt| std::mem::discriminant(one) == std::mem::discriminant(other);
@@ -66,7 +66,7 @@ impl Watch {
         if let Some((node, ahead_ms)) = apart().next().filter(|_| 2 * same <= 1 + others.ahead.len()) {
             return Some(Doubt::Contradicted { node: *node, ahead_ms: *ahead_ms });
         }
-        // After a jump, other nodes can confirm the new time at the next check. Without any, an operator gets time to notice.
+        // After a jump, other nodes can confirm the new time at the next check. Without other nodes, an operator gets time to notice.
         let (when, by_ms) = self.jumped?;
         let lasts = if others.ahead.is_empty() { limits::CLOCK_DOUBT_MS } else { 0 };
         let passed = u64::try_from((at - when).as_millis()).unwrap_or(u64::MAX);
@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(Watch::default().believed(Instant::now(), 5, &silent), None);
     }
 
-    /// The clock is checked each minute, and jumps before the third check.
+    /// The test checks the clock once a minute, makes it jump before the third check, and counts the checks that distrust it.
     #[test]
     fn a_clock_that_jumps_is_not_believed_until_others_confirm_it_or_an_hour_has_passed() {
         for (ahead, jump, doubted) in

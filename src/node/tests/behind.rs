@@ -1,4 +1,4 @@
-//! A replica that was away for longer than its peers keep their log.
+//! Tests a replica that was down for so long that its peers no longer have the log entries it lacks.
 
 use super::{repair::fill, *};
 use crate::{
@@ -35,7 +35,7 @@ pub(super) async fn produce_as_many(handle: &Handle, producers: u32) -> Vec<u64>
     offsets
 }
 
-/// Appends a million records and fails them in a queue, in runs of a hundred.
+/// Appends a million records, and records a failed attempt for each in the work queue `queue`, in ranges of a hundred records.
 async fn fail_a_million(handle: &Handle, queue: u64) {
     let mut records = crate::batch::Builder::new(Compression::None);
     (0..10_000).for_each(|_| records.push(0, None, None, &[]).unwrap());

@@ -1,4 +1,4 @@
-//! Clocks that are wrong: a node's, and those of producers.
+//! Tests of retention and timestamp checks when the clock of a node or of a producer is wrong.
 
 use super::*;
 use crate::{
@@ -15,7 +15,7 @@ fn stamped(timestamp: i64, value: &str) -> Batch {
     builder.build().unwrap()
 }
 
-/// Returns a node's answer to a batch that was made by hand.
+/// Sends a batch to partition 0 in a raw produce request, bypassing the client, and returns the code and message if it is refused.
 async fn ask(node: &Node, topic: TopicId, batch: Batch) -> Result<(), (Code, String)> {
     let connection = node.local();
     let mut link = connection.open().await.unwrap();

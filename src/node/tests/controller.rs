@@ -1,4 +1,5 @@
-//! The controller's replica of a seed: damaged, replaced, and away.
+//! Tests in which the controller replica of a seed (a node that founded the cluster) is damaged, replaced, or missing for a while. A
+//! replica's *successor* is the new replica that replaces it.
 
 use super::{
     repair::{flip, replicas_of, seal, whole, wipe},
@@ -73,7 +74,8 @@ async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_firs
     .await;
 }
 
-/// The node is wiped when, as the first founder of some groups, it has asked for votes but written nothing.
+/// A node loses its disk just after it has asked for votes as the first candidate of some new Raft groups, before it has written anything.
+/// Those groups must recover.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_wiped_as_it_founds_leaves_no_group_without_a_leader() {
     for seed in 71..75 {
@@ -87,7 +89,8 @@ async fn a_node_that_is_wiped_as_it_founds_leaves_no_group_without_a_leader() {
     }
 }
 
-/// The seed starts once with an empty directory, as when its disk was not mounted, and then with its own again.
+/// The seed starts once with an empty directory, as when its disk was not mounted, and then with its original one. It must receive new
+/// metadata again.
 #[tokio::test(start_paused = true)]
 async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
     local(async {
@@ -114,8 +117,8 @@ async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
     .await;
 }
 
-/// A failed partition replica is reopened while the controller group has no leader: one of its three replicas is down, and another is
-/// damaged and cannot be replaced without a leader.
+/// A failed partition replica is reopened while the controller group has no leader: one of the controller's three replicas is down, and
+/// another is damaged and cannot be replaced without a leader.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
     local(async {

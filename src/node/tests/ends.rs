@@ -52,7 +52,7 @@ async fn whatever_part_of_a_node_fails_it_goes_on_or_ends_with_the_reason() {
                 None => assert!(guarded()[part].0 > begun[part].0, "{part} began again"),
             }
             if part.contains("Session") || part.contains("LeaderActor<highwater::partition") || ended.is_some() {
-                // The parked fetch is answered, or its connection ends.
+                // The waiting fetch is answered, or its connection ends.
                 let _ = within(10, reader.link.receiver.receive()).await;
             }
             world.crash(0);

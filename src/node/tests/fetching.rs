@@ -1,4 +1,4 @@
-//! How much an answer to a fetch holds, from memory and from disk.
+//! Tests of how many batches the answer to a fetch holds, when they are read from memory and from disk.
 
 use super::*;
 use crate::{
@@ -11,7 +11,8 @@ async fn ask(link: &mut Link, message: impl Into<Message>) -> Frame {
     within(10, link.receiver.receive()).await.unwrap()
 }
 
-/// Checks the byte limits of fetches on two partitions with three equal batches each: separate entries in the first, one in the second.
+/// Checks the byte limits of fetches on two partitions with three equal batches each: three log entries in the first partition, a single
+/// entry in the second. `tail_bytes` is the size of the cache of recent batches; 0 makes all reads go to the log.
 async fn how_much_is_fetched(tail_bytes: u64) {
     let world = World::with(1, 61, |config| config.log.tail_bytes = tail_bytes).await;
     let topic = world.topic("alpha", 2, 1).await;

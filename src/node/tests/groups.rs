@@ -1,4 +1,4 @@
-//! Consumer groups on whole nodes, with the real client: coordinators that die under their members.
+//! Tests of consumer groups on whole nodes with the real client, including coordinators that crash while members consume.
 
 use super::*;
 use crate::{
@@ -120,7 +120,7 @@ async fn kill_coordinator(world: &mut World, dialer: &Dialer) {
 
 type Given = Rc<RefCell<Vec<(u32, u64, bool)>>>;
 
-/// Consumes until told to stop.
+/// Spawns a task that polls until `over` is set, and adds each record's partition, offset and redelivery flag to `given`.
 fn consume(mut consumer: Consumer, given: &Given, over: &Rc<RefCell<bool>>) -> tokio::task::JoinHandle<()> {
     let (given, over) = (given.clone(), over.clone());
     tokio::task::spawn_local(async move {
@@ -269,7 +269,7 @@ async fn records_say_which_attempt_they_are() {
     .await;
 }
 
-/// Checks the acknowledgement of each level, and that the record can be read.
+/// Checks what the producer is told at each acknowledgement level (quorum, leader, none), and that the record can be read afterwards.
 #[tokio::test(start_paused = true)]
 async fn each_level_of_acknowledgement_says_what_it_promises() {
     local(async {
@@ -319,7 +319,7 @@ pub(super) async fn join(node: &Node) -> api::Joined {
     within(20, joined).await
 }
 
-/// Sends a heartbeat that says "I consume what you gave me".
+/// Sends a heartbeat in which the member owns exactly the partitions that the answer `last` assigned to it.
 pub(super) async fn beat(node: &Node, member: &api::Joined, last: &api::HeartbeatAnswer) -> api::HeartbeatAnswer {
     let owned = |given: &api::AssignedPartition| api::OwnedPartition {
         topic: given.topic,
@@ -447,7 +447,7 @@ async fn a_draining_coordinator_sends_its_members_away_at_once() {
 
 type Seen = Rc<RefCell<Vec<(u64, Instant)>>>;
 
-/// Starts a listener on all partitions that spends `takes` on each record.
+/// Starts a push consumer of all four partitions, which spends the time `takes` on each record and then adds it to `seen`.
 async fn listen(client: &Client, takes: Duration, seen: &Seen) -> client::consumer::Listening {
     thread_local! {
         static SEEN: RefCell<Vec<Seen>> = const { RefCell::new(Vec::new()) };

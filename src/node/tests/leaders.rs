@@ -61,7 +61,7 @@ async fn a_group_whose_first_replica_never_came_is_founded_by_another() {
         let mut world = World::new(3, 31).await;
         tokio::time::sleep(secs(8)).await;
         world.crash(1);
-        // The crash is not noticed yet, so some partitions get that node as their first founder and preferred leader.
+        // The crash is not noticed yet, so some partitions get that node as their first candidate and preferred leader.
         let topic = world.topic("alpha", PARTITIONS, 3).await;
         let placements = world.node(0).controller().metadata();
         let firsts = placements.groups.values().filter(|group| group.preferred() == Some(NodeId(2))).count();

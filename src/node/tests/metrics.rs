@@ -7,7 +7,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// A connection with one link.
+/// An in-process connection to a node, with one link (an ordered stream of frames) on which tests send raw requests.
 pub(super) struct Asker {
     _connection: wire::MemoryConnection,
     pub(super) link: Link,

@@ -1,4 +1,4 @@
-//! Offset look-up by position or timestamp, and resets of a consumer group's offsets.
+//! Tests of offset look-up by position or timestamp, and of resets of a consumer group's offsets.
 
 use super::{
     groups::{Dialer, alpha, connect, open_doors, readers},

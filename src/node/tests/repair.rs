@@ -1,4 +1,5 @@
-//! Damaged disks and failed replicas: damage is reported, never served or voted with, and repaired from peers.
+//! Tests of damaged disks and failed replicas. Damage is reported and repaired from peers; damaged data is never served, and a damaged
+//! replica never votes.
 
 use super::*;
 use crate::controller::machine::{ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Swapped};
@@ -17,7 +18,7 @@ pub(super) async fn seal() {
     tokio::time::sleep(secs(1)).await;
 }
 
-/// The replica of each group that a node is to host.
+/// Returns the id of the replica that the metadata assigns to node `n`, for each Raft group.
 pub(super) fn replicas_of(world: &World, n: usize) -> BTreeMap<GroupId, ReplicaId> {
     let node = world.node(n);
     let metadata = node.controller().metadata();
@@ -105,7 +106,7 @@ pub(super) async fn fill(
     values
 }
 
-/// Flips a bit of the last place in a node's write-ahead log that holds these bytes.
+/// Flips a bit in the last occurrence of `bytes` in the write-ahead log of node `n`.
 pub(super) fn flip(world: &World, n: usize, bytes: &[u8]) {
     let disk = &world.slots[n].disk;
     let is_wal = |path: &String| path.starts_with("wal/") && path.ends_with(".wal");
@@ -218,7 +219,7 @@ async fn a_log_without_its_newest_file_is_not_taken_for_a_shorter_one() {
         let before = replicas_of(&world, 1);
         world.crash(1);
         let slot = &mut world.slots[1];
-        // Switches to the disk of the next boot, so that a file can be removed from it.
+        // Restarts the simulated disk, which the crash has stopped, so that a file can be removed from it.
         slot.disk = slot.disk.restart_keeping_unsynced(Env::simulated(5, EPOCH_MS, TaskSet::default()));
         let mut wal: Vec<_> =
             slot.disk.files().into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".wal")).collect();
@@ -379,7 +380,8 @@ async fn damage_on_a_majority_is_offline_and_says_so() {
     .await;
 }
 
-/// Two nodes start with empty directories, as when their disks were not mounted; then one of them gets its own back.
+/// Two nodes start with empty directories, as when their disks were not mounted; then one of them gets its original directory back, which
+/// brings the partition online again.
 #[tokio::test(start_paused = true)]
 async fn a_directory_that_is_back_ends_offline() {
     local(async {
@@ -420,7 +422,7 @@ async fn a_directory_that_is_back_ends_offline() {
     .await;
 }
 
-/// The metadata and Raft name different voters, as when a swap is reported and then undone by another leader.
+/// The metadata and Raft name different voters, as when a change of voters is reported to the controller and then undone by another leader.
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_raft_does_not_have_becomes_one() {
     local(async {
@@ -579,7 +581,7 @@ async fn replicas_whose_pauses_end_one_behind_the_other_come_back_all() {
     .await;
 }
 
-/// A stub owner of a Raft group that acknowledges restores and ignores all other events.
+/// A stub in place of a Raft group's state machine, which acknowledges restores from a checkpoint and ignores all other events.
 struct Squatter;
 
 impl highwater_raft::group::Owner for Squatter {

@@ -5,14 +5,14 @@ use crate::{api, partition::FetchError};
 
 const BATCH: usize = 32 << 10;
 
-/// Configures small files, so that a little load creates many.
+/// Configures small log files and segments, so that a little load creates many of them, and a retention check every second.
 fn small(config: &mut Config) {
     config.log.wal_file_bytes = 256 << 10;
     config.log.segment_bytes = 128 << 10;
     config.retention.check_ms = 1_000;
 }
 
-/// Bytes in the segments of a partition's replica.
+/// Returns the total size in bytes of the segment files of a partition's replica.
 fn segments(slot: &Server, handle: &Handle) -> u64 {
     let folder = format!("groups/{:016x}-", handle.group().0);
     let files = slot.disk.files();

@@ -1,4 +1,4 @@
-//! Disks that are full, that hang, and that fail.
+//! Tests of nodes whose disk is full, hangs, or fails.
 
 use super::{
     metrics::{link, send},

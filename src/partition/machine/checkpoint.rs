@@ -1,4 +1,4 @@
-//! The partition's state as bytes: a version byte, then an rmp-serde map. Ordered, so equal states are equal bytes.
+//! The partition's state as bytes: a version byte, then a MessagePack map. Keys are ordered, so equal states encode to equal bytes.
 
 use super::{
     Cursor, PartitionMachine,
@@ -11,9 +11,9 @@ use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Checkpoint version of a partition without queues: the first release's layout, so that release can read it.
+/// Checkpoint version of a partition without work queues. It is the layout of the first release, which can therefore still read it.
 pub const CHECKPOINT_VERSION: u8 = 1;
-/// Version of the layout with queues, which the first release refuses.
+/// Checkpoint version of a partition with work queues. The first release refuses this version.
 pub const CHECKPOINT_VERSION_QUEUES: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
@@ -40,7 +40,7 @@ struct StoredProducer {
     epoch: u16,
     #[serde(rename = "t", default)]
     stamp_ms: u64,
-    /// The producer's last batches as (sequence, records, base offset), oldest first.
+    /// The producer's last batches as (first sequence number, record count, base offset), oldest first.
     #[serde(rename = "b", default)]
     batches: Vec<(u32, u32, u64)>,
 }

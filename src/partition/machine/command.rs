@@ -1,4 +1,8 @@
-//! Commands of a partition. Produced batches travel raw; all others are rmp-serde maps with one-letter names.
+//! The commands in a partition's Raft log. A produced batch is stored as it came; all other bodies are MessagePack maps with one-letter
+//! keys.
+//!
+//! A work queue leases the partition's records to workers. A record that the queue *gives up* on, after too many failed attempts or a
+//! rejection, is *dead*: it is delivered no more, and is copied to the queue's dead-letter topic.
 
 use super::cursor::Burial;
 use crate::types::{Position, QueueMode, QueueSpec};
@@ -6,31 +10,31 @@ use bytes::Bytes;
 use highwater_raft::machine::Command;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Kind of [`produce`].
+/// Number that identifies the [`produce`] command in the log.
 pub const PRODUCE: u8 = 1;
-/// Kind of [`Trim`].
+/// Number that identifies the [`Trim`] command in the log.
 pub const TRIM: u8 = 2;
-/// Kind of [`ExpireProducers`].
+/// Number that identifies the [`ExpireProducers`] command in the log.
 pub const EXPIRE_PRODUCERS: u8 = 3;
 
-/// Kind of [`Attach`].
+/// Number that identifies the [`Attach`] command in the log.
 pub const ATTACH: u8 = 4;
-/// Kind of [`Detach`].
+/// Number that identifies the [`Detach`] command in the log.
 pub const DETACH: u8 = 5;
-/// Kind of [`Steps`].
+/// Number that identifies the [`Steps`] command in the log.
 pub const STEPS: u8 = 6;
-/// Kind of [`BuryBy`].
+/// Number that identifies the [`BuryBy`] command in the log.
 pub const BURY_BY: u8 = 7;
 
-/// Appends one record batch. `batch` was checked at admission (`Batch::parse` and `check_produced`).
+/// Returns the command that appends one record batch. The caller has checked `batch` with `Batch::parse` and `check_produced`.
 pub fn produce(batch: Bytes) -> Command {
     Command { kind: PRODUCE, body: batch }
 }
 
-/// Moves the log start up: by retention, or because an operator purges. A start below the present one changes nothing.
+/// Advances the log start, for retention or because an operator deletes records. An offset below the current log start changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
-    /// The first offset that stays.
+    /// The new log start: the first offset that is retained.
     #[serde(rename = "o")]
     pub offset: u64,
 }
@@ -57,7 +61,7 @@ impl ExpireProducers {
     }
 }
 
-/// Adds a work queue to the partition, or changes its limits. An existing queue keeps its start.
+/// Adds a work queue to the partition, or changes its mode and limits. For a queue that exists, `start` is ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attach {
     /// The queue's id.
@@ -78,7 +82,8 @@ pub struct Attach {
     /// The time a worker may hold a record without renewing, in milliseconds.
     #[serde(rename = "l", default)]
     pub lease_ms: u64,
-    /// The metadata version that this command comes from. The command is ignored after one of a later version.
+    /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of a later version was
+    /// applied.
     #[serde(rename = "v", default, skip_serializing_if = "is_zero")]
     pub version: u64,
 }
@@ -109,7 +114,8 @@ pub struct Detach {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
-    /// The metadata version that this command comes from. The command is ignored after one of a later version.
+    /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of a later version was
+    /// applied.
     #[serde(rename = "v", default, skip_serializing_if = "is_zero")]
     pub version: u64,
 }
@@ -121,7 +127,7 @@ impl Detach {
     }
 }
 
-/// State changes of a queue's records.
+/// Changes the states of a work queue's records, range by range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Steps {
     /// The queue's id.
@@ -139,10 +145,10 @@ impl Steps {
     }
 }
 
-/// A change to the records `first .. end`, as far as they exist and their state allows it.
+/// A change to the records at offsets `first .. end`. Records that do not exist, or whose state does not allow the change, are left out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// The first record.
+    /// The offset of the first record.
     #[serde(rename = "f")]
     pub first: u64,
     /// The offset after the last record.
@@ -159,7 +165,7 @@ pub enum Change {
     /// A worker completed the records.
     #[serde(rename = "a")]
     Accept,
-    /// An attempt failed: the records are redelivered later, unless it was the last attempt.
+    /// An attempt failed: the records are redelivered later, or given up if this was their last allowed attempt.
     #[serde(rename = "r")]
     Release {
         /// The earliest redelivery, in milliseconds since 1970, chosen by the leader.
@@ -169,7 +175,7 @@ pub enum Change {
         #[serde(rename = "r", default)]
         reason: Box<str>,
     },
-    /// The records are given up.
+    /// A worker rejected the records: they are given up without further attempts.
     #[serde(rename = "x")]
     Reject {
         /// The reason for the rejection.
@@ -182,14 +188,14 @@ pub enum Change {
         /// The lease's id.
         #[serde(rename = "i", default)]
         lease: u64,
-        /// The lease's expiry unless renewed, in milliseconds since 1970.
+        /// The time at which the lease expires unless it is renewed, in milliseconds since 1970.
         #[serde(rename = "u", default)]
         until_ms: u64,
     },
-    /// The records were returned unprocessed, as if never delivered.
+    /// The worker returned the records unprocessed; the delivery does not count as an attempt.
     #[serde(rename = "b")]
     Return,
-    /// The records are in the dead-letter topic.
+    /// The records were copied to the dead-letter topic, and so leave the queue.
     #[serde(rename = "d")]
     Buried,
     /// An operator removes the records from the queue.
@@ -198,7 +204,7 @@ pub enum Change {
     /// Like `Purge`, but only for records that are not given up yet.
     #[serde(rename = "c")]
     Cancel,
-    /// The records were in the queue for too long.
+    /// The records outlived their time to live, and leave the queue.
     #[serde(rename = "t")]
     Expire,
 }
@@ -209,7 +215,7 @@ pub struct BuryBy {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
-    /// The producer and its destination.
+    /// The producer's id, and the partition of the dead-letter topic that it writes to.
     #[serde(rename = "b")]
     pub burial: Burial,
 }

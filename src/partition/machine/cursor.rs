@@ -1,4 +1,8 @@
-//! The lease cursor of one queue in one partition: which records are settled, and what happened to the others.
+//! The cursor of one work queue in one partition: replicated state that says which records are settled, and what happened to the others.
+//!
+//! A record is *settled* once it has left the queue. A record that the queue *gives up* on, after too many failed attempts or a rejection,
+//! is *dying* until it is copied to the dead-letter topic; its *ordinal* counts the records given up before it. A *run* is a range of
+//! consecutive records in the same state.
 //!
 //! ```text
 //!  start                                        next offset
@@ -7,10 +11,11 @@
 //! ```
 //! **Invariants**
 //! - All records below `start` are settled, and the record at `start` is not.
-//! - Runs are ordered, disjoint, and merged wherever possible: equal states are equal bytes.
+//! - Runs are ordered, disjoint, and merged wherever possible, so equal states encode to equal bytes.
 //! - A record leaves a queue in exactly one of four ways, each counted: accepted, dead-lettered, expired, purged.
 //!
-//! In mode `any` only the partition's leader knows the leases (`partition/queue/`); the cursor records just their outcomes.
+//! In mode `any`, which keeps no order, only the partition's leader knows the leases (`partition/queue/`); the cursor records just their
+//! outcomes. In the other, *ordered* modes the cursor has the leases too.
 
 use super::{
     command::{Attach, Change, Step},
@@ -26,13 +31,13 @@ use std::collections::BTreeMap;
 /// A record's failed attempts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failures {
-    /// Attempts that ended without success.
+    /// The number of deliveries that ended without success.
     #[serde(rename = "a", default)]
     pub attempts: u32,
     /// The time of the first failure, in milliseconds since 1970.
     #[serde(rename = "f", default)]
     pub first_ms: u64,
-    /// The time of the last failure.
+    /// The time of the last failure, in milliseconds since 1970.
     #[serde(rename = "l", default)]
     pub last_ms: u64,
     /// The reason for the last failure.
@@ -77,7 +82,7 @@ pub enum State {
         /// The lease's id.
         #[serde(rename = "i", default)]
         lease: u64,
-        /// The lease's expiry unless renewed, in milliseconds since 1970.
+        /// The time at which the lease expires unless it is renewed, in milliseconds since 1970.
         #[serde(rename = "u", default)]
         until_ms: u64,
     },
@@ -87,14 +92,14 @@ pub enum State {
         /// The failed attempts.
         #[serde(rename = "f")]
         failures: Failures,
-        /// The ordinal of the run's first record among all dead records.
+        /// The ordinal of the run's first record: the number of records that the queue gave up before that one.
         #[serde(rename = "n", default)]
         n: u64,
     },
 }
 
 impl State {
-    /// Returns the state of the part of a run that starts `records` records later.
+    /// Returns the state of a run's second part when the run is split after `records` records. Only the ordinal of `Dying` differs.
     fn behind(&self, records: u64) -> Self {
         match self.clone() {
             Self::Dying { failures, n } => Self::Dying { failures, n: n.wrapping_add(records) },
@@ -126,7 +131,7 @@ pub struct Counts {
 /// The idempotent producer, used by this cursor alone, that copies dead records to the dead-letter topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Burial {
-    /// The producer.
+    /// The producer's id.
     #[serde(rename = "i")]
     pub producer: ProducerId,
     /// The dead-letter topic.
@@ -135,7 +140,7 @@ pub struct Burial {
     /// The partition of the dead-letter topic.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// The ordinal, among all dead records, of the record that the producer sends with sequence number 0.
+    /// The ordinal of the dying record that the producer sends with sequence number 0.
     #[serde(rename = "n", default)]
     pub first: u64,
 }
@@ -145,7 +150,7 @@ pub struct Burial {
 pub struct Dying {
     /// The record's offset.
     pub offset: u64,
-    /// The record's ordinal among all dead records.
+    /// The record's ordinal: the number of records that the queue gave up before it.
     pub n: u64,
     /// The record's failed attempts.
     pub failures: Failures,
@@ -183,13 +188,13 @@ pub struct Cursor {
     burial: Option<Burial>,
     #[serde(rename = "r", default)]
     runs: Runs,
-    /// The number of records in settled runs (derived).
+    /// The number of records in settled runs; derived from `runs`.
     #[serde(skip)]
     settled: u64,
-    /// The number of records in `Dying` runs (derived).
+    /// The number of records in `Dying` runs; derived from `runs`.
     #[serde(skip)]
     dying: u64,
-    /// The start offset of each `Dying` run, by its first record's ordinal among all dead records (derived).
+    /// The first offset of each `Dying` run, by the ordinal of the run's first record; derived from `runs`.
     #[serde(skip)]
     deaths: BTreeMap<u64, u64>,
 }
@@ -213,7 +218,7 @@ impl Cursor {
         cursor
     }
 
-    /// Updates the limits; the start is unchanged.
+    /// Takes the queue's mode and limits from `attach`; `start` stays unchanged.
     pub(super) fn set(&mut self, attach: &Attach) {
         (self.mode, self.attempts_max) = (attach.mode, attach.attempts_max.max(1));
         (self.backoff_ms, self.lease_ms) = (attach.backoff_ms, attach.lease_ms);
@@ -260,7 +265,7 @@ impl Cursor {
         self.burial
     }
 
-    /// Returns the number of runs.
+    /// Returns the number of runs, settled and unsettled.
     pub fn runs_len(&self) -> usize {
         self.runs.len()
     }
@@ -286,7 +291,8 @@ impl Cursor {
         }
     }
 
-    /// Returns the number and earliest time of a record's next attempt; `None` if it is settled, leased or given up.
+    /// Returns the number of a record's next attempt, from 1, and its earliest time in milliseconds since 1970 (0 for at once). `None` if
+    /// the record is settled, leased or given up.
     pub fn next_attempt(&self, offset: u64) -> Option<(u32, u64)> {
         match self.state(offset) {
             None => Some((1, 0)),
@@ -314,7 +320,8 @@ impl Cursor {
         self.runs.iter()
     }
 
-    /// Whether the unsettled runs are at their limit, so that records from `offset` on, which would add runs, have to wait.
+    /// Whether the records from `offset` on have to wait: the unsettled runs number `limits::QUEUE_RUNS_MAX` or more, and all lie below
+    /// `offset`.
     pub fn is_full_at(&self, offset: u64) -> bool {
         self.runs.open.len() >= limits::QUEUE_RUNS_MAX
             && self.runs.open.last_key_value().is_some_and(|(_, run)| run.end <= offset)
@@ -326,7 +333,7 @@ impl Cursor {
         first >= end || self.runs.settled.at_or_after(first).is_some_and(|range| range.0 <= first && end <= range.1)
     }
 
-    /// Heap bytes of the cursor's runs, with trees counted as half filled.
+    /// Estimates the heap bytes of the cursor's runs, assuming that B-tree nodes are half full.
     #[cfg(test)]
     pub(crate) fn heap_bytes(&self) -> usize {
         self.runs.settled.heap_bytes() + 2 * self.runs.open.len() * size_of::<(u64, Run)>()
@@ -337,7 +344,7 @@ impl Cursor {
         self.runs.open.iter().map(|(first, run)| (*first, run.end, &run.state))
     }
 
-    /// Returns the next record to dead-letter: the earliest given up of those that are not in the dead-letter topic yet.
+    /// Returns the next record to copy to the dead-letter topic: of the dying records, the one that was given up first.
     pub fn dying(&self) -> Option<Dying> {
         let (n, offset) = self.deaths.first_key_value()?;
         match &self.runs.open.get(offset)?.state {
@@ -420,7 +427,7 @@ impl Cursor {
         })
     }
 
-    /// Changes the records of a range that are not settled.
+    /// Gives the unsettled records in `first .. end` the states that `to` returns. Returns the changed ranges with their new states.
     fn change(
         &mut self,
         first: u64,
@@ -470,7 +477,7 @@ impl Cursor {
         became
     }
 
-    /// Splits the run that spans `at`, if there is one.
+    /// Splits the unsettled run that spans offset `at`, if there is one, so that a run begins at `at`.
     fn split(&mut self, at: u64) {
         let Some((first, run)) = self.runs.open.range_mut(..at).next_back().filter(|(_, run)| run.end > at) else {
             return;
@@ -546,7 +553,7 @@ fn has(state: &Option<State>, by: u64) -> bool {
     matches!(state, Some(State::Leased { lease, .. }) if *lease == by)
 }
 
-/// Summarises a state for the leader. A record without a state may be delivered at once.
+/// Converts a record's state to the form that the leader's lease table needs. A record without a state may be delivered at once.
 fn became_of(state: Option<&State>) -> Became {
     match state {
         None => Became::Waiting(0),

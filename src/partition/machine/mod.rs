@@ -1,4 +1,4 @@
-//! The rules of one partition, as a function of its log: offsets, sequences, leader epochs, log start.
+//! The replicated state machine of one partition, a pure function of its log: offsets, producers' sequences, leader epochs, log start.
 //!
 //! ```text
 //!   log_start                      next_offset (= the high watermark as applied so far)
@@ -10,8 +10,8 @@
 //!   commands take none.
 //! * `log_start ≤ next_offset`; neither ever goes back.
 //! * Each batch of an idempotent producer is appended once, and in order (`producers`).
-//! * The states of a work queue's records are decided here, in runs (`cursor`).
-//! * No clock: time is the entry's stamp, and never goes back.
+//! * The states of a work queue's records are decided here, and kept in the queue's *cursor* (`cursor`).
+//! * No clock is read: the time is the leader's timestamp on the entry, and never goes back.
 //!
 //! Not here: bytes of records (the log has them), waiting fetches (`partition/waiters.rs`), retention's policy (a leader
 //! proposes [`Trim`]), settings (the controller's snapshot).
@@ -47,13 +47,13 @@ use highwater_raft::machine::{At, Command, Damaged, Machine};
 use producers::{Producers, Standing};
 use std::collections::BTreeMap;
 
-/// A side effect of an entry for the leader: records of a queue changed state. Marks, acknowledgements and served batches
-/// follow from replies and state instead, on every replica.
+/// A side effect of an entry that the leader acts on: records of a work queue changed state. It is the only kind of effect, because every
+/// replica derives watermarks, acknowledgements and readable batches from the replies and the state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Effect {
     /// The queue's id.
     pub queue: u64,
-    /// The first record.
+    /// The offset of the first record.
     pub first: u64,
     /// The offset after the last record.
     pub end: u64,
@@ -70,19 +70,19 @@ pub struct PartitionMachine {
     stamp_ms: u64,
     epochs: Epochs,
     producers: Producers,
-    /// Lease cursors by the ids of their queues.
+    /// The cursor of each work queue, which holds the states of its records, by queue id.
     queues: BTreeMap<u64, Cursor>,
-    /// The highest metadata version that attached, changed or detached a queue.
+    /// The highest version of the cluster's metadata that attached, changed or detached a work queue.
     queues_version: u64,
 }
 
 impl PartitionMachine {
-    /// Returns the cursors of the attached queues, by id.
+    /// Returns the cursors of the partition's work queues, by queue id.
     pub fn queues(&self) -> &BTreeMap<u64, Cursor> {
         &self.queues
     }
 
-    /// Returns the metadata version below which [`Attach`] and [`Detach`] are ignored.
+    /// Returns the version of the cluster's metadata below which [`Attach`] and [`Detach`] commands are ignored as outdated.
     pub fn queues_version(&self) -> u64 {
         self.queues_version
     }
@@ -116,28 +116,29 @@ impl PartitionMachine {
         later.checked_sub(1).map(|found| self.epochs.list()[found].0)
     }
 
-    /// How many producers are remembered.
+    /// Returns the number of idempotent producers that the partition remembers.
     pub fn producers_len(&self) -> usize {
         self.producers.len()
     }
 
-    /// Returns the remembered producers, each with its last record's sequence and the time of its last append, in milliseconds.
+    /// Returns the remembered producers, each with its last record's sequence number and its last append's time in milliseconds since 1970.
     pub fn producers(&self) -> Vec<(Producer, u64)> {
         self.producers.list()
     }
 
-    /// Returns the time of the longest-idle producer's last append, from which a leader decides whether to propose [`ExpireProducers`].
+    /// Returns when the longest-idle producer last appended, in milliseconds since 1970. A leader uses this to decide whether to propose
+    /// [`ExpireProducers`].
     pub fn oldest_producer_stamp_ms(&self) -> Option<u64> {
         self.producers.oldest_stamp_ms()
     }
 
-    /// Returns the highest entry timestamp applied, in milliseconds since 1970. A leader stamps no later entry with a lower one.
+    /// Returns the highest entry timestamp applied, in milliseconds since 1970. No later entry gets a lower timestamp.
     pub fn stamp_ms(&self) -> u64 {
         self.stamp_ms
     }
 
-    /// Refuses, before proposing, a batch that no entry in flight could make acceptable. Sequence order is not checked here;
-    /// apply decides it.
+    /// Refuses, before it is proposed, a batch whose producer is fenced by a newer epoch. Sequence numbers are not checked here: they
+    /// depend on entries in flight, so apply checks them.
     pub fn check(&self, batch: &Header) -> Result<(), Refusal> {
         batch.producer().map_or(Ok(()), |producer| self.producers.fence(producer))
     }
@@ -256,8 +257,8 @@ fn effect(queue: u64, (first, end, became): (u64, u64, Became)) -> Effect {
     Effect { queue, first, end, became }
 }
 
-/// Parses a command's batch, which the leader checked at admission. Apply must accept any bytes, so it checks the structure again, but not
-/// the checksum: the log and the network have their own.
+/// Parses a command's batch, which the leader checked before proposing it. Apply must cope with any bytes, so the structure is checked
+/// again. The checksum is not, because the log and the network have checksums of their own.
 fn checked(body: &Bytes) -> Result<Batch, BatchError> {
     let batch = Batch::trusted(body.clone())?;
     let header = batch.header();

@@ -27,15 +27,15 @@ use std::collections::{BTreeMap, VecDeque};
 const REMEMBERED: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
 const SEQUENCES: u64 = 1 << 31;
 
-/// Kind of [`resume`].
+/// Number that identifies the [`resume`] command in the log.
 pub const RESUME: u8 = 8;
 
-/// Appends one record batch as [`produce`](super::produce) does, but at any sequence if its producer is unknown.
+/// Returns a command that appends one batch as [`produce`](super::produce) does, but accepts any sequence number from an unknown producer.
 pub fn resume(batch: Bytes) -> Command {
     Command { kind: RESUME, body: batch }
 }
 
-/// A batch of a producer.
+/// A remembered batch of a producer: its first sequence number, its record count, and the offset at which it was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Appended {
     pub(super) sequence: u32,
@@ -46,7 +46,7 @@ pub(super) struct Appended {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProducerState {
     pub(super) epoch: u16,
-    /// Timestamp of the producer's last append, in milliseconds.
+    /// The time of the producer's last append, in milliseconds since 1970.
     pub(super) stamp_ms: u64,
     /// The producer's last batches, oldest first; never empty.
     pub(super) batches: VecDeque<Appended>,
@@ -84,7 +84,8 @@ pub(super) struct Producers {
 }
 
 impl Producers {
-    /// Builds the table from producers' states; `None` if a producer has no batch, or the last batches of two have the same base offset.
+    /// Builds the table from producers' states; `None` if a producer has no batch, or two producers' last batches have the same base
+    /// offset.
     pub(super) fn from_map(known: BTreeMap<ProducerId, ProducerState>) -> Option<Self> {
         let mut recent = BTreeMap::new();
         for (id, state) in &known {
@@ -110,7 +111,7 @@ impl Producers {
         self.known.iter().map(last).collect()
     }
 
-    /// Refuses a producer that a newer epoch has fenced: the only verdict that entries in flight cannot change.
+    /// Refuses a producer that a newer epoch has fenced. This is the only check whose refusal entries in flight cannot overturn.
     pub(super) fn fence(&self, producer: Producer) -> Result<(), Refusal> {
         match self.known.get(&producer.id) {
             Some(state) if producer.epoch < state.epoch => {
@@ -160,7 +161,7 @@ impl Producers {
         }
     }
 
-    /// Forgets producers whose last append has a stamp below `before_ms`.
+    /// Forgets producers whose last append was before `before_ms`, in milliseconds since 1970. Returns how many were forgotten.
     pub(super) fn expire(&mut self, before_ms: u64) -> u32 {
         let mut expired = 0;
         while let Some((_, id)) = self.recent.first_key_value()
@@ -172,7 +173,7 @@ impl Producers {
         expired
     }
 
-    /// Returns the time of the last append of the producer that would expire first.
+    /// Returns when the longest-idle producer last appended, in milliseconds since 1970.
     pub(super) fn oldest_stamp_ms(&self) -> Option<u64> {
         self.recent.first_key_value().map(|(_, id)| self.known[id].stamp_ms)
     }

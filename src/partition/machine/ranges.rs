@@ -1,5 +1,7 @@
-//! A set of offsets, stored as ranges of a few bytes each. It holds a queue's settled records, and must be compact because every
-//! record that waits behind a blocked key leaves a gap among them.
+//! A set of offsets, stored as ranges of a few bytes each. It holds the records that have left a work queue, and must be compact because
+//! every record that still waits behind an earlier record of its key leaves a gap among them.
+//!
+//! Consecutive ranges are encoded together in a byte string, called a *leaf*.
 //!
 //! **Invariant:** ranges are not empty, and no two touch. Only the division into leaves depends on the order of insertions.
 
@@ -8,7 +10,7 @@ use std::{collections::BTreeMap, fmt};
 /// Maximum number of ranges in a leaf: a look-up decodes one leaf.
 const LEAF_MAX: usize = 48;
 
-/// Offsets `first .. end`.
+/// The half-open range of offsets `first .. end`.
 type Range = (u64, u64);
 
 /// A compact set of offsets, stored as disjoint ranges.

@@ -28,16 +28,17 @@ pub enum Reply {
     },
     /// Idle producers were expired.
     Expired {
-        /// The number of producers.
+        /// The number of producers that were forgotten.
         producers: u32,
     },
-    /// The change was made, or was already in effect.
+    /// A work queue was attached, changed or detached, or got its dead-letter producer. Also the reply if the command was outdated.
     Noted,
-    /// A queue's steps were applied.
+    /// A `Steps` command, which changes the states of ranges of a work queue's records, was applied.
     Stepped {
         /// The number of records that changed state.
         records: u64,
-        /// The ranges `first .. end` whose state did not allow their step, in the order of the steps. Leases are left out.
+        /// The offset ranges `first .. end` whose state did not allow the requested change, in the command's order. Steps that grant or
+        /// renew a lease are never listed.
         missed: Vec<(u64, u64)>,
     },
     /// Nothing was changed.
@@ -47,12 +48,12 @@ pub enum Reply {
 /// Why a command changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
-    /// The batch does not follow the producer's last one.
+    /// The batch's first sequence number does not follow the producer's last batch.
     #[error("producer {producer} sent sequence {found}, expected {expected}")]
     OutOfOrder {
         /// The producer's id.
         producer: ProducerId,
-        /// The sequence that would follow.
+        /// The sequence number that the producer's next batch must begin with.
         expected: u32,
         /// The batch's first sequence.
         found: u32,
@@ -62,12 +63,12 @@ pub enum Refusal {
     Fenced {
         /// The producer's id.
         producer: ProducerId,
-        /// The newest epoch.
+        /// The newest epoch of this producer that the partition has seen.
         current: u16,
-        /// The batch's epoch.
+        /// The producer epoch in the batch.
         found: u16,
     },
-    /// The partition does not know the producer, and the batch is not its first.
+    /// The partition does not know the producer, and the batch does not begin at sequence number 0.
     #[error("producer {producer} is not known here (any more), and sequence {found} is not its first")]
     UnknownProducer {
         /// The producer's id.
@@ -78,10 +79,10 @@ pub enum Refusal {
     /// The bytes are not a batch that a producer may send.
     #[error(transparent)]
     BadBatch(#[from] BatchError),
-    /// There is no offset left.
+    /// The batch's offsets would exceed `i64::MAX`.
     #[error("{records} records behind offset {next_offset} would leave the range of offsets")]
     NoOffsets {
-        /// The next offset.
+        /// The offset that the batch's first record would get.
         next_offset: u64,
         /// The number of records in the batch.
         records: u32,
@@ -89,9 +90,9 @@ pub enum Refusal {
     /// The requested log start is beyond the end of the log.
     #[error("the log cannot start at {offset}: it ends at {next_offset}")]
     TrimBeyondEnd {
-        /// The start asked for.
+        /// The requested log start.
         offset: u64,
-        /// The next offset.
+        /// The end of the log: the offset that the next record gets.
         next_offset: u64,
     },
     /// The queue is not attached to the partition yet, or was detached.
@@ -109,15 +110,15 @@ pub enum Refusal {
     /// The bytes of a command do not decode.
     #[error("command {kind} does not decode: {why}")]
     Malformed {
-        /// The command's kind.
+        /// The number that identifies the command's type in the log.
         kind: u8,
-        /// A description of the problem.
+        /// The decoder's error message.
         why: String,
     },
-    /// A command kind that this version does not know.
+    /// The command is of a type that this release does not know.
     #[error("command {kind} is not known to this version")]
     UnknownCommand {
-        /// The command's kind.
+        /// The number that identifies the command's type in the log.
         kind: u8,
     },
 }

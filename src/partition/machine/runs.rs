@@ -1,4 +1,7 @@
-//! Runs of a lease cursor. Most are settled and carry no data, so they are kept separately in memory; a checkpoint has all in one map.
+//! The runs of a work queue's cursor: ranges of consecutive records in the same state.
+//!
+//! Most runs are *settled* (their records have left the queue) and carry no data, so memory holds those in a compact set of their own. A
+//! checkpoint has all runs in one map.
 
 use super::{State, ranges::Ranges};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap as _};
@@ -25,7 +28,7 @@ impl Runs {
         self.open.len() + self.settled.len()
     }
 
-    /// Iterates over all runs in order: `first .. end`, and the state.
+    /// Iterates over all runs in offset order, as `(first, end, state)`.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64, &State)> {
         let (mut open, mut settled) = (self.open.iter().peekable(), self.settled.iter().peekable());
         std::iter::from_fn(move || match settled.next_if(|range| open.peek().is_none_or(|run| range.0 < *run.0)) {
@@ -34,7 +37,7 @@ impl Runs {
         })
     }
 
-    /// Finds the run that holds `offset`, or else the next one: `first .. end`.
+    /// Returns the offsets `first .. end` of the run that holds `offset`, or else of the next run.
     pub(super) fn at_or_after(&self, offset: u64) -> Option<(u64, u64)> {
         let holding = self.open.range(..=offset).next_back().filter(|(_, run)| run.end > offset);
         let open = holding.or_else(|| self.open.range(offset..).next()).map(|(first, run)| (*first, run.end));

@@ -1,4 +1,7 @@
-//! Order of keys in mode `keyed`: the first unsettled record of each key is its head, and the others are parked behind it.
+//! The order of records in a work queue of mode `keyed`, which delivers the records of each key one at a time.
+//!
+//! A key's *head* is its first record that is still to be processed; its later records are *parked* behind the head. A *stray* is a parked
+//! record that a worker holds all the same, because it was leased before the queue became keyed.
 
 use crate::{
     api::Blocked,
@@ -6,17 +9,17 @@ use crate::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// The order of unsettled records within each key; keys are identified by their hashes.
+/// The order of the records still to be processed, within each key. Keys are identified by their hashes.
 #[derive(Default)]
 pub(super) struct Keys {
-    /// Key of each head, by offset.
+    /// The key hash of each head, by the head's offset.
     heads: BTreeMap<u64, u64>,
-    /// Offsets behind the head of each key, ascending.
+    /// The offsets parked behind each key's head, ascending, by key hash.
     parked: BTreeMap<u64, VecDeque<u64>>,
     parked_len: usize,
-    /// Key of each stray, by offset: a parked record that a worker got before the queue became keyed.
+    /// The key hash of each stray, by the stray's offset.
     strays: BTreeMap<u64, u64>,
-    /// Keys that have strays.
+    /// The keys that have strays, by key hash.
     withheld: BTreeMap<u64, Withheld>,
 }
 
@@ -59,7 +62,7 @@ impl Keys {
         self.strays.contains_key(&offset)
     }
 
-    /// Forgets a stray. If it was the last stray of its key, returns the key's withheld head.
+    /// Forgets a stray. If it was the last stray of its key, returns the offset of the head that was held back for it, if any.
     pub(super) fn end_stray(&mut self, offset: u64) -> Option<u64> {
         let key = self.strays.remove(&offset)?;
         let withheld = self.withheld.get_mut(&key)?;
@@ -67,14 +70,14 @@ impl Keys {
         if withheld.strays > 0 { None } else { self.withheld.remove(&key)?.head }
     }
 
-    /// Keeps a head back if its key has strays, and returns whether it did.
+    /// Holds a head back from delivery if its key has strays. Returns whether the head is held back.
     pub(super) fn withhold(&mut self, head: u64) -> bool {
         let Some(withheld) = self.heads.get(&head).and_then(|key| self.withheld.get_mut(key)) else { return false };
         withheld.head = Some(head);
         true
     }
 
-    /// Removes a head that has left the queue, and returns the next one of its key.
+    /// Removes a head that has left the queue or is to be dead-lettered, and returns the offset of the key's next head.
     pub(super) fn advance(&mut self, cursor: &Cursor, head: u64) -> Option<u64> {
         let key = self.heads.remove(&head)?;
         let parked = self.parked.get_mut(&key)?;
@@ -95,13 +98,13 @@ impl Keys {
         self.heads.range(first..end).map(|(offset, _)| *offset)
     }
 
-    /// Finds the head behind which a record is parked.
+    /// Returns the offset of the head behind which the record at `offset` is parked.
     pub(super) fn head_before(&self, offset: u64) -> Option<u64> {
         let has = |key: &u64| self.parked.get(key).is_some_and(|parked| parked.binary_search(&offset).is_ok());
         self.heads.range(..offset).find(|(_, key)| has(key)).map(|(head, _)| *head)
     }
 
-    /// Counts the records parked behind heads that have failed, and their keys.
+    /// Counts the keys whose head has had a failed attempt, and the records parked behind those heads. `None` if no record is blocked.
     pub(super) fn blocked(&self, cursor: &Cursor) -> Option<Blocked> {
         let failed = cursor.open_runs().filter(|(.., state)| {
             matches!(state, State::Waiting { failures, .. } | State::Leased { failures, .. } if failures.attempts > 0)
@@ -118,7 +121,7 @@ impl Keys {
         (blocked.keys > 0).then_some(blocked)
     }
 
-    /// Bytes on the heap, with trees counted as half filled.
+    /// Estimates the heap bytes, assuming that B-tree nodes are half full.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
         let of_key = 2 * (size_of::<(u64, u64)>() + size_of::<(u64, VecDeque<u64>)>());

@@ -1,4 +1,8 @@
 //! The leader's side of a partition's work queues: it serves workers' requests and expires leases, for one term.
+//!
+//! A queue's *cursor* is its replicated state; a *step* is a logged change to a range of its records. A worker *settles* a lease by sending
+//! its verdict on the records. A *watch* is a worker's request to be notified when records are available. A *turn* is one pass of the
+//! partition's actor over its pending messages.
 
 use super::{
     Burying, Grant, Request, Slot, WatchRequest,
@@ -25,19 +29,20 @@ type Out = Outbox<actor::PartitionLogic>;
 /// A proposed entry about a queue's records, with the request waiting for it.
 pub(in crate::partition) struct Pending {
     queue: u64,
-    /// The offsets of the records that are `busy` while this entry is in flight.
+    /// The offsets of the records that this entry is about. They are marked as busy, and not touched, while the entry is in flight.
     offsets: Vec<u64>,
     then: Then,
 }
 
-/// Limit on steps per command; many leases that expire together take several commands.
+/// Limit on the steps in a command that ends leases of silent or disconnected workers; more leases than that take several commands.
 const STEPS_MAX: usize = 4_096;
-/// Delay before the remaining waiters are notified too, if records are still available.
+/// Delay after notifying some watches before further watches are notified, if records are still available by then.
 const NOTIFY_AGAIN: Duration = Duration::from_millis(20);
 
 enum Then {
     Nothing,
-    /// Ends the pause in deliveries during an expiry: a record delivered meanwhile would free its key while a worker still processes it.
+    /// Resumes deliveries, which pause while an entry that expires records is in flight: expiring a record that was delivered meanwhile
+    /// would let the next record of its key out while a worker still processes the first.
     Resume(std::sync::Arc<()>),
     /// Answers a settle or renew request. Holds the result for each lease, and for each of [`Pending::offsets`] the index of its lease.
     Settled(Slot<Vec<Standing>>, Vec<Standing>, Vec<usize>),
@@ -45,7 +50,7 @@ enum Then {
     Entered(Slot<u64>),
 }
 
-/// A proposal that failed while its leader still leads, and must be rolled back.
+/// A proposal that failed while this replica still leads. Its changes to the lease table must be rolled back.
 pub(in crate::partition) struct Undone {
     queue: u64,
     offsets: Vec<u64>,
@@ -53,7 +58,7 @@ pub(in crate::partition) struct Undone {
 }
 
 impl Pending {
-    /// Answers the waiting request. Returns the rollback if the proposal failed.
+    /// Answers the waiting request. If the proposal failed, returns the records whose leases must be rolled back.
     pub(in crate::partition) fn answer(
         self,
         outcome: Outcome<actor::PartitionLogic>,
@@ -102,10 +107,10 @@ pub(in crate::partition) struct Queues {
     watches: BTreeMap<u64, Vec<WatchRequest>>,
     /// Workers' requests deferred because an entry about the same records is in flight.
     early: Vec<Request>,
-    /// The last dead-lettering failure of each queue, as (report number, reason). The queue that failed last is retried last.
+    /// The last dead-lettering failure of each queue, as (serial number, reason). The queue that failed last is retried last.
     stuck: BTreeMap<u64, (u64, String)>,
     stuck_said: u64,
-    /// Metadata version of the newest attachment that was proposed.
+    /// The version of the cluster's metadata in the newest `Attach` command that this leader proposed.
     attached: u64,
     time: Time,
 }
@@ -128,7 +133,7 @@ impl Time {
     }
 }
 
-/// The state and time that one turn works with.
+/// The machine's state, the environment and the current time, as used for one request or one turn.
 #[derive(Clone, Copy)]
 struct Moment<'a> {
     machine: &'a PartitionMachine,
@@ -138,8 +143,8 @@ struct Moment<'a> {
 }
 
 impl Moment<'_> {
-    /// Returns the redelivery time after `failures` failures. The back-off doubles, with a jitter of ±25% so that records that
-    /// failed together do not return together.
+    /// Returns when to redeliver a record that has failed `failures` times, in milliseconds since 1970. The back-off doubles with each
+    /// failure, with a jitter of ±25% so that records that failed together do not return together.
     fn after(&self, cursor: &Cursor, failures: u32) -> u64 {
         let first = cursor.backoff_ms();
         let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(32));
@@ -168,7 +173,7 @@ impl Queues {
         Moment { machine, env, now, now_ms: self.time.tell(now, env.now_ms().max(machine.stamp_ms())) }
     }
 
-    /// Returns an attached queue's leases and cursor, once the leader is ready.
+    /// Returns a queue's lease table and cursor; `None` if the partition has no such queue, or the leader is not ready.
     fn of<'a>(&mut self, at: Moment<'a>, status: &Status, queue: u64) -> Option<(&mut Leases, &'a Cursor)> {
         let cursor = at.machine.queues().get(&queue).filter(|_| status.ready)?;
         let leases = self.known.entry(queue).or_insert_with(|| Leases::new(cursor, at.now));
@@ -305,7 +310,7 @@ impl Queues {
         }
     }
 
-    /// Expires leases and notifies waiters of available records. Returns the next deadline.
+    /// Ends a turn: rolls back failed proposals, expires leases, and notifies watches of available records. Returns the next deadline.
     pub(in crate::partition) fn settle(
         &mut self,
         machine: &PartitionMachine,
@@ -376,7 +381,8 @@ impl Queues {
     }
 }
 
-/// Attaches and detaches queues to match the topic's. Queues newer than metadata `version` stay.
+/// Proposes `Attach` and `Detach` commands so that the partition has the `queues` that its topic has in metadata `version`. Queues added by
+/// a later version stay.
 fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, attached: &mut u64, out: &mut Out) {
     // An earlier leader had newer metadata than this node.
     if version < machine.queues_version() {

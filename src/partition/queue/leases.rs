@@ -1,5 +1,10 @@
 //! The leases and delivery order of one work queue, as the partition's leader tracks them for one term.
 //!
+//! A queue's *cursor* is its replicated state; a *step* is a logged change to a range of its records. A record is *settled* once it has
+//! left the queue, and *given up* once it is due for the dead-letter topic. Mode `any` keeps no order. Of the *ordered* modes, `keyed`
+//! delivers one record per key at a time, and `exclusive` and `failover` one per partition; `failover` gives all of them to the same
+//! connection, the *active* one.
+//!
 //! **Invariants**
 //! - A record below `seen` that is neither settled nor given up is in exactly one place: with a worker (`leased`), waiting for its
 //!   delivery time (`ready`), or parked behind an earlier record of its key (`keys`).
@@ -31,7 +36,8 @@ struct Held {
     owner: u64,
     attempt: u32,
     until: Instant,
-    /// The lease's length when granted, in milliseconds. The worker renews by this length even if the queue's was shortened since.
+    /// The lease's duration when it was granted, in milliseconds. The worker keeps renewing at that pace, so renewals grant this duration
+    /// even if the queue's setting was shortened since.
     length_ms: u64,
     busy: Option<Busy>,
 }
@@ -43,7 +49,7 @@ enum Busy {
     Ending,
 }
 
-/// A connection's request for records: the lease to grant and the limit on their number.
+/// A connection's request for records: the connection's id, the id of the lease to grant, and the most records to lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     pub(super) owner: u64,
@@ -51,7 +57,7 @@ pub(super) struct Asked {
     pub(super) records_max: usize,
 }
 
-/// Connection that gets all records in mode `failover`.
+/// The active connection, which gets all records in mode `failover`.
 #[derive(Clone, Copy)]
 struct Active {
     owner: u64,
@@ -70,7 +76,7 @@ pub(super) struct Leases {
     mode: QueueMode,
     /// Whether the mode has changed in this term, so that entries of another mode may be in flight.
     pub(super) has_changed_mode: bool,
-    /// The first offset that was not scanned in this term.
+    /// The first offset that this table has not yet considered for delivery.
     seen: u64,
     /// Records awaiting delivery, as (earliest time in milliseconds since 1970, offset).
     ready: BTreeSet<(u64, u64)>,
@@ -80,7 +86,8 @@ pub(super) struct Leases {
     /// The pause token: deliveries are paused while a clone of it exists.
     pauses: Arc<()>,
     active: Option<Active>,
-    /// Time of the last scan, in milliseconds since 1970. A key's first record is ready from then on, so it takes turns with retries.
+    /// The time of the last search for deliverable records, in milliseconds since 1970. A record that becomes the first of its key enters
+    /// `ready` with this time, so that it neither overtakes nor starves redeliveries that are due.
     looked_ms: u64,
 }
 
@@ -137,14 +144,15 @@ impl Leases {
         &self.keys
     }
 
-    /// Bytes on the heap, with trees counted as half filled.
+    /// Estimates the heap bytes, assuming that B-tree nodes are half full.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
         let of_lease = size_of::<(u64, Held)>() + size_of::<(Instant, u64)>();
         self.keys.heap_bytes() + 2 * (self.ready.len() * size_of::<(u64, u64)>() + self.leased.len() * of_lease)
     }
 
-    /// Reserves a ready record for the active connection of mode `failover`. Returns the connection and the deadline, until that passes.
+    /// Reserves a ready record for the active connection of mode `failover`, for the duration of a lease. Returns that connection and the
+    /// end of the reservation; `None` if there is no active connection or the reservation has run out.
     pub(super) fn offer(&mut self, cursor: &Cursor, now: Instant) -> Option<(u64, Instant)> {
         let active = self.active.as_mut()?;
         let until = *active.until.get_or_insert(now + Duration::from_millis(cursor.lease_ms()));
@@ -161,7 +169,7 @@ impl Leases {
         self.active.take_if(|active| active.owner == owner);
     }
 
-    /// Whether a worker has this record.
+    /// Whether the record at `offset` is leased to a worker.
     pub(super) fn has(&self, offset: u64) -> bool {
         self.leased.contains_key(&offset)
     }
@@ -205,7 +213,7 @@ impl Leases {
         }
     }
 
-    /// Returns the first range of undelivered records. Earlier offsets are not scanned again.
+    /// Returns the first range of never-delivered records from `seen` on, and advances `seen` to its start. `None` in the ordered modes.
     fn fresh(&mut self, cursor: &Cursor, end: u64) -> Option<(u64, u64)> {
         if cursor.mode() != QueueMode::Any {
             return None;
@@ -252,7 +260,7 @@ impl Leases {
         self.deadlines.first().map(|(until, _)| *until)
     }
 
-    /// Returns the offset from which keys must be read before more records can be delivered.
+    /// Returns the offset from which record keys must be read from the log before more records can be delivered, in mode `keyed`.
     pub(super) fn wants_keys(&self, cursor: &Cursor, end: u64) -> Option<u64> {
         let wants = cursor.mode() == QueueMode::Keyed
             && self.keys.parked_len() < limits::QUEUE_PARKED_MAX
@@ -290,7 +298,7 @@ impl Leases {
         }
     }
 
-    /// Leases records, those awaiting redelivery first, then new ones. Each lease carries its attempt number.
+    /// Leases records to the asking connection: first those awaiting redelivery, then new ones. Each lease carries its attempt number.
     pub(super) fn take(&mut self, cursor: &Cursor, end: u64, asked: Asked, now: Instant, now_ms: u64) -> Vec<Lease> {
         if self.count(cursor, end, now_ms, 1) == 0 || self.offer(cursor, now).is_some_and(|(to, _)| to != asked.owner) {
             return Vec::new();
@@ -336,7 +344,7 @@ impl Leases {
         given
     }
 
-    /// Whether an entry about this lease's records is in flight; their state is unknown until it is applied.
+    /// Whether an entry about the records of the lease `said` is in flight, so that their state is unknown until the entry is applied.
     pub(super) fn is_busy(&self, said: &Lease, owner: u64) -> bool {
         let mut held = self.leased.range(said.first..said.end.max(said.first)).map(|(_, held)| held);
         held.any(|held| {
@@ -344,7 +352,8 @@ impl Leases {
         })
     }
 
-    /// Checks whether a worker's report on a record counts. Leases from before `term` are recognised by the attempt number.
+    /// Checks whether the lease `said`, which a worker settles or renews, still covers the record at `offset`. A lease from before `term`
+    /// is recognised by its attempt number.
     fn standing(&self, cursor: &Cursor, offset: u64, said: &Lease, term: u64) -> Standing {
         match self.leased.get(&offset) {
             Some(held) if held.lease == said.lease && held.busy.is_some() => Standing::Before,
@@ -362,7 +371,7 @@ impl Leases {
         }
     }
 
-    /// Marks the records that a worker settles as `busy` and returns them, or the reason why its report does not count.
+    /// Marks the records on which a worker gives its verdict as `busy` and returns their offsets, or else why the verdict is not taken.
     pub(super) fn settle(
         &mut self,
         cursor: &Cursor,
@@ -469,7 +478,7 @@ impl Leases {
         mine.map(busy).collect()
     }
 
-    /// Builds the steps that apply `change` to these records, one per run of equal attempt numbers.
+    /// Builds the steps that apply `change` to these records: one step for each range of consecutive records with the same attempt number.
     pub(super) fn steps(&self, offsets: &[u64], mut change: impl FnMut(u32) -> Change) -> Vec<Step> {
         let mut steps: Vec<(u32, Step)> = Vec::new();
         for offset in offsets {
@@ -482,7 +491,8 @@ impl Leases {
         steps.into_iter().map(|(_, step)| step).collect()
     }
 
-    /// Makes unprocessed or undelivered records ready again. No entry is needed, because none recorded their lease.
+    /// Ends the leases of records that a worker returned or never received, and makes the records ready again. No entry is needed, because
+    /// the log does not have these leases.
     pub(super) fn give_back(&mut self, cursor: &Cursor, offsets: &[u64]) {
         for offset in offsets {
             if self.drop_lease(cursor, *offset) && cursor.next_attempt(*offset).is_some() {
@@ -501,8 +511,8 @@ impl Leases {
         }
     }
 
-    /// Ends a record's lease. Returns whether there was one and the record may go to `ready`: one whose key is not read yet, or
-    /// that is parked, gets there in the order of its key.
+    /// Ends a record's lease. Returns whether the record was leased and may go to `ready` now. In mode `keyed` it may not if its key is not
+    /// read yet or it is parked behind another record: it then becomes ready in its key's order.
     fn drop_lease(&mut self, cursor: &Cursor, offset: u64) -> bool {
         let Some(held) = self.leased.remove(&offset) else { return false };
         self.deadlines.remove(&(held.until, offset));

@@ -1,12 +1,15 @@
-//! Work queues of a partition: the leader's state beside the replicated cursors, and the requests to it.
+//! Work queues of a partition: the leader's state beside the replicated cursors, and the requests to that leader.
+//!
+//! A queue's *cursor* holds the replicated states of its records. Mode `any` keeps no order; the other modes are *ordered*. An `owner` is
+//! the id of a worker's connection. A record that the queue has *given up* on is *dead*, and is copied to a dead-letter topic.
 //!
 //! ```text
 //!  Acquire ─▶ leases (who has what, for one term) ─▶ records                    mode any: no entry
 //!                    │ other modes: an entry first, so that the next leader knows it too
 //!  Settle, expiry ───┴─▶ one entry with all else of the turn ─▶ cursor (what became of records) ─▶ answers, watches
 //! ```
-//! The only way to wait for records is a [`Watch`]: a notification that some are available, after which its owner asks again.
-//! An unanswered notification ends at its deadline, with the term, or when its owner drops it.
+//! The only way to wait for records is a [`Watch`]: a notification that some are available, after which the worker asks again. A watch that
+//! is not notified ends at its deadline, with the term, or when it is dropped.
 
 mod describe;
 mod keys;
@@ -31,7 +34,7 @@ use crate::{
 use highwater_raft::machine::Command;
 use tokio::time::Instant;
 
-/// The reply slot for an answer of the leader.
+/// The channel through which the leader answers a request.
 pub(super) type Slot<T> = ReplySlot<Result<T, Unavailable>>;
 
 /// Messages about queues to the partition's actor.
@@ -87,9 +90,9 @@ pub(super) enum Request {
         queue: u64,
         why: String,
     },
-    /// Proposes a command about a queue.
+    /// Proposes a command, and answers with the number of a queue's records that changed state once the command is applied.
     Enter(Command, Slot<u64>),
-    /// Expires the records below `end`, which were queued for too long.
+    /// Expires the records below offset `end`, which have outlived the queue's time to live.
     Expire {
         queue: u64,
         end: u64,
@@ -101,9 +104,9 @@ pub(super) enum Request {
 pub struct Burying {
     /// The id of the queue that gave up on the record.
     pub queue: u64,
-    /// The record.
+    /// The record's offset and failed attempts, and its place among the queue's dead records.
     pub dying: Dying,
-    /// The dead-letter producer; `None` before the queue's first dead record.
+    /// The producer that writes the queue's dead letters, and its destination; `None` before the queue's first dead record.
     pub burial: Option<Burial>,
 }
 
@@ -122,9 +125,9 @@ pub(super) struct WatchRequest {
 pub struct Grant {
     /// The time the worker may hold the records without renewing, in milliseconds.
     pub lease_ms: u64,
-    /// Whether the queue keeps an order, so that a job must end with its lease.
+    /// Whether the queue keeps an order, so that the worker must stop processing a record whose lease it could not renew.
     pub is_ordered: bool,
-    /// The records, in order.
+    /// The leases, each on a range of records, in offset order.
     pub given: Vec<Lease>,
     /// The offset from which the leader needs record keys ([`Handle::learn`]) before it can deliver more.
     pub keys_from: Option<u64>,
@@ -140,7 +143,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Resolves to `true` when records are available (others may take them first), or to `false` at the watch's deadline.
+    /// Resolves to `true` when records are available (other workers may take them first), or to `false` at the watch's deadline.
     pub async fn notified(&mut self) -> Result<bool, Unavailable> {
         (&mut self.answer).await
     }
@@ -169,8 +172,8 @@ impl Handle {
         }
     }
 
-    /// Leases available records to a connection without waiting for more. Unless the caller has just supplied keys (`has_learnt`), it is
-    /// asked for further keys before it gets the last records whose keys are known.
+    /// Leases available records to a connection without waiting for more. In mode `keyed`, if few records with known keys are left, the
+    /// grant asks for more keys instead (`keys_from`), unless the caller has just supplied some (`has_learnt`).
     pub async fn acquire(
         &self,
         queue: u64,
@@ -193,7 +196,8 @@ impl Handle {
         Watch { handle: self.clone(), queue, token, answer: Box::pin(answer) }
     }
 
-    /// Submits a worker's verdicts and resolves to the result for each lease. The request is sent before this returns.
+    /// Submits a worker's verdicts (accept, reject, …) on its leases, and resolves to the result for each lease. The request is sent before
+    /// the future is first polled.
     pub fn settle(
         &self,
         queue: u64,
@@ -215,12 +219,12 @@ impl Handle {
         self.ask_queue(Request::Forsake { owner });
     }
 
-    /// Returns the next record to copy to a dead-letter topic. Queues that were reported as stuck come last.
+    /// Returns the next record to copy to a dead-letter topic. Queues for which `stuck` reported a failure to copy come last.
     pub(crate) async fn next_dying(&self) -> Result<Option<Burying>, Unavailable> {
         self.answer_of(Request::NextDying).await
     }
 
-    /// Records why a queue's dead records are not in their dead-letter topic yet.
+    /// Records why copying a queue's dead records to its dead-letter topic has failed.
     pub(crate) fn stuck(&self, queue: u64, why: String) {
         self.ask_queue(Request::Stuck { queue, why });
     }
@@ -235,8 +239,8 @@ impl Handle {
         self.answer_of(|slot| Request::Enter(command, slot)).await
     }
 
-    /// Removes ranges `first .. end` of records from a queue for an operator; with `cancel`, those already given up stay.
-    /// Returns how many were removed.
+    /// Removes the records in the offset ranges `first .. end` from a queue, at an operator's request. With `cancel`, records that are
+    /// already given up stay. Returns how many records were removed.
     pub async fn purge(&self, queue: u64, records: &[(u64, u64)], cancel: bool) -> Result<u64, Unavailable> {
         let change = || if cancel { Change::Cancel } else { Change::Purge };
         let step = |(first, end): &(u64, u64)| Step { first: *first, end: *end, change: change() };

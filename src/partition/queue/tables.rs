@@ -1,7 +1,10 @@
 //! Record tables: keys, sizes and expiry of each record of a batch, so that some records can be delivered without the others.
 //!
-//! Only a leader makes a table, when a worker's request first needs it: never in the partition's actor, and a large one on a thread
-//! that runs no actors. A node keeps the newest ones, so that a batch is read and decompressed once and not for each of its records.
+//! Only a leader builds a table, when a worker's request first needs it. That never happens in the partition's actor, and a large table is
+//! built on a thread that runs no actors. A node caches the newest tables, so that a batch is read and decompressed once and not for each
+//! of its records.
+//!
+//! A worker's *credit* is the number of bytes that it is prepared to receive in one answer.
 
 use crate::{
     api::{Code, EXPIRY_HEADER, Lease, Refused},
@@ -18,14 +21,14 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// Maximum size of one read, in bytes.
+/// Maximum size of one read from the partition's log, in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// Bytes to read per wanted record; a read returns at least one batch.
+/// Bytes to read from the log for each record to deliver: a guess at a record's size. A read returns at least one batch anyway.
 const RECORD_BYTES: usize = 1 << 10;
-/// Size up to which an uncompressed batch's table is built in place, because moving the work to another thread would cost more.
+/// Size in bytes up to which an uncompressed batch's table is built on the calling thread: moving the work to another would cost more.
 const SMALL_BYTES: usize = 256 << 10;
 
-/// A node's cache of record tables, which exceeds [`limits::QUEUE_TABLES_BYTES_MAX`] by one table at most. Clones share.
+/// A node's cache of record tables, which exceeds [`limits::QUEUE_TABLES_BYTES_MAX`] by one table at most. Clones share the cache.
 #[derive(Clone, Default)]
 pub(crate) struct Tables {
     kept: Arc<Mutex<Kept>>,
@@ -35,7 +38,7 @@ pub(crate) struct Tables {
 
 #[derive(Default)]
 struct Kept {
-    /// Tables by their first offset. Committed batches never change, so none gets stale.
+    /// The cached tables, by partition and first offset. Committed batches never change, so no table gets stale.
     tables: BTreeMap<(TopicPartition, u64), Arc<Table>>,
     oldest_first: VecDeque<(TopicPartition, u64)>,
     bytes: usize,
@@ -44,11 +47,11 @@ struct Kept {
 /// Leased records, split into those to send to the worker, those that have expired, and those that did not fit.
 #[derive(Default)]
 pub(crate) struct Packed {
-    /// Records that go to the worker.
+    /// The leases of the records that are sent to the worker.
     pub(crate) leased: Vec<Lease>,
     /// The batches that hold the worker's records.
     pub(crate) body: Vec<Bytes>,
-    /// The credit that the worker's records use: their bytes uncompressed or as sent, whichever is more.
+    /// The bytes of credit that the sent records use: their size uncompressed or as sent, whichever is larger.
     pub(crate) bytes: usize,
     pub(crate) expired: Vec<Lease>,
     /// Records that did not fit into the worker's byte credit.
@@ -162,7 +165,7 @@ async fn read(handle: &Handle, offset: u64, bytes_max: usize) -> Result<Vec<Serv
     }
 }
 
-/// Parses a header that holds milliseconds in decimal digits.
+/// Parses a record header whose value is a time in milliseconds, written in decimal digits.
 pub(crate) fn time_in(header: &RecordHeader) -> Option<u64> {
     str::from_utf8(header.value.as_deref()?).ok()?.parse().ok()
 }
@@ -175,15 +178,15 @@ fn append(leases: &mut Vec<Lease>, next: Lease) {
     }
 }
 
-/// Table of the batch `first .. end`.
+/// The record table of one batch, which holds the offsets `first .. end`.
 struct Table {
     first: u64,
     end: u64,
     epoch: u32,
     batch: Bytes,
-    /// Rows of the records that can be read.
+    /// The key hash, expiry and size of each record, up to the first record that does not decode.
     rows: Vec<Row>,
-    /// The decoded records of `rows`, as far as the node's memory limit allows.
+    /// The decoded records, in the order of `rows`, until the table reaches `limits::QUEUE_TABLES_BYTES_MAX`.
     records: Vec<Record>,
     /// The table's memory use, in bytes.
     bytes: usize,
@@ -240,7 +243,7 @@ impl Table {
         usize::try_from(offset - self.first).unwrap_or(usize::MAX)
     }
 
-    /// Returns a record's row. An unreadable record has no key: it is delivered, and its worker rejects it.
+    /// Returns a record's key hash, expiry and size. A record that does not decode gets no key: it is delivered, and its worker rejects it.
     fn row(&self, offset: u64) -> Row {
         self.rows.get(self.index(offset)).copied().unwrap_or(Row { key: None, expires_ms: u64::MAX, bytes: 0 })
     }
@@ -273,8 +276,8 @@ impl Table {
         left.front().is_none_or(|lease| lease.first >= self.end)
     }
 
-    /// Builds a batch from each run of wanted records. `None` if all records are wanted, or if the batches cannot be built or would exceed
-    /// the batch size limit: the client then picks its leased records out of the whole batch.
+    /// Builds one batch from each range of `wanted` records. `None` if all records are wanted, or if the new batches cannot be built or
+    /// would exceed the batch size limit: the whole batch is sent then, and the client picks its leased records out of it.
     fn cut(&self, wanted: &[Lease]) -> Option<Vec<Bytes>> {
         if wanted.iter().map(|lease| lease.end - lease.first).sum::<u64>() == self.end - self.first {
             return None;

@@ -22,7 +22,7 @@ const LEASE: Duration = Duration::from_secs(10);
 /// A leader's machine and lease table, with the leases that its workers hold.
 struct World {
     mode: QueueMode,
-    /// Mode whose rules the test checks.
+    /// The queue mode whose ordering rules the test asserts; some tests set it apart from `mode`.
     judge: QueueMode,
     machine: PartitionMachine,
     leases: Leases,
@@ -69,12 +69,12 @@ impl World {
         self.apply(&produce(builder.build().unwrap().into_bytes()));
     }
 
-    /// Returns one of three keys, or none.
+    /// Returns the key of the record at `offset`: 0, 1, 2, or `None` for a record without a key.
     fn key(offset: u64) -> Option<u64> {
         Some(offset * 7 / 3 % 4).filter(|key| *key < 3)
     }
 
-    /// Returns a number shared by records that must not be leased at the same time.
+    /// Returns the record's chain: a number shared by records that must not be leased at the same time. `None` if no order applies.
     fn chain(&self, offset: u64) -> Option<u64> {
         match self.judge {
             QueueMode::Any | QueueMode::Schedule => None,
@@ -113,7 +113,8 @@ impl World {
         }
     }
 
-    /// Asserts that a record may be delivered: no record of its chain is leased, and all earlier ones are settled or given up.
+    /// Asserts that a record may be delivered: no record that it is ordered with is leased, and the earlier ones among those have left the
+    /// queue or are due for the dead-letter topic.
     fn begins(&self, offset: u64) {
         assert!(!self.held.iter().any(|held| held.first == offset), "{offset} is given to two");
         let Some(chain) = self.chain(offset) else { return };
@@ -124,7 +125,7 @@ impl World {
         assert!(!(0..offset).any(|other| same(other) && is_left(other)), "{offset} is given before others of its key");
     }
 
-    /// Settles the `nth` leased record with `change`, as its worker would.
+    /// Ends the lease of the `nth` leased record with `change`, as its worker's verdict would.
     fn settle(&mut self, nth: usize, change: Change) {
         if self.held.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! A long poll at a follower, in a cluster in virtual time.
+//! Test of a long-poll fetch at a follower, in a simulated cluster.
 
 use crate::{
     api::{Fetch, FetchPartition, Hello, Message},
@@ -10,7 +10,7 @@ use crate::{
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Longer than all that the test waits for.
+/// Wait that the fetches ask for: longer than the whole test, so that no fetch is answered by its deadline.
 const WAIT: Duration = Duration::from_secs(600);
 const BOUND: Duration = Duration::from_secs(30);
 

@@ -1,8 +1,9 @@
-//! Fuzzing of the replicated machines with arbitrary entries and checkpoints.
+//! Fuzzing of the replicated state machines (partition, controller, consumer group coordinator) with arbitrary entries and checkpoints.
 //!
 //! Properties of `apply`: any bytes give a reply; two machines with the same log are equal, even if one was restored from its checkpoint on
-//! the way, and so are their replies, effects and effects on promotion; each machine's own invariants hold. Properties of a checkpoint: it
-//! round-trips, as does the proposal sequence that prefixes it, and a restored machine takes any command.
+//! the way, and so are their replies, their side effects, and the side effects they ask for on becoming leader; each machine's own
+//! invariants hold. Properties of a checkpoint: it round-trips, as does the `ProposalSequence` (the position of the last accepted entry)
+//! that prefixes it, and a restored machine takes any command.
 
 use super::{Input, KIB, MIB, Target};
 use crate::{
@@ -70,7 +71,7 @@ trait Fuzzed: Machine<Reply: PartialEq + Debug, Effect: PartialEq + Debug> + Def
     fn usual() -> Vec<Command>;
     /// Returns the state after the `usual` commands.
     fn begun() -> Self;
-    /// Builds a meaningful command from the input's choices.
+    /// Builds a well-formed command for this state, with its type and fields chosen by bytes of the fuzz input.
     fn command(&self, input: &mut Input<'_>) -> Command;
     /// Asserts the invariants between a state and the next.
     fn check(before: &Self, after: &Self, reply: &Self::Reply);
@@ -120,7 +121,7 @@ fn after<M: Fuzzed>(commands: Vec<Command>) -> M {
     machine
 }
 
-/// Implements `begun` with a cache, since half of all programs start from that state.
+/// Implements `begun` with a cache, since half of all fuzz inputs start from that state.
 macro_rules! begun {
     () => {
         fn begun() -> Self {
@@ -174,7 +175,8 @@ fn checkpoint<M: Fuzzed>(data: &[u8]) {
     restored(&machine);
 }
 
-/// Returns seed inputs: each usual command as raw bytes, all of them in sequence, and lists of choices.
+/// Returns the initial corpus: each `usual` command as raw bytes, all of them in sequence, and two byte runs that select generated
+/// commands.
 fn programs<M: Fuzzed>() -> Vec<Vec<u8>> {
     let raw = |command: &Command| {
         let len = u8::try_from(command.body.len()).unwrap_or(u8::MAX);

@@ -1,5 +1,5 @@
-//! Fuzz targets above the log: frames, batches and config. State machines are in `machines`, broker-to-broker requests in `services`. See
-//! [`highwater_raft::testing::fuzz`].
+//! Fuzz targets of the broker: frames, batches and config. Those for state machines are in `machines`, broker-to-broker requests in
+//! `services`. See [`highwater_raft::testing::fuzz`].
 
 mod machines;
 mod services;
@@ -39,13 +39,13 @@ fn raft_targets() -> impl Iterator<Item = Target> {
 /// Returns the target of this name.
 ///
 /// # Panics
-/// When there is none of this name.
+/// If no target has this name.
 pub fn target(name: &str) -> Target {
     targets().into_iter().find(|target| target.name == name).unwrap_or_else(|| panic!("no fuzz target {name}"))
 }
 
-/// Fuzzes a frame from a client or node. Checks that a decoded frame round-trips, that its body is the bytes after the head, and that a
-/// length above the limits is refused before any allocation.
+/// Fuzzes a frame from a client or node. Checks that a decoded frame round-trips, that its body is the bytes after the head (the encoded
+/// message), and that a length above the limits is refused before any allocation.
 pub fn wire_frame(data: &[u8]) {
     if let Ok(header) = Header::decode(data) {
         assert!(header.head_len <= limits::FRAME_HEAD_BYTES_MAX && header.body_len <= limits::FRAME_BODY_BYTES_MAX);

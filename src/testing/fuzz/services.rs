@@ -1,6 +1,8 @@
-//! Fuzzing of broker-to-broker requests and answers: the bytes inside the frames that `peer_message` covers.
+//! Fuzzing of broker-to-broker requests and answers: the payloads of the frames between nodes. The raft crate's target `peer_message`
+//! fuzzes those frames themselves.
 //!
-//! Common properties: decoding is deterministic, and decoded values round-trip. Each function documents its own.
+//! Common properties: decoding is deterministic, and decoded values round-trip. Each function documents the further properties that it
+//! checks.
 
 use super::{Input, MIB, Target};
 use crate::{
@@ -50,7 +52,7 @@ pub(super) const TARGET: Target = Target {
 
 const HERE: NodeId = NodeId(1);
 const PEER: NodeId = NodeId(2);
-/// Index and first offset of the first entry requested in a segment repair page.
+/// Raft index and first record offset of the first log entry that the fuzzed segment repair asks a peer for.
 const FIRST: (u64, u64) = (5, 40);
 
 fn peer_service(data: &[u8]) {
@@ -160,8 +162,8 @@ fn led(data: &[u8]) {
     assert!(!changed.has_changed().unwrap_or(true) && controller.replica_health().of(PEER) == ails);
 }
 
-/// Fuzzes the controller leader's answer. Checks that the caller gets a valid one and treats anything else as no answer, and that producer
-/// ids are consecutive within the block and not negative.
+/// Fuzzes the controller leader's answer. Checks that the caller passes on a valid answer and treats anything else as no answer, and that
+/// producer ids are consecutive within the block and not negative.
 fn executed(data: &[u8]) {
     const DEADLINE: Duration = Duration::from_millis(40);
     let controller = controller(Bytes::copy_from_slice(data));
@@ -185,8 +187,9 @@ fn executed(data: &[u8]) {
     }
 }
 
-/// Fuzzes a page of entries for segment repair. Checks that the entries, and the bytes that their notes serve, lie within the page; that an
-/// accepted answer has the requested entries; and that the replacement reads back unchanged, without overlaps.
+/// Fuzzes a peer's answer (a page) to a request for `wanted` log entries that are to replace a damaged segment. Checks that the entries,
+/// and the batches that their notes point to, lie within the page; that an accepted page has the requested entries; and that the replaced
+/// segment reads back unchanged, without overlaps. An entry's note lists where its batches are in its payload.
 fn page(wanted: u64, data: &[u8]) {
     let Some(page) = decoded::<Page>(data) else { return };
     let bytes: usize = page.entries.iter().map(|piece| piece.note.len() + piece.payload.len()).sum();

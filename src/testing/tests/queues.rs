@@ -1,4 +1,4 @@
-//! Work queues on three nodes, with leaders that die.
+//! Tests of work queues on a simulated cluster, mostly of three nodes whose leaders are killed.
 
 mod credit;
 mod leaders;
@@ -66,7 +66,7 @@ async fn next(jobs: &mut Jobs) -> Job {
     timeout(BOUND, jobs.next()).await.expect("a job comes").unwrap().unwrap()
 }
 
-/// Takes jobs until none has come for a second.
+/// Takes jobs (records leased to the worker) until none has come for a second, and returns them.
 async fn all_there(jobs: &mut Jobs) -> Vec<Job> {
     let mut all = Vec::new();
     while let Ok(batch) = timeout(Duration::from_secs(1), jobs.batch(usize::MAX)).await {
@@ -246,7 +246,8 @@ fn no_more_records_are_out_than_the_worker_may_have_and_what_is_dropped_comes_ag
 /// The workers' actions, in order: the key, the record's number, and `false` for the start of the work or `true` for its end.
 type Diary = Arc<Mutex<Vec<(u32, u32, bool)>>>;
 
-/// Processes all records (keyed by `n % 7`) while a leader dies, and returns the diary. Multiples of `failures` fail their first attempt.
+/// Processes all records (keyed by `n % 7`) while a leader dies, and returns the `Diary` of the workers' actions. Records whose number `n`
+/// is a multiple of `failures` fail their first attempt.
 async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures: u32) -> Vec<(u32, u32, bool)> {
     let diary = Diary::default();
     let written = diary.clone();

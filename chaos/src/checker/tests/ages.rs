@@ -6,7 +6,8 @@ use crate::history::{Fact, History, What};
 const PRODUCER: u32 = 1;
 const READER: u32 = 11;
 
-/// Builds the setup: three nodes, each with a voter of partition 0, a producer with a delivery timeout of 30 s, and a reader.
+/// Builds the first events of each test: three nodes, each with a voter of partition 0, a producer with a delivery timeout of 30 s, and a
+/// reader.
 fn world() -> Vec<(f64, u32, What)> {
     let mut events = vec![(0.0, 0, What::Groups { groups: vec![7] })];
     for node in 1..=3u32 {
@@ -42,7 +43,7 @@ fn poll(at: f64, value: u64) -> (f64, u32, What) {
     (at, READER, What::Poll { partition: 0, records: vec![(value, value)], assigned: true })
 }
 
-/// Returns the kinds of anomalies in a history of the setup plus `events`, which ends at `end`.
+/// Returns the kinds of anomalies in a history that consists of the events of `world` plus `events` and ends at second `end`.
 fn found(events: Vec<(f64, u32, What)>, end: f64) -> Vec<&'static str> {
     let mut all = [world(), events, vec![(end, 0, What::Fault { text: "the end".into() })]].concat();
     all.sort_by(|a, b| a.0.total_cmp(&b.0));

@@ -1,4 +1,4 @@
-//! Each anomaly of work queues, planted once.
+//! Tests of the work queue checks: each anomaly is put into an otherwise correct history and must be found.
 
 use super::*;
 

@@ -1,11 +1,11 @@
-//! The checker's work grows in step with the history. Counts are asserted; the time of each family of checks is printed
-//! (`--nocapture`).
+//! Tests that the checker's work grows linearly with the history's length. Counts of examined items are asserted; the time of each family
+//! of checks is only printed (`--nocapture`).
 
 use super::*;
 use crate::history::Event;
 use tokio::time::Instant;
 
-/// Number of steps in a history of size 1; the next two constants are its partitions, and the partitions per group member.
+/// Number of records in a history of size 1; the next two constants are its partitions, and the partitions per group member.
 const STEPS: u64 = 1_500;
 const PARTITIONS: u64 = 50;
 const HELD: u64 = 5;
@@ -33,7 +33,7 @@ fn long(size: u64) -> History {
     history
 }
 
-/// Builds the client events of a record. Event 0 is at `at`.
+/// Builds the client events of one record, from send to commit. The first event is at time `at`, the others follow 1 µs apart.
 fn sent(partition: u32, offset: u64, value: Value, at: u64) -> Vec<What> {
     vec![
         What::Send { partition, value },
@@ -46,7 +46,7 @@ fn sent(partition: u32, offset: u64, value: Value, at: u64) -> Vec<What> {
     ]
 }
 
-/// Builds the node events of a record, and concurrent administrative events.
+/// Builds the events that nodes report for record `n`, and a request to create or delete a topic with its answer.
 fn seen(n: u64, partition: u32, offset: u64) -> Vec<What> {
     let raft = 1024 + u64::from(partition);
     let high_watermark = offset + 1;

@@ -1,4 +1,4 @@
-//! The work queue's part in a run on real nodes.
+//! Runs the work queue workload of `crate::jobs` on real nodes.
 
 use super::{AGAIN, CATCH_UP, Load};
 use crate::{
@@ -58,7 +58,7 @@ impl Run for Queue {
 }
 
 impl Load {
-    /// Sends jobs and works on them until the load is over and none is left.
+    /// Creates the work queue, sends jobs until the load stops, and runs workers until the queue is empty.
     pub(in crate::real) async fn work(self: Rc<Self>, mode: QueueMode, addresses: Vec<String>) -> anyhow::Result<()> {
         let queue = Rc::new(Queue {
             load: self,

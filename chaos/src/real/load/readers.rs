@@ -1,7 +1,7 @@
-//! Observers beside the group: a standalone reader of one partition, and a watcher that queries watermarks and committed offsets.
+//! Observers beside the consumer group: a standalone reader of one partition, and a watcher that queries watermarks and committed offsets.
 //!
-//! A single partition shows skipped records as well as all do, and keeps the history small: 16 bytes a record, and an
-//! event a poll.
+//! Reading a single partition reveals skipped records as well as reading all would, and keeps the history small: 16 bytes per record, and
+//! one event per poll.
 
 use super::{AGAIN, GROUP, Load};
 use crate::{history::What, workload::decode};
@@ -12,17 +12,17 @@ use highwater::{
 use std::{collections::BTreeMap, rc::Rc, time::Duration};
 use tokio::time::Instant;
 
-/// The partition that is followed.
+/// The partition that the standalone reader reads.
 const FOLLOWED: u32 = 0;
-/// How long a reader goes on before a new one takes its place.
+/// Time after which the standalone reader is replaced by a new one.
 const LIFE: Duration = Duration::from_secs(20);
-/// Number of records that each new reader reads again.
+/// Number of records by which each new reader starts before the highest offset read so far.
 const BACK: u64 = 10_000;
 /// Interval between queries of watermarks and committed offsets.
 const ASK: Duration = Duration::from_millis(500);
 
 impl Load {
-    /// Follows one partition without a group. Now and then a new reader goes a little back.
+    /// Reads one partition without a group. Every `LIFE` a new reader takes over and starts `BACK` records earlier.
     pub(in crate::real) async fn read(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
         let mut from = Position::Earliest;
         while !self.caught_up.get() {
@@ -43,7 +43,7 @@ impl Load {
         Ok(())
     }
 
-    /// Reads for a while; returns the start position for the next reader.
+    /// Polls for up to `LIFE` and records the results; returns the start position for the next reader.
     async fn follow(&self, consumer: &mut Consumer, process: u32) -> Position {
         let until = Instant::now() + LIFE;
         while !self.caught_up.get() && Instant::now() < until {

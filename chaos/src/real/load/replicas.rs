@@ -1,7 +1,7 @@
-//! The final comparison of replicas, after healing: each is read separately, as a follower fetch would read it. All must hold the
+//! The final comparison of replicas, after the last fault: each is read separately, as a follower fetch would read it. All must hold the
 //! same bytes.
 //!
-//! Replicas that are known to be unsound, and those that are about to take their place, are not read.
+//! Only sound replicas are read: those that the cluster status lists neither as unhealthy nor as about to replace an unhealthy one.
 
 use super::Load;
 use crate::{
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 /// Time limit for a partition's replicas to catch up.
 const EQUAL_MAX: Duration = Duration::from_secs(120);
-/// How long one replica of a partition may take to be read.
+/// Time limit for reading one replica of a partition.
 const READ_MAX: Duration = Duration::from_secs(60);
 /// Pause before retrying replicas that lag.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -101,7 +101,7 @@ fn what_a_follower_has_not_applied_is_on_its_disk_and_not_in_its_memory() {
     });
 }
 
-/// The channels between openraft's core and its machine are bounded: neither may wait for the other to make room.
+/// The channels between openraft's core and its state machine are bounded: neither may wait for the other to make room.
 #[test]
 fn a_leader_whose_machine_is_slow_while_a_follower_catches_up_goes_on() {
     sim(65, async {

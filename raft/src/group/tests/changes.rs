@@ -96,7 +96,8 @@ fn a_follower_behind_the_start_installs_a_checkpoint() {
     });
 }
 
-/// Proposes commands from number 100 on until the leader has purged entries that the crashed follower lacks; returns the total count.
+/// Proposes commands from number 100 on until the leader has purged entries that the crashed follower lacks; returns how many commands are
+/// applied by then.
 async fn purge_past_a_follower(world: &World, leader: u32) -> u64 {
     for step in 1..20 {
         world.propose(leader, step * 100..(step + 1) * 100);

@@ -19,15 +19,15 @@ pub(super) struct Sent(Arc<Mutex<Counts>>);
 
 type Counts = BTreeMap<(NodeId, NodeId, u8), Count>;
 
-/// Requests of one service, from one node to another.
+/// Counts of the requests of one RPC service, from one node to another.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Count {
     pub(super) messages: u64,
     pub(super) bytes: usize,
     pub(super) largest: usize,
-    /// Stream numbers of the appends in the order of sending, without consecutive repeats.
+    /// Numbers of the append streams (pipelines from a leader to a follower) in the order of sending, without consecutive repeats.
     pub(super) streams: Vec<u64>,
-    /// Number of messages that were appends of a stream, as opposed to heartbeats.
+    /// Number of messages that were pipelined appends, as opposed to heartbeats.
     pub(super) streamed: u64,
 }
 

@@ -47,7 +47,7 @@ pub(super) struct World {
     pub(super) began: Instant,
     boots: u64,
     peers: Vec<u32>,
-    /// Options for hosts that start from now on; each keeps its own identity.
+    /// Options for the Raft hosts that start from now on; the node id and boot id in them are replaced for each node.
     pub(super) host_options: HostOptions,
     /// Counts of the requests between nodes.
     pub(super) sent: Sent,
@@ -71,7 +71,7 @@ impl SimNode {
 }
 
 impl World {
-    /// Starts nodes 1..=n, each with the replica of its own number; the first three found the group.
+    /// Starts nodes 1 to `n`, each with a replica whose id is the node's number. The first three are the group's initial voters.
     pub(super) async fn start(seed: u64, n: u32) -> World {
         let options = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         Self::start_with(seed, n, options).await
@@ -176,7 +176,7 @@ impl World {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
 
-    /// Returns the leader of the highest term, once one is ready.
+    /// Waits until the leader of the highest term has applied an entry of that term, and returns its node's number.
     pub(super) async fn leader(&self) -> u32 {
         for _ in 0..3_000 {
             let term = self.living().map(|(_, node)| node.owner.role().term).max();
@@ -216,7 +216,7 @@ impl World {
         panic!("{count} not applied within 30 s: {counts:?}");
     }
 
-    /// Waits until one replica has applied `count` commands.
+    /// Waits until the replica on node `id` has applied `count` commands.
     pub(super) async fn applied(&self, id: u32, count: u64) {
         for _ in 0..1_000 {
             if self.node(id).owner.count() >= count {
@@ -298,7 +298,7 @@ struct State {
     flushed: Option<u64>,
     restored: u32,
     failure: Option<String>,
-    /// Events held back from apply.
+    /// The `Committed` and `Checkpoint` events queued since `hold`; `None` while events are handled at once.
     held: Option<Vec<Event>>,
 }
 
@@ -341,7 +341,7 @@ impl TestOwner {
         self.state().outcomes.clone()
     }
 
-    /// Stops applying entries.
+    /// Stops applying entries: their events are queued until `release`.
     pub(super) fn hold(&self) {
         self.state().held = Some(Vec::new());
     }

@@ -1,4 +1,5 @@
-//! Fuzz targets for what is read from disks: frames, records, segments, checkpoints. `recovery` has the one for a whole directory.
+//! Fuzz targets for the decoders of data on disk: WAL frames (the data of one flush), records, segments and checkpoints. The module
+//! `recovery` has the target for a whole data directory.
 
 mod recovery;
 
@@ -30,8 +31,8 @@ use std::{collections::BTreeMap, sync::Arc};
 pub(super) const DIRECTORY: DirectoryId = DirectoryId(0x1234);
 pub(super) const OWNER: Owner = Owner { group: GroupId(1024), replica: ReplicaId(65_536) };
 
-/// Fuzzes a file of the write-ahead log. Checks that frames do not overlap, records lie within them and match the
-/// directory, entries lie within their records, and the replay of a file is deterministic.
+/// Fuzzes a file of the write-ahead log. Checks that frames do not overlap, records lie within their frame and match its list of records,
+/// entries lie within their records, and the replay of a file is deterministic.
 pub(crate) fn wal_frame(data: &[u8]) {
     let mut input = Input::new(data);
     let reseals = input.u8() % 2 == 1;
@@ -86,7 +87,7 @@ fn decodes_again(record: &Record) {
     assert_eq!(Record::decode(record.kind(), record.encode()).as_ref(), Some(record));
 }
 
-/// Corrects the checksums of all frames whose lengths fit.
+/// Corrects the checksums of all frames in a WAL file whose stated lengths fit into `bytes`, so that fuzzed content passes the CRC checks.
 pub(super) fn reseal(seed: Seed, bytes: &mut [u8]) {
     let page = usize::try_from(ALIGN).expect("a page");
     for at in (0..bytes.len()).step_by(page) {
@@ -161,7 +162,7 @@ pub(crate) fn wal_frame_seeds() -> Vec<Vec<u8>> {
     vec![[&[1], &first[..]].concat(), file, gap, vec![1]]
 }
 
-/// Fuzzes a record, or the entries of one. Checks that what decodes encodes to bytes that decode to the same.
+/// Fuzzes the decoders of WAL records, appended entries included. Checks that a decoded value survives encoding and decoding again.
 pub(crate) fn wal_record(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();
@@ -200,8 +201,8 @@ pub(crate) fn wal_record_seeds() -> Vec<Vec<u8>> {
     records.chain([kind::APPEND, kind::CARRY].map(|what| [&[what], &entries[..]].concat())).collect()
 }
 
-/// Fuzzes a segment and its index. Checks that entries follow each other and encode to bytes that are read as the
-/// same, and that an index that decodes encodes to the same bytes.
+/// Fuzzes a segment and its index. Checks that the entries read do not overlap and survive encoding and reading again, and that a decoded
+/// index encodes to the same bytes.
 pub(crate) fn segment(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();
@@ -303,7 +304,8 @@ pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
     vec![[&[1], &entries[..]].concat(), [&[0], &entries[..]].concat(), [&[7], cut].concat(), [&[3], &name[..]].concat()]
 }
 
-/// Fuzzes the small files of a directory. Checks that what decodes encodes to the same bytes.
+/// Fuzzes the small files of a data directory: checkpoints, the identity file and `wal/newest`. Checks that a decoded value encodes to the
+/// same bytes.
 pub(crate) fn checkpoint(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();
@@ -350,7 +352,7 @@ fn sealed(bytes: &[u8], seals: bool) -> Bytes {
     if seals { [bytes, &crc].concat().into() } else { Bytes::copy_from_slice(bytes) }
 }
 
-/// Runs on a simulated disk with these files, in virtual time.
+/// Calls `run` with a simulated disk that holds `files`, and drives its future to the end in virtual time.
 pub(super) fn on_disk<T, F: Future<Output = T>>(
     files: BTreeMap<String, Vec<u8>>,
     run: impl FnOnce(Arc<SimDisk>, Env) -> F,
@@ -370,7 +372,7 @@ pub(super) fn sample_entry(index: u64, term: u64, len: usize) -> Entry {
     Entry { index, term, kind: u8::try_from(index % 3).unwrap_or(0), payload: Bytes::from(payload).into() }
 }
 
-/// Returns one record of each kind, except appends.
+/// Returns a sample WAL record of each kind, except the kinds that hold entries.
 pub(super) fn samples() -> Vec<Record> {
     let id = LogId { term: 3, index: 9 };
     let moved = Moved { upto: id, offset: 40, segment: 5, segment_len: 4096, segment_offset: 20, terms: vec![id] };

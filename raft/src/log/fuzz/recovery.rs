@@ -63,7 +63,7 @@ async fn life(disk: &Arc<SimDisk>, env: Env, written: &Written) -> Option<Found>
     Some(found)
 }
 
-/// Reads the entries that Raft may ask for. Those in segments are left out: nothing here writes segments.
+/// Reads the entries that Raft may ask for. Entries in segments are left out, since this fuzz target writes no segment files.
 async fn entries(group: &Group) -> Vec<Entry> {
     let from = group.purged().max(group.applied()).map_or(0, |id| id.index + 1);
     group.read(from, u64::MAX, usize::MAX).await.unwrap_or_default()
@@ -72,7 +72,7 @@ async fn entries(group: &Group) -> Vec<Entry> {
 #[derive(Default)]
 struct Writer {
     files: BTreeMap<String, Vec<u8>>,
-    /// Sequence and end of each WAL file.
+    /// Sequence number and length in bytes of each WAL file written so far.
     ends: Vec<(u64, u64)>,
     groups: BTreeMap<GroupId, Hard>,
     next: BTreeMap<GroupId, u64>,
@@ -81,7 +81,7 @@ struct Writer {
     written: Written,
 }
 
-/// Entries that may be read back.
+/// All entries that the input wrote, and so the only ones that recovery may return unless data were forged.
 #[derive(Default)]
 struct Written {
     entries: Vec<Entry>,

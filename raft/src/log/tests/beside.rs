@@ -1,4 +1,6 @@
 //! Reads that wait for a reader thread while their entries are moved or trimmed; damaged segments; and panics of the log's threads.
+//!
+//! A *sealed* segment is one that is complete and no longer written.
 
 use super::{
     super::{io::waiter, reader::For, segment_writer::move_applied},
@@ -18,7 +20,7 @@ fn checkpoint(index: u64) -> Checkpoint {
     Checkpoint { last, offset: index + 1, membership: Bytes::new(), machine: Bytes::from(format!("at {index}")) }
 }
 
-/// Makes a group of 40 entries with one record each. Entries below `upto` are in segments and evicted from memory.
+/// Creates a group of 40 entries with one record each. Entries below index `upto` are in segments and evicted from memory.
 async fn moved(node: &Node, upto: u64) -> (Directory, Group) {
     let directory = node.open().await;
     let group = create(&directory, G).await;
@@ -139,7 +141,7 @@ async fn a_sealed_segment_without_entries_is_damaged() {
     .await;
 }
 
-/// A segment is renamed as damaged before the WAL has durably recorded that it is sealed.
+/// A segment is renamed as damaged before the WAL has durably recorded that it is sealed: later starts find only that replica faulty.
 #[tokio::test(start_paused = true)]
 async fn damage_found_before_the_seal_is_durable_costs_one_replica() {
     let mut node = Node::new(25);

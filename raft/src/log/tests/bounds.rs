@@ -11,7 +11,7 @@ use super::super::{
 };
 use super::*;
 
-/// Parses a frame of one record after a change to its bytes, with the checksum corrected.
+/// Encodes a WAL frame with one record, applies `change` to its bytes, corrects the header's checksum, and parses the result.
 fn changed(change: impl FnOnce(&mut [u8])) -> Front {
     let seed = Seed::new(DIRECTORY, 3);
     let parts = [Bytes::from_static(b"record")];

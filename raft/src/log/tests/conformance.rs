@@ -4,7 +4,7 @@ use super::*;
 use crate::disk::{Disk, RealDisk};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Uses a log, closes it and opens it again.
+/// Writes to a log on `disk`, then closes and reopens it several times, and checks that its content stays the same.
 async fn conforms(disk: Arc<dyn Disk>, env: Env) {
     let directory = Directory::open(disk.clone(), small(), env.clone()).await.unwrap();
     let id = directory.id();
@@ -112,12 +112,12 @@ struct Losses {
     bytes: u64,
 }
 
-/// Next index and vote of each group.
+/// State of the three test groups: for each, its next entry index and its vote as a number.
 type Found = [(u64, u64); 3];
 
-/// Appends and votes in three groups without waiting, then loses power or kills the process at a random moment; four times. All
-/// operations are sent in one order: the next start must find the result of a prefix of them that includes every acknowledged
-/// one. That holds across frames and for both kinds of crash.
+/// Appends and votes in three groups without waiting, then loses power or kills the process at a random moment; does so four times. All
+/// operations are sent in one order: the next start must find the result of a prefix of them that includes every acknowledged operation.
+/// That must hold across flushes and for both kinds of crash.
 async fn survives(seed: u64) -> Losses {
     const LIVES: u64 = 4;
     let (mut node, mut losses) = (Node::new(seed), Losses::default());

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Writes one entry to each of two groups, in separate frames, optionally waits for the seal, and returns the node after a kill.
+/// Writes one entry to each of two groups, in separate flushes, and returns the node after its process was killed. With `seal`, first waits
+/// for the extra frame that proves to recovery that the last flush was synced.
 async fn two_groups(seal: bool) -> Node {
     let mut node = Node::new(11);
     let directory = node.open().await;

@@ -1,6 +1,6 @@
 //! Bytes of each file format, as existing data directories have them. A change here needs a new format version.
 //!
-//! `HIGHWATER_GOLDEN=write` writes those that are missing.
+//! `HIGHWATER_GOLDEN=write` writes the golden files that are missing.
 
 use super::super::{
     checkpoint, entry, frame,
@@ -64,7 +64,7 @@ fn wal_frame_v2() {
     assert_eq!((frame::VERSION, walfiles::path(2)), (2, "wal/0000000000000002.wal".into()));
 }
 
-/// The first release wrote the same records in frames of version 1.
+/// WAL frames of version 1, as the first release wrote them, verify and list the same records as frames of version 2.
 #[test]
 fn wal_frame_v1_is_read() {
     let seed = frame::Seed::new(DirectoryId(0x1234), 2);
@@ -86,7 +86,7 @@ fn appended() -> entry::Encoded {
     entry::encode(OWNER, vec![entry(7, 2, 20), entry(8, 3, 0)])
 }
 
-/// Name of a kind's golden file. A new kind needs a sample, too.
+/// Returns the name of a record's kind in its golden file. A new kind also needs a sample in `samples`.
 fn name(record: &Record) -> &'static str {
     match record {
         Record::Vote(_) => "vote",
@@ -125,7 +125,7 @@ fn records_are_what_they_were() {
     assert_eq!(read, held, "kinds that are read, and those that have a file");
 }
 
-/// Notes that the log itself makes when a directory is damaged as a whole.
+/// Pins the notes (key-value pairs) that the log stores when it finds a data directory damaged as a whole.
 #[test]
 fn notes_of_damage() {
     let mut replay = Replay { all_faulty: Some("why".into()), ..Replay::default() };
@@ -152,7 +152,7 @@ fn segment_v2_and_index_v1() {
     assert_eq!((parsed.first, parsed.base, parsed.offset), (7, segment.base, 40));
 }
 
-/// Segments of the first release differ in their header's version, and have no gaps.
+/// Segments of version 1 are still read. They differ in the version in their header, and have no padding between writes.
 #[tokio::test(start_paused = true)]
 async fn segment_v1_is_read() {
     let segment = segment::Segment::behind(Some(LogId { term: 2, index: 6 }), 40);

@@ -11,7 +11,7 @@ fn stamp(index: u64) -> Stamp {
     Stamp { index, offset: index, offset_end: index + 1, max_timestamp: -1, note: Bytes::new() }
 }
 
-/// Appends entries of 9,000 bytes: 14 to a file.
+/// Appends `count` entries of 9,000 bytes, one per flush; about 14 such payloads make up the size of a WAL file.
 async fn fill(group: &Group, count: u64) {
     for _ in 0..count {
         let index = group.last().map_or(0, |last| last.index + 1);
@@ -43,7 +43,8 @@ async fn a_log_waits_for_file_descriptors() {
     .await;
 }
 
-/// Some of these flushes begin a new WAL file, which takes a rename, a write of `wal/newest` and several syncs.
+/// `flush_age_ms` counts whichever disk call a flush hangs in. Some of the test's flushes begin a new WAL file, which takes a rename, a
+/// write of `wal/newest` and several syncs.
 #[tokio::test(start_paused = true)]
 async fn whatever_a_flush_hangs_in_it_has_an_age() {
     local(async {
@@ -86,7 +87,7 @@ async fn an_owner_that_gives_no_checkpoint_holds_up_one_file_not_all() {
     .await;
 }
 
-/// With one node, or without a quorum, a damaged replica is never replaced.
+/// WAL files are still recycled while a damaged replica stays in the directory: with one node, or without a quorum, it is never replaced.
 #[tokio::test(start_paused = true)]
 async fn files_go_on_being_recycled_beside_a_damaged_replica_that_stays() {
     local(async {
@@ -144,7 +145,7 @@ async fn a_file_that_a_large_record_made_does_not_stay_that_large() {
     .await;
 }
 
-/// Some kernels serve wrong bytes when a readahead runs into a write past the page cache.
+/// Bytes that are wrong only in the page cache make no replica faulty. Some kernels serve such bytes when a readahead races a direct write.
 #[tokio::test(start_paused = true)]
 async fn what_memory_has_wrong_and_the_medium_right_marks_nothing_faulty() {
     local(async {
@@ -214,7 +215,7 @@ async fn a_replica_that_reads_does_not_queue_behind_consumers() {
     .await;
 }
 
-/// A write that fails may damage the whole block that it was to change.
+/// Synced blocks of a segment are never rewritten, because a write that fails may damage the whole block that it was to change.
 #[tokio::test(start_paused = true)]
 async fn no_block_of_a_segment_is_written_again_once_it_was_synced() {
     local(async {

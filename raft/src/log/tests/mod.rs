@@ -82,20 +82,20 @@ impl Node {
         self.disk = restart(&self.disk, self.env.clone());
     }
 
-    /// The WAL files, ascending.
+    /// Returns the paths of the WAL files, oldest first.
     pub(super) fn wal_files(&self) -> Vec<String> {
         let files = self.disk.files().into_iter().map(|(path, _)| path);
         files.filter(|path| path.starts_with("wal/") && path.ends_with(".wal")).collect()
     }
 
-    /// Position of `needle` in a file.
+    /// Returns the byte position at which `needle` first occurs in a file.
     pub(super) fn find(&self, path: &str, needle: &[u8]) -> Option<u64> {
         let content = self.disk.content(path)?;
         content.windows(needle.len()).position(|w| w == needle).map(|at| at as u64)
     }
 }
 
-/// Runs on the current thread with tasks that need not be `Send`.
+/// Runs `future` in a `LocalSet`, so that it can spawn tasks that are not `Send`.
 pub(super) async fn local<F: Future>(future: F) -> F::Output {
     tokio::task::LocalSet::new().run_until(future).await
 }

@@ -70,9 +70,9 @@ struct Model {
     base_term: u64,
     term: u64,
     vote: Option<u8>,
-    /// Entries below this are applied.
+    /// Index below which all entries are applied.
     applied: u64,
-    /// Entries below this are durable.
+    /// Index below which all entries are acknowledged as durable.
     acked: u64,
     purged: Option<LogId>,
     log_start: u64,
@@ -130,7 +130,7 @@ struct World {
     directory: Option<Directory>,
     group: Option<Group>,
     model: Model,
-    /// Checkpoint that the owner gives when it is asked.
+    /// Checkpoint that the test supplies when the log asks for a restart checkpoint.
     newest: Arc<Mutex<Option<Checkpoint>>>,
 }
 
@@ -382,7 +382,7 @@ fn run(seed: u64, ops: Vec<Op>) {
     }));
 }
 
-/// Retention by age finds the first entry that it keeps, wherever that is.
+/// `first_kept`, the search behind retention by age, finds the first entry to keep wherever in the log that entry is.
 #[test]
 fn the_first_that_is_kept_is_found() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
@@ -494,7 +494,7 @@ fn a_missing_segment_is_missed() {
     }));
 }
 
-/// Files from before an install are not taken for sealed segments.
+/// Segment files from before the install of a checkpoint, left behind by a crash, are not loaded as part of the log.
 #[test]
 fn a_crash_right_after_an_install_leaves_no_old_segment() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
@@ -591,7 +591,7 @@ fn entries_behind_an_installed_checkpoint_stay() {
     }));
 }
 
-/// A world with some segments.
+/// Returns a test `World` whose log has enough applied entries to fill several segments.
 async fn segmented(seed: u64) -> World {
     let mut world = World::new(seed).await;
     for _ in 0..40 {
@@ -602,7 +602,8 @@ async fn segmented(seed: u64) -> World {
     world
 }
 
-/// A second purge or install is requested once the first is durable, and is lost in a crash. It must not have deleted any needed file.
+/// A second purge or install is requested once the first is durable, and is lost in a crash. The lost request must not have deleted any
+/// file that the next start needs.
 #[test]
 fn what_is_not_durable_yet_takes_no_file_away() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();

@@ -1,11 +1,11 @@
-//! Cost of sealed segments at a start: only the names of their files are read.
+//! Cost of sealed segments (those that are no longer written) at a start: only the names of their files are read.
 
 use super::*;
 use crate::disk::{Disk, File};
 use futures_util::future::BoxFuture;
 use std::sync::Mutex;
 
-/// A disk that counts what is opened and read below `groups`.
+/// A disk that counts the opens, reads and bytes read of files in the folder `groups`.
 struct Counting {
     disk: Arc<SimDisk>,
     count: Arc<Mutex<Count>>,
@@ -83,8 +83,8 @@ fn checkpoint(index: u64) -> Checkpoint {
     Checkpoint { last, offset: index + 1, membership: Bytes::new(), machine: Bytes::from(format!("at {index:06}")) }
 }
 
-/// Opens a directory whose group has this number of sealed segments of about 60 KiB. Returns what was opened and
-/// read of the group's files, and the size of those files.
+/// Opens a directory whose group has `segments` sealed segments of about 60 KiB. Returns the counts of opens and reads of the group's files
+/// during that start, and the total size of those files in bytes.
 async fn start_with(segments: u64) -> (Count, u64) {
     const PER_SEGMENT: u64 = 8;
     let mut node = Node::new(18);

@@ -1,4 +1,4 @@
-//! Segments after a crash between their sync and its record in the WAL: they hold more entries than the WAL has recorded.
+//! Segments after a crash that came between a segment's sync and the WAL record of that sync: they hold more entries than the WAL knows of.
 
 use super::{
     super::{
@@ -24,7 +24,7 @@ fn first(group: &Group) -> Segment {
     group.shared.state().segments[0].clone()
 }
 
-/// Writes applied entries to a segment in batches of these sizes, records only the first batch in the WAL, then kills the process.
+/// Writes applied entries to a segment in batches of `steps` entries, records only the first batch in the WAL, then kills the process.
 async fn die_in_the_middle(node: &mut Node, steps: &[u64]) {
     let directory = node.open().await;
     let group = match directory.group(G) {
@@ -51,7 +51,7 @@ async fn die_in_the_middle(node: &mut Node, steps: &[u64]) {
     node.kill();
 }
 
-/// Moves all remaining entries in one step.
+/// Reopens the directory, applies all remaining entries and moves them to the segment in one step.
 async fn move_all(node: &Node) -> (Directory, Group) {
     let directory = node.open().await;
     let group = directory.group(G).unwrap();
@@ -118,7 +118,8 @@ async fn the_index_of_a_sealed_segment_is_used_by_later_lives_and_is_never_that_
     .await;
 }
 
-/// The first release appended within the last block, so a later process may find entries there that the WAL never recorded.
+/// The first release appended within a segment's last block, so a later process may find entries there that the WAL never recorded. Reads
+/// must return each entry only once.
 #[tokio::test(start_paused = true)]
 async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
     local(async {
@@ -153,7 +154,7 @@ async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
     .await;
 }
 
-/// The second entry's payload is damaged, so a read fails if it touches that entry.
+/// A read does not touch an entry beyond its byte limit. The test damages the second entry's payload, so that touching it fails the read.
 #[tokio::test(start_paused = true)]
 async fn an_entry_beyond_the_limit_of_a_read_is_not_read() {
     local(async {

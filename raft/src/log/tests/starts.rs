@@ -1,4 +1,4 @@
-//! Many starts leave few files behind and take little memory.
+//! Tests of repeated starts of a data directory: they leave few files behind, take little memory, and keep the directory's state.
 
 use super::{
     super::{
@@ -55,7 +55,7 @@ async fn lone_small_appends_leave_few_files_and_are_not_slowed_down() {
     .await;
 }
 
-/// The log has more full WAL files than `wal_files_max`, and none of their entries is applied.
+/// With more full WAL files than `wal_files_max` and none of their entries applied, an idle log stops copying those entries to new files.
 #[tokio::test(start_paused = true)]
 async fn a_long_tail_is_not_copied_for_ever() {
     local(async {
@@ -115,7 +115,8 @@ async fn a_start_keeps_the_newer_of_two_checkpoints() {
     .await;
 }
 
-/// The identity file is missing, as after an incomplete restore or a careless deletion.
+/// The file with the directory's id is missing, as after an incomplete restore or a careless deletion. The id is recovered from
+/// `wal/newest`; without that file too, opening fails and changes nothing.
 #[tokio::test(start_paused = true)]
 async fn a_directory_without_its_identity_keeps_its_records() {
     local(async {

@@ -34,7 +34,7 @@ enum Op {
     CloneSender(usize),
     DropSender(usize),
     Subscribe(usize),
-    /// Starts waiting or polls again; with `true`, uses a new waker.
+    /// A poll of a receiver's `changed`, which starts a wait if there is none; with `true`, the poll uses a new waker.
     Poll(usize, bool),
     Cancel(usize),
     Borrow(usize),
@@ -71,7 +71,7 @@ where
         Self { senders: vec![sender], receivers: [Place::Idle(receiver)].into() }
     }
 
-    /// Returns the step's result, and how often each waker was called by now.
+    /// Runs one operation. Returns its result as text, and how often each waker of each waiting receiver has been called so far.
     fn step(&mut self, op: &Op) -> (String, Vec<Vec<u32>>) {
         let outcome = self.sender_step(op).or_else(|| self.receiver_step(op)).unwrap_or_default();
         let woken = self.receivers.iter().filter_map(|place| match place {

@@ -91,7 +91,7 @@ pub(super) fn folder(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(folder, _)| folder)
 }
 
-/// A folder and those above it, without the root.
+/// Iterates over the folder `path` and its ancestors, innermost first, without the root.
 pub(super) fn upwards(path: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(path), |&at| Some(folder(at))).take_while(|at| !at.is_empty())
 }

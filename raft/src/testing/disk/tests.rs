@@ -82,7 +82,7 @@ async fn sync(disk: &SimDisk, folders: &[&str]) {
     }
 }
 
-/// Returns the states that a power loss may leave after `life`: files, and the listing of `top`.
+/// Runs `life` on a new disk and then cuts the power, with 64 seeds. Returns the distinct outcomes: number of files, and listing of `top`.
 async fn left_by(life: impl AsyncFn(Arc<SimDisk>)) -> BTreeSet<(usize, Vec<String>)> {
     let mut left = BTreeSet::new();
     for seed in 0..64 {
@@ -149,7 +149,7 @@ async fn a_folder_that_is_made_again_has_nothing_of_the_old_one() {
     assert_eq!(left.await, BTreeSet::from([(0, vec!["group".into()])]));
 }
 
-/// Sectors of the file, and of the write in it that was not synced.
+/// Length of the test file in sectors; `UNSYNCED` is the range of sectors that the unsynced write covers.
 const FILE: usize = 24;
 const UNSYNCED: std::ops::Range<usize> = 8..16;
 const OLD: u8 = 1;

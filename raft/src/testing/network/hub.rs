@@ -1,4 +1,4 @@
-//! The handles of a simulated network: the world's [`Hub`] and each boot's [`SimNetwork`].
+//! The handles of a simulated network: the simulation's [`Hub`], and a [`SimNetwork`] for each *boot* (one run of a node's process).
 
 use super::{
     Timing,
@@ -12,12 +12,12 @@ use crate::{
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::{sync::Notify, time::Instant};
 
-/// The network of a simulated world. Clones share.
+/// The network between all nodes of a simulation. Clones share state.
 #[derive(Clone)]
 pub struct Hub(Arc<Mutex<State>>);
 
 impl Hub {
-    /// A network without nodes; delays and breaks are drawn from `seed`.
+    /// Creates a network without nodes; message delays and connection breaks are drawn from `seed`.
     pub fn new(seed: u64, timing: Timing) -> Hub {
         Hub(Arc::new(Mutex::new(State::new(seed, timing))))
     }
@@ -26,15 +26,15 @@ impl Hub {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Attaches a new boot of a node and cuts the previous one. Dropping the result cuts the new one too.
+    /// Attaches a new boot of a node and detaches the previous one, as `cut` does. Dropping the result detaches the new boot too.
     pub fn join(&self, node: NodeId, boot: BootId, env: &Env) -> Arc<SimNetwork> {
         let (life, wake) = self.state().join(Instant::now(), node, boot);
         env.spawn(deliver(self.clone(), life, wake));
         Arc::new(SimNetwork { hub: self.clone(), life })
     }
 
-    /// Detaches a node's current boot: nothing that it sends from now on is delivered, and it receives nothing more. Others find out after
-    /// [`Timing::notice`], or when its next boot connects.
+    /// Detaches a node's current boot: nothing that it sends from now on is delivered, and it receives nothing more. Its peers notice after
+    /// [`Timing::notice`], or when the node's next boot connects.
     pub fn cut(&self, node: NodeId) {
         self.state().cut(Instant::now(), node);
     }
@@ -74,7 +74,7 @@ impl Hub {
         state.release_held(Instant::now());
     }
 
-    /// Breaks the connection that `from` dialled to `to`; it is dialled again.
+    /// Breaks the connection that `from` dialled to `to` for the traffic class `lane`; `from` then dials again.
     pub fn break_connection(&self, from: NodeId, to: NodeId, lane: Lane) {
         self.state().break_link(Instant::now(), (from, to, lane));
     }
@@ -84,12 +84,12 @@ impl Hub {
         self.state().break_one_in = n;
     }
 
-    /// Changes delays and limits from now on.
+    /// Replaces the network's delays and limits from now on.
     pub fn set_timing(&self, timing: Timing) {
         self.state().timing = timing;
     }
 
-    /// Messages delivered so far.
+    /// Returns the number of messages delivered so far.
     pub fn delivered(&self) -> u64 {
         self.state().delivered
     }

@@ -1,4 +1,7 @@
-//! The hub's state machine: connections, messages in flight and scheduled events. Takes time as an argument; makes no callbacks.
+//! The state of the simulated network: connections, messages in flight and scheduled events. Takes time as an argument; makes no callbacks.
+//!
+//! A *boot* or *life* is one run of a node's process. A *lane* is a class of traffic (control, data or bulk). A *link* is the connection
+//! that one node, the *dialler*, opens to another for one lane; its *ends* are the two boots.
 
 use super::Timing;
 use crate::{
@@ -13,12 +16,12 @@ use std::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-/// Streams of a connection.
+/// Number of streams per connection; messages keep their order only within a stream.
 const STREAMS: usize = 4;
 
 /// Number of a node's boot (a "life"); never reused.
 pub(super) type LifeNumber = u64;
-/// A connection that `.0` dialled to `.1`.
+/// Key of a connection: the node that dialled, the node that was dialled, and the lane.
 type Link = (NodeId, NodeId, Lane);
 
 pub(super) struct State {
@@ -31,11 +34,12 @@ pub(super) struct State {
     pub(super) delivered: u64,
     pub(super) fingerprint: u64,
     connections: BTreeMap<Link, Connection>,
-    /// Ends that have not yet noticed a broken connection, dialled by either side, with the number of their pending notification.
+    /// Ends that have not yet noticed that a connection broke (whichever side dialled it), each with the number of its pending
+    /// `Event::Late`.
     unaware: BTreeMap<(LifeNumber, Link), u64>,
     /// Links whose dialler has sent into a broken connection since it last connected.
     swallowed: BTreeSet<Link>,
-    /// The sequence number at which each boot was cut off from the network.
+    /// The value of the counter `next` when each boot was cut off from the network; no message sent later may be delivered.
     cuts: BTreeMap<LifeNumber, u64>,
     next: u64,
 }
@@ -86,7 +90,7 @@ enum Event {
         attempt: u32,
         repeat: bool,
     },
-    /// The idle timeout of a connection that could not be used.
+    /// The idle timeout of a connection: it breaks the connection if that is still blocked or one of its ends is dead.
     Notice {
         link: Link,
         number: u64,
@@ -100,7 +104,7 @@ pub(super) enum Due {
     Down(NodeId, Lane),
     /// An internal event with nothing for the inbox; the caller polls again at once.
     Internal,
-    /// Nothing is due before this instant.
+    /// No event is due before this instant; with `None`, no event is scheduled.
     Wait(Option<Instant>),
 }
 
@@ -169,7 +173,7 @@ impl State {
         self.expect_notice(now, |link| link.0 == life.node || link.1 == life.node);
     }
 
-    /// Schedules the idle timeout at both ends of the matching connections.
+    /// Schedules the idle timeout at both ends of each connection that `concerned` selects.
     pub(super) fn expect_notice(&mut self, now: Instant, concerned: impl Fn(&Link) -> bool) {
         let at = now + self.timing.notice;
         let found: Vec<_> = self.connections.iter().filter(|(link, _)| concerned(link)).map(notice_of).collect();
@@ -273,7 +277,7 @@ impl State {
         self.end_link(now, link, None);
     }
 
-    /// Breaks a connection. The end `by`, if given, closed it and so knows at once.
+    /// Breaks a connection. The end `by`, if given, closed the connection itself and so is notified at once.
     pub(super) fn end_link(&mut self, now: Instant, link: Link, by: Option<LifeNumber>) {
         let Some(connection) = self.connections.remove(&link) else { return };
         let (dialler, dialled) = connection.ends;
@@ -433,7 +437,7 @@ impl State {
     }
 }
 
-/// Whether two connections have the same ends and lane, whoever dialled.
+/// Whether two links join the same two nodes on the same lane, in either direction.
 fn is_between(a: Link, b: Link) -> bool {
     a == b || a == (b.1, b.0, b.2)
 }

@@ -15,7 +15,7 @@ use std::{
 };
 use tokio::time::{Instant, Sleep};
 
-/// Packets that may leave in one call, as on Linux.
+/// Maximum number of datagrams in one send call, as with segmentation offload (GSO) on Linux.
 const SEGMENTS_MAX: usize = 10;
 
 struct SimSocket {

@@ -16,7 +16,7 @@ use std::net::Ipv4Addr;
 const BAD: LinkQuality =
     LinkQuality { delay: Duration::from_millis(2), jitter: Duration::from_millis(8), lost: 50, twice: 50, late: 20 };
 
-/// An inbox that records the numbers received on each lane, in order, and counts broken connections.
+/// An inbox that records the numbers received on each lane (traffic class), in order, and counts broken connections.
 #[derive(Default)]
 struct Ear {
     came: Mutex<BTreeMap<Lane, Vec<u32>>>,
@@ -193,7 +193,8 @@ impl Service for Echo {
     }
 }
 
-/// A node closed a connection during a short outage and the close was lost, so its peer still answers over that connection.
+/// A node closed a connection during a short outage and the close was lost, so its peer still answers over that connection. Calls whose
+/// answers are lost that way must fail once there is a new connection, instead of timing out.
 #[test]
 fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_another() {
     let identities = identities();
@@ -226,7 +227,7 @@ fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_
     });
 }
 
-/// A Raft group's number selects one of the two data streams.
+/// A Raft group's number selects its data stream, so a group that fills its stream does not delay the groups on another stream.
 #[test]
 fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
     let identities = identities();

@@ -1,4 +1,6 @@
 //! The accepting side: admits peers' connections and reads their messages.
+//!
+//! HELLO is the first message on a connection, in which the peer identifies itself. The inbox is the receiver of all incoming messages.
 
 use super::{
     Shared,
@@ -23,7 +25,7 @@ const READ_BYTES: usize = 256 << 10;
 
 /// Number of concurrent handshakes at which new peers must first validate their address (QUIC Retry), which costs this node no state.
 const HANDSHAKES_PROVED: usize = 16;
-/// Maximum of concurrent handshakes: a cluster's nodes need a few each.
+/// Maximum number of concurrent handshakes: a cluster's nodes need a few each.
 const HANDSHAKES_MAX: usize = 256;
 
 /// Accepts connections until the endpoint is closed.
@@ -106,7 +108,7 @@ struct Visitor {
     number: u64,
 }
 
-/// Closes the connection on a panic in the inbox, so that it is not left open without a reader.
+/// Closes the connection if the inbox panics on a message, so that the connection is not left open without a reader.
 impl Drop for Visitor {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -201,7 +203,7 @@ impl Visitor {
     }
 }
 
-/// Delivers a stream's messages. The end of a stream closes the connection, since peers never end one.
+/// Delivers a stream's messages. The end of a stream closes the connection, since peers never end a stream.
 async fn read(shared: &Arc<Shared>, lane: &LaneLink, number: u64, mut stream: RecvStream) -> Result<(), Close> {
     let mut framer = Framer::new(shared.options.message_max(lane.lane));
     let mut turn = 0;

@@ -14,25 +14,26 @@ use std::{
     time::Duration,
 };
 
-/// Requested size of each socket buffer: with the usual 208 KiB, QUIC's own bursts lose packets.
+/// Requested size of each socket buffer, in bytes: with the usual 208 KiB, QUIC's own bursts lose packets.
 pub(super) const SOCKET_BYTES: usize = 4 << 20;
 /// Flow control window of one stream, in bytes. A larger window only adds queueing.
 const WINDOW: u32 = 1 << 20;
-/// Flow control window of one stream when the system granted smaller socket buffers than requested.
+/// Flow control window of one stream, in bytes, when the system granted smaller socket buffers than requested.
 const WINDOW_SMALL: u32 = 256 << 10;
-/// CUBIC's initial window over loopback. quinn's default of 12,000 B sends nothing at all with a large MTU.
+/// Initial congestion window over loopback, in bytes. With a large MTU, quinn's default of 12,000 B would let nothing be sent at all.
 const INITIAL_WINDOW_LOOPBACK: u64 = 1 << 20;
-/// Initial window to other machines, where the path may be narrow: it doubles with each round trip.
+/// Initial congestion window to other machines, in bytes. It is small because the path may be narrow, and doubles with each round trip.
 const INITIAL_WINDOW: u64 = 128 << 10;
 /// Initial RTT estimate over loopback.
 const INITIAL_RTT_LOOPBACK: Duration = Duration::from_millis(1);
-/// Initial RTT estimate to other machines. The first answer is awaited three times as long: sites are some 10 to 100 ms apart, and within a
-/// site a lost first packet costs that wait.
+/// Initial RTT estimate to other machines; QUIC resends the first packet after three times this. The value is a compromise: sites are some
+/// 10 to 100 ms apart, but within a site a lost first packet costs that whole wait.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
-/// The largest MTU that segmentation offload can carry: ten segments must fit one UDP datagram.
+/// The largest MTU, in bytes, that segmentation offload can carry: ten segments must fit one UDP datagram.
 const MTU_WITH_OFFLOAD_MAX: u16 = 6550;
 
-/// Packets that may arrive before an acknowledgement is due: most acknowledgements then travel with an answer, not in their own packet.
+/// Number of packets that may arrive before an acknowledgement is due. Most acknowledgements then travel with an answer, not in their own
+/// packet.
 const PACKETS_PER_ACK: u32 = 8;
 /// Maximum delay of an acknowledgement.
 const ACK_DELAY: Duration = Duration::from_millis(5);
@@ -54,7 +55,7 @@ pub struct Mtu {
 impl Mtu {
     /// Packet sizes that are safe on any path, with probing up to Ethernet's size.
     pub const INTERNET: Mtu = Mtu { initial: 1200, discover: true, offload: true };
-    /// Packet sizes for loopback and for networks with 9000 B frames: half the CPU per byte.
+    /// Packet sizes for loopback and for networks with 9000 B frames, which take half the CPU per byte of `INTERNET`.
     pub const JUMBO: Mtu = Mtu { initial: 6500, discover: false, offload: true };
 
     fn check(self) -> Result<(), StartError> {
@@ -72,7 +73,7 @@ impl Mtu {
     }
 }
 
-/// The settings of one endpoint.
+/// The stream window and packet sizes from which the QUIC configs of a node's endpoints are built.
 pub(super) struct Profile {
     stream_window: u32,
     mtu: Mtu,
@@ -104,7 +105,7 @@ impl Profile {
             .stream_receive_window(VarInt::from_u32(self.stream_window))
             .receive_window(VarInt::from_u32(self.stream_window * 4))
             .send_window(u64::from(self.stream_window) * u64::try_from(streams).unwrap_or(1))
-            // Else a stream that always has something to send silences the other, and with it half of the groups.
+            // Without fairness, a stream that always has data starves the other stream, and with it half of the Raft groups.
             .send_fairness(true)
             .datagram_receive_buffer_size(None)
             .initial_rtt(rtt)
@@ -135,7 +136,8 @@ impl Profile {
         Ok(config)
     }
 
-    /// Builds the config of the accepting side. It sends little but acknowledgements, so the control lane's settings serve all lanes.
+    /// Builds the config of the accepting side. That side sends little but acknowledgements, so the settings of a control connection also
+    /// serve data and bulk connections.
     pub(super) fn server(&self, tls: &Credentials, local: SocketAddr) -> Result<ServerConfig, StartError> {
         let crypto =
             QuicServerConfig::try_from(tls.server.clone()).map_err(|error| StartError::Tls(error.to_string()))?;
@@ -146,7 +148,7 @@ impl Profile {
     }
 }
 
-/// Binds a socket; returns it with the granted size of its smaller buffer.
+/// Binds a socket; returns it with the granted size, in bytes, of the smaller of its send and receive buffers.
 pub(super) fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(address),

@@ -1,4 +1,7 @@
 //! The dialling side: keeps one lane to one peer connected and writes its queued messages.
+//!
+//! A lane is one of the three connections to a peer (control, data, bulk); the link holds all three, each with an outbox of queued
+//! messages. HELLO is the first message on a connection, in which this node identifies itself.
 
 use super::{
     Shared,
@@ -24,12 +27,12 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Timeout of the name look-up, of the handshake, and of HELLO's answer, each.
+/// Timeout of each of three steps: the DNS look-up, the handshake, and the answer to HELLO.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Time after which a connection attempt may be abandoned for a redial.
+/// Age from which an unfinished connection attempt is abandoned for a new one, if the peer turns out to be reachable.
 const SLOW: Duration = Duration::from_millis(250);
-/// Head start of each address of a name over the next one (RFC 8305, 5).
+/// Delay between dialling one address of a host name and dialling the next (Happy Eyeballs, RFC 8305, section 5).
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// Dials the peer, sends HELLO and writes messages; reconnects until the link is stopped.
@@ -51,7 +54,7 @@ struct Dialler {
     profile: Arc<Profile>,
     link: Arc<Link>,
     lane: Lane,
-    /// Number of failed connection attempts; each moves the start on to the next address of the peer's name.
+    /// Number of failed connection attempts. After each, the next address of the peer's host name is dialled first.
     tries: AtomicUsize,
 }
 
@@ -90,7 +93,7 @@ impl Dialler {
         }
     }
 
-    /// Runs one connection from dialling to its end, and returns why it ended. `None`: redial at once.
+    /// Runs one connection from dialling to its end, and returns why it ended. Returns `None` if the peer is to be dialled again at once.
     async fn session(&self) -> Option<String> {
         let slow = sleep(SLOW);
         let kicked = async {
@@ -128,8 +131,8 @@ impl Dialler {
         Some(why)
     }
 
-    /// Dials all addresses of the peer's name concurrently, `HEAD_START` apart: over UDP a wrong address does not refuse, it only stays
-    /// silent. The first completed handshake wins.
+    /// Dials all addresses of the peer's host name concurrently, `HEAD_START` apart: over UDP a wrong address does not refuse, it only
+    /// stays silent. The first completed handshake wins.
     async fn connect(&self) -> Result<Connection, String> {
         let address = &self.link.address(self.lane);
         let mut found = self.resolve(address).await?;
@@ -181,7 +184,7 @@ impl Dialler {
         }
     }
 
-    /// Sends HELLO, then writes messages until the connection or a stream ends.
+    /// Sends HELLO, then writes messages until the answer to HELLO fails or all streams have failed. Returns the reason for closing.
     async fn talk(&self, connection: &Connection) -> Close {
         let broken = Close::Broken { what: "HELLO" };
         let Ok((mut hello, mut answer)) = connection.open_bi().await else { return broken };
@@ -260,7 +263,7 @@ impl Dialler {
     }
 }
 
-/// Keeps the addresses that a socket bound to `local` can reach: `[::]` speaks IPv4 too.
+/// Keeps the addresses that a socket bound to `local` can reach: those of its own IP version, or all if it is bound to `[::]`.
 fn reachable(local: IpAddr, mut found: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let both = local.is_ipv6() && local.is_unspecified();
     found.retain(|found| both || found.is_ipv6() == local.is_ipv6());

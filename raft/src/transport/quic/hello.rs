@@ -1,6 +1,9 @@
 //! The HELLO exchange that opens a connection, and the reasons for closing one.
 //!
 //! A message is `length u32 │ MessagePack map with one-letter names`; unknown fields are skipped.
+//!
+//! The dialler is the node that opens the connection and sends HELLO; the acceptor answers. A start is one opening of a data directory, and
+//! a boot id is the random id of one run of a node's process.
 
 use super::{BOOTS_MAX, Boots, Lineages, lineage};
 use crate::{BootId, DirectoryId, NodeId, transport::Lane};
@@ -14,9 +17,9 @@ const HELLO_BYTES_MAX: usize = 4096;
 const _: () = assert!(BOOTS_MAX * 18 + lineage::BYTES_MAX + 900 <= HELLO_BYTES_MAX);
 /// Maximum nesting of maps and lists in a message.
 const NESTED_MAX: usize = 32;
-/// Code of [`Close::Double`].
+/// QUIC close code of [`Close::Double`]: two processes run with the same node id.
 const DOUBLE: u32 = 10;
-/// Code of [`Close::OlderCopy`].
+/// QUIC close code of [`Close::OlderCopy`]: a node runs on an older copy of its data directory.
 const OLDER_COPY: u32 = 11;
 
 /// The dialler's first message.
@@ -33,10 +36,10 @@ pub(super) struct Hello {
     pub(super) node: NodeId,
     #[serde(rename = "b")]
     pub(super) boot: BootId,
-    /// The connection's lane: 0 control, 1 data, 2 bulk.
+    /// The kind of traffic that the connection carries: 0 control, 1 data, 2 bulk.
     #[serde(rename = "l")]
     pub(super) lane: u8,
-    /// The dialler's own address, for an acceptor that does not know it.
+    /// The dialler's address for data and bulk connections, for an acceptor that does not have it in its list of peers.
     #[serde(rename = "a")]
     pub(super) address: String,
     #[serde(rename = "k")]
@@ -52,7 +55,7 @@ pub(super) struct Hello {
     pub(super) lineages: Lineages,
 }
 
-/// The acceptor's answer.
+/// The acceptor's answer to a `Hello` that it admits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Welcome {
     #[serde(rename = "v")]
@@ -161,7 +164,7 @@ pub(super) fn explain(error: &ConnectionError) -> String {
     }
 }
 
-/// Checks whether the peer closed the connection because it knows a newer state of this node's data directory.
+/// Checks whether the peer closed the connection because the peer knows a later start of this node's data directory.
 pub(super) fn is_older_copy(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(OLDER_COPY))
 }

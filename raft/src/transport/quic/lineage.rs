@@ -6,21 +6,25 @@
 //! **Invariants**
 //! - Two nodes that know conflicting starts of a directory refuse each other, also after that directory is gone.
 //! - A refused HELLO changes nothing.
+//!
+//! A start is one opening of a data directory, and its boot id is the random id of the process that opened it. HELLO is the first message
+//! on a connection.
 
 use super::{Boots, hello::Close};
 use crate::{DirectoryId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of directories in [`Lineages`], and of starts for each: they must fit into a HELLO.
+/// Maximum number of directories in [`Lineages`], and (`STARTS_MAX`) of starts for each directory, so that all fit into a HELLO.
 const DIRECTORIES_MAX: usize = 12;
 const STARTS_MAX: usize = 8;
-/// Maximum size of encoded [`Lineages`]: a number takes up to nine bytes.
+/// Maximum size in bytes of encoded [`Lineages`]: each number takes up to nine bytes.
 pub(super) const BYTES_MAX: usize = 1 + DIRECTORIES_MAX * (20 + STARTS_MAX * 18);
 
 /// A node, its data directory, and that directory's last starts.
 pub(super) type Lineage = (NodeId, DirectoryId, Boots);
 
-/// The last starts of other nodes' data directories, seen directly or reported by peers. The directory last seen to start comes first.
+/// The last starts of other nodes' data directories, seen directly or reported by peers. The directory whose new start this node saw most
+/// recently comes first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Lineages(Vec<Lineage>);
@@ -30,7 +34,8 @@ impl Lineages {
         self.0.is_empty()
     }
 
-    /// Checks the lineage of a `peer`, and those that it passed on (`told`), against the known ones and this node's `own`; then adds them.
+    /// Checks the lineage of a `peer`, and the lineages that the peer passed on (`told`), against the known ones and this node's `own`.
+    /// Stores the new lineages if none conflicts.
     pub(super) fn admit(&mut self, own: Option<&Lineage>, peer: &Lineage, told: &Self) -> Result<(), Close> {
         if let Some(known) = self.0.iter().find_map(|known| conflict(known, peer)) {
             return Err(Close::OlderCopy { node: peer.0, known });
@@ -53,7 +58,7 @@ impl Lineages {
         Ok(())
     }
 
-    /// Stores a lineage if it has a later start than the known one, and returns its position in the list.
+    /// Stores a lineage and returns its position in the list, if it has a later start than the known lineage of its directory.
     fn learn(&mut self, new: &Lineage) -> Option<usize> {
         let last = new.2.keys().next_back()?;
         let place = self.0.iter().position(|known| is_same_directory(known, new)).unwrap_or_else(|| {
@@ -73,7 +78,8 @@ fn is_same_directory(one: &Lineage, other: &Lineage) -> bool {
     (one.0, one.1) == (other.0, other.1)
 }
 
-/// Detects diverged lineages of one directory: returns the earlier of their last starts if the other reaches back to it but lacks it.
+/// Detects diverged lineages of one directory. Takes the lower of their two last start numbers, and returns that number if both lineages
+/// reach back to it but disagree about that start.
 fn conflict(one: &Lineage, other: &Lineage) -> Option<u64> {
     let start = *one.2.keys().next_back()?.min(other.2.keys().next_back()?);
     let differ = one.2.range(..=start).next_back()? != other.2.range(..=start).next_back()?;
@@ -85,7 +91,7 @@ mod tests {
     use super::*;
     use crate::BootId;
 
-    /// Makes a lineage from boot ids whose tens are the number of the start.
+    /// Makes a lineage of `node` from boot ids; each boot id divided by ten gives the number of its start.
     fn of(node: u32, boots: &[u64]) -> Lineage {
         (NodeId(node), DirectoryId(node.into()), boots.iter().map(|boot| (boot / 10, BootId(*boot))).collect())
     }

@@ -5,6 +5,9 @@
 //! **Invariant:** a message of a connection that was replaced or reported lost is never delivered.
 //! **Invariant:** calls made while there was no inbound connection fail (`down`) when a new one arrives: the peer may have answered over a
 //! connection that only it still had.
+//!
+//! A lane is one of three kinds of traffic (control, data, bulk), and its outbox is its send queue. The inbox receives all messages and
+//! connection events. HELLO is the first message on a connection. A boot is one run of a node's process, known by a random boot id.
 
 use super::{Shared, hello::Close, outbox::Outbox, stream_count};
 use crate::{
@@ -27,12 +30,13 @@ use tokio::{
     time::Instant,
 };
 
-/// Silence after which a process counts as dead when its node connects from elsewhere. Heartbeats come every 100 ms.
+/// Time without control messages after which a peer's process counts as dead, so that another process with the same node id may connect
+/// from a different address. Heartbeats come every 100 ms.
 const GONE: Duration = Duration::from_millis(500);
 
 pub(super) struct Link {
     pub(super) node: NodeId,
-    /// Whether the node is a guest: not in the list of peers, but it dialled us, and is dialled back so that it can be answered.
+    /// Whether the node is a guest: it is not in the list of peers but dialled this node, and is dialled back so that it can be answered.
     pub(super) guest: AtomicBool,
     peer: Mutex<Peer>,
     lanes: [LaneLink; 3],
@@ -50,7 +54,7 @@ pub(super) struct LaneLink {
     /// Handles for closing the connections from other tasks. This lock is never held while the inbox is called.
     handles: Mutex<Handles>,
     status: Mutex<LaneStatus>,
-    /// Why there is no connection.
+    /// Why the lane has no outbound connection, worded for an operator.
     trouble: Mutex<Option<String>>,
 }
 
@@ -113,7 +117,7 @@ impl Link {
         if lane == Lane::Control { peer.control_address.clone() } else { peer.address.clone() }
     }
 
-    /// Updates the link from the peer list; redials if the address changed.
+    /// Marks the peer as listed (no guest) and stores its addresses; redials if they changed.
     pub(super) fn list(&self, peer: &Peer) {
         self.guest.store(false, Relaxed);
         let before = std::mem::replace(&mut *lock(&self.peer), peer.clone());
@@ -143,8 +147,9 @@ impl Link {
         self.lanes.iter().any(|lane| lock(&lane.status).inbound.is_some())
     }
 
-    /// Detects two processes with the peer's node id, on two machines or on one. If another boot was heard within `GONE`, and `boot`
-    /// connects from or listens at a different address, returns that other boot's IP and listen address.
+    /// Detects two processes with the peer's node id, on two machines or on one. The connecting process has the id `boot`, the IP `from`
+    /// and the listen address `listens`. If another boot with a different IP or listen address was heard within `GONE`, returns that boot's
+    /// IP and listen address.
     pub(super) fn double(&self, boot: BootId, from: IpAddr, listens: &str) -> Option<(IpAddr, String)> {
         let mut known = lock(&self.listens);
         let heard = || {
@@ -163,7 +168,7 @@ impl Link {
         None
     }
 
-    /// Redials outbound connections that lead to another boot than the one that just sent HELLO.
+    /// Closes and redials the outbound connections that lead to another process of the peer than `boot`, which has just sent HELLO.
     pub(super) fn end_other_lives(&self, boot: BootId) {
         for lane in &self.lanes {
             let outbound = lock(&lane.status).outbound;
@@ -231,7 +236,8 @@ impl LaneLink {
         }
     }
 
-    /// Registers an inbound connection after a valid HELLO. Returns the number under which its messages are delivered.
+    /// Registers an inbound connection after a valid HELLO. Returns the connection's number, which `deliver` and `inbound_lost` take to
+    /// tell it from its successors.
     pub(super) fn inbound_stands(&self, connection: &Connection, boot: BootId, inbox: &dyn Inbox) -> u64 {
         let mut status = lock(&self.status);
         let before = lock(&self.handles).inbound.replace(connection.clone());

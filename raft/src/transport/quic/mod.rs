@@ -1,8 +1,8 @@
 //! The network over QUIC.
 //!
 //! Each node dials a control, a data and (on first use) a bulk connection to each peer, and sends only on the connections that it dialled.
-//! There are two UDP sockets: control has a thread of its own, so that a busy actor thread never silences the failure detector; data and
-//! bulk run on the caller's runtime.
+//! These three are the lanes; a link holds the lanes to one peer. There are two UDP sockets: control has a thread of its own, so that a
+//! busy actor thread never silences the failure detector; data and bulk run on the caller's runtime.
 //!
 //! ```text
 //!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 2 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
@@ -14,6 +14,10 @@
 //! on both sides before a later one delivers.
 //! A node that is not in the list of peers but has a certificate of the cluster may connect, in order to join. It is dialled back at the
 //! addresses in its HELLO for as long as it stays connected.
+//!
+//! A boot is one run of a node's process, and has a random boot id. A start is one opening of a data directory; starts are numbered. A
+//! lineage lists a directory's last starts with their boot ids, and shows whether a node runs on an older or diverged copy of its
+//! directory.
 
 mod acceptor;
 mod config;
@@ -68,13 +72,14 @@ pub struct Options {
     pub boot: BootId,
     /// The cluster's id, if it is already known.
     pub cluster_id: Option<[u8; 16]>,
-    /// The data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)): peers refuse an older copy of it.
+    /// The id of this node's data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)). Peers use both to
+    /// refuse an older copy of the directory.
     pub directory: Option<(DirectoryId, u64)>,
-    /// The directory's last starts, at most [`BOOTS_MAX`]. The current start must be among them, and durable.
+    /// The boot ids of the data directory's last starts, at most [`BOOTS_MAX`]. The current start must be among them, and already on disk.
     pub boots: Boots,
-    /// Peers' starts as an earlier boot of this node saw them ([`QuicNetwork::changed_starts`]).
+    /// The newest start of each peer, as saved by an earlier run of this node ([`QuicNetwork::changed_starts`]).
     pub peer_starts: PeerStarts,
-    /// Lineages as an earlier boot of this node knew them ([`QuicNetwork::lineages`]).
+    /// The last starts of other nodes' data directories, as saved by an earlier run of this node ([`QuicNetwork::lineages`]).
     pub lineages: Lineages,
     /// Listen address for data and bulk connections.
     pub address: SocketAddr,
@@ -84,15 +89,16 @@ pub struct Options {
     pub advertised: Option<(String, String)>,
     /// Maximum bytes in the send queue of each peer and lane.
     pub waiting_max: usize,
-    /// Maximum message size, except on the bulk lane.
+    /// Maximum message size in bytes, except on the bulk lane.
     pub message_max: usize,
-    /// Maximum message size on the bulk lane: a checkpoint is one message. The receiver allocates only as bytes arrive.
+    /// Maximum message size in bytes on the bulk lane, where a whole Raft snapshot is one message. The receiver allocates only as bytes
+    /// arrive.
     pub bulk_message_max: usize,
     /// Rate limit of the bulk lane to one peer, in bytes per second.
     pub bulk_rate: u64,
-    /// Packet sizes to other machines.
+    /// Packet size settings for connections to other machines.
     pub mtu: Mtu,
-    /// Packet sizes to loopback addresses.
+    /// Packet size settings for connections to loopback addresses.
     pub mtu_loopback: Mtu,
 }
 
@@ -127,34 +133,35 @@ impl Options {
 /// Why a network does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The identity is not usable.
+    /// This node's certificate, key, CA or cluster name is not usable.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// An address cannot be bound.
     #[error("cannot listen on {address}/udp: {error}")]
     Bind {
-        /// The address.
+        /// The listen address that could not be bound.
         address: SocketAddr,
-        /// The reason.
+        /// The operating system's error.
         error: io::Error,
     },
-    /// Packets of this size would be lost silently.
+    /// The configured MTU is out of range: packets of that size would be lost silently.
     #[error("MTU {mtu}: {why}")]
     Mtu {
-        /// The configured MTU.
+        /// The configured MTU, in bytes.
         mtu: u16,
-        /// The reason.
+        /// The limit that the MTU violates.
         why: &'static str,
     },
     /// QUIC refuses the TLS settings.
     #[error("QUIC cannot be set up: {0}")]
     Tls(String),
-    /// The control thread does not start.
+    /// The thread of the control lane could not be started.
     #[error("cannot start the control thread: {0}")]
     Thread(io::Error),
 }
 
-/// Returns the number of streams that a lane's messages are spread over. Each costs two tasks: four take 3 to 8 % more CPU than two.
+/// Returns the number of QUIC streams that a lane's messages are spread over. Each stream costs a writer and a reader: four streams take 3
+/// to 8 % more CPU than two.
 fn stream_count(lane: Lane) -> usize {
     match lane {
         Lane::Data => 2,
@@ -165,9 +172,9 @@ fn stream_count(lane: Lane) -> usize {
 /// Why a lane to a peer is not connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
-    /// The peer.
+    /// The peer's node id.
     pub node: NodeId,
-    /// The lane.
+    /// The lane that is not connected.
     pub lane: Lane,
     /// The reason, worded for an operator.
     pub why: String,
@@ -186,9 +193,9 @@ struct Shared {
     /// This node's TLS configs; the endpoints watch for replacements.
     credentials: watch::Sender<Credentials>,
     refusals: acceptor::Refusals,
-    /// Signal that a peer refused this node for an older copy of its data directory.
+    /// Signal that a peer refused this node because this node runs on an older copy of its data directory.
     older_copy: Notify,
-    /// Signal that a peer refused this node because another process has its id.
+    /// Signal that a peer refused this node because another process runs with the same node id.
     double: Notify,
     peer_starts: Mutex<PeerStarts>,
     lineages: Mutex<Lineages>,
@@ -198,12 +205,14 @@ struct Shared {
     cluster_id: OnceLock<[u8; 16]>,
     inbox: OnceLock<Arc<dyn Inbox>>,
     links: ArcSwap<BTreeMap<NodeId, Arc<Link>>>,
-    /// Serialises changes of `links`, and tells the endpoints of new ones (a handful per change of the cluster).
+    /// Channels that pass new links to the two endpoint tasks (a handful per change of the cluster). The lock serialises changes of
+    /// `links`.
     endpoints: Mutex<Vec<mpsc::UnboundedSender<Arc<Link>>>>,
 }
 
 impl QuicNetwork {
-    /// Binds both sockets; connections are made and taken once inbox and peers are set.
+    /// Binds both sockets and starts accepting connections. Messages are dropped until `set_inbox`; listed peers are dialled after
+    /// `set_peers`.
     pub async fn start(options: Options, env: Env) -> Result<Arc<QuicNetwork>, StartError> {
         let credentials = options.identity.credentials(&env)?;
         let bound = |address| env.bind_udp(address, config::bind).map_err(|error| StartError::Bind { address, error });
@@ -301,23 +310,25 @@ impl QuicNetwork {
         self.shared.refusals.count()
     }
 
-    /// Resolves when a peer has refused this node because its data directory is an older copy. At most one task may wait for it.
+    /// Waits until a peer has refused this node because this node's data directory is an older copy. At most one task may wait at a time.
     pub async fn refused_as_older_copy(&self) {
         self.shared.older_copy.notified().await;
     }
 
-    /// Resolves each time that a peer refuses this node because it hears another process with its id. At most one task may wait for it.
+    /// Waits until a peer next refuses this node because the peer hears another process with this node's id. At most one task may wait at a
+    /// time.
     pub async fn refused_as_double(&self) {
         self.shared.double.notified().await;
     }
 
-    /// Waits until a node's new start is seen or reported; returns the newest start seen of each peer. At most one task may wait for it.
+    /// Waits until a HELLO shows a new start of any node, then returns the newest start seen of each peer. At most one task may wait at a
+    /// time.
     pub async fn changed_starts(&self) -> PeerStarts {
         self.shared.starts_changed.notified().await;
         self.shared.peer_starts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the known starts of other nodes' directories. They change with [`changed_starts`](Self::changed_starts).
+    /// Returns the known starts of other nodes' data directories. Each change of them wakes [`changed_starts`](Self::changed_starts).
     pub fn lineages(&self) -> Lineages {
         self.shared.lineages().clone()
     }
@@ -405,7 +416,8 @@ impl Shared {
         self.lineages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Refuses a peer whose data directory is an older copy or has another history; otherwise records the peer's start.
+    /// Refuses a peer whose data directory is an older copy, or whose lineages conflict with those known here; otherwise records the peer's
+    /// start.
     fn check_start(
         &self,
         node: NodeId,
@@ -456,7 +468,8 @@ impl Shared {
         begin(&endpoints, new);
     }
 
-    /// Returns the link to a peer that sent HELLO; creates a guest link if the peer is not listed.
+    /// Returns the link to a peer that sent HELLO. A peer that is not listed gets a new guest link, which lasts while that peer is
+    /// connected.
     fn link_of_visitor(&self, peer: Peer) -> Arc<Link> {
         let endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
         let before = self.links.load_full();
@@ -518,7 +531,7 @@ impl Running {
         listening.map_err(|error| StartError::Bind { address, error })
     }
 
-    /// Runs the endpoint until told to stop. An earlier end fails the node, which could not reach any peer.
+    /// Runs the endpoint until told to stop. If the endpoint ends earlier the node fails, since it could no longer reach any peer.
     async fn run(self, quic: Endpoint, mut links: mpsc::UnboundedReceiver<Arc<Link>>) -> vital::Ended {
         let env = &self.shared.env;
         let (mut stop, mut credentials) = (self.stop.clone(), self.shared.credentials.subscribe());

@@ -1,4 +1,4 @@
-//! The send queue for one peer and lane.
+//! The send queue for one peer and lane (the control, data or bulk connection).
 //!
 //! **Invariant:** `waiting` is the total size of the messages that were accepted and neither written nor dropped. It exceeds the limit only
 //! for a single message that was accepted when nothing else waited.
@@ -13,9 +13,10 @@ use tokio::sync::Notify;
 
 /// Maximum bytes of messages in one write; a larger message is written alone.
 const BATCH_BYTES: usize = 256 << 10;
-/// Size from which a part goes to QUIC without a copy. Smaller ones are copied together: QUIC walks its chunks for each packet.
+/// Size in bytes from which a part of a `Payload` goes to QUIC without a copy. Smaller parts are copied into one buffer, because QUIC walks
+/// its list of chunks for each packet.
 const PART_BYTES: usize = 16 << 10;
-/// Size of the length prefix of each message.
+/// Size in bytes of the length prefix of each message.
 pub(super) const FRAME_HEADER: usize = 4;
 
 pub(super) struct Outbox {
@@ -23,9 +24,9 @@ pub(super) struct Outbox {
     limit: usize,
     message_max: usize,
     state: Mutex<State>,
-    /// Wake-up of each stream's writer.
+    /// A signal per QUIC stream, which wakes that stream's writer when a message is queued.
     work: Vec<Notify>,
-    /// Notified by a send on a lane that is dialled on demand.
+    /// Signal that a message was queued. A lane that connects only on demand (bulk) waits for this signal before it dials.
     pub(super) wanted: Notify,
 }
 
@@ -36,11 +37,11 @@ struct State {
     queues: Vec<VecDeque<Payload>>,
 }
 
-/// The chunks of one write.
+/// Framed messages, as the chunks of one write to a QUIC stream.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) chunks: Vec<Bytes>,
-    /// Bytes of the messages in the batch.
+    /// Bytes of the messages in the batch, without their length prefixes.
     pub(super) bytes: usize,
 }
 
@@ -87,8 +88,8 @@ impl Outbox {
         self.state().accepts = true;
     }
 
-    /// Empties the queues. Returns whether any bytes were unwritten, a writer's batch included, and the queued messages. A lane that is
-    /// dialled on demand keeps accepting messages.
+    /// Empties the queues, and stops accepting messages unless the lane connects on demand. Returns whether any bytes were unwritten (also
+    /// in a batch that a writer had taken), and the messages that were queued.
     pub(super) fn close(&self) -> (bool, Vec<Payload>) {
         let mut state = self.state();
         let waited = state.waiting > 0;
@@ -126,7 +127,7 @@ impl Outbox {
         messages
     }
 
-    /// Releases `bytes` from the limit, once QUIC has taken them.
+    /// Subtracts `bytes` from the waiting total, once QUIC has taken them.
     pub(super) fn written(&self, bytes: usize) {
         let mut state = self.state();
         state.waiting = state.waiting.saturating_sub(bytes);
@@ -170,11 +171,11 @@ pub(super) struct Framer {
     left: usize,
 }
 
-/// A length prefix above the message size limit.
+/// The error for a length prefix above the message size limit.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct TooLong;
 
-/// Maximum allocation for a message before its bytes arrive.
+/// Maximum bytes allocated for a message before its content arrives.
 const RESERVE_MAX: usize = 1 << 20;
 
 impl Framer {

@@ -18,7 +18,7 @@ impl Service for Echo {
     }
 }
 
-/// A service that keeps requests and their reply slots without answering.
+/// A service that keeps requests and their `ReplySender`s without answering.
 #[derive(Default)]
 struct Hold(Mutex<Vec<(Payload, ReplySender)>>);
 impl Service for Hold {
@@ -138,7 +138,7 @@ async fn a_call_whose_answer_found_no_way_ends_when_there_is_one() {
     assert!(ask(&a, ECHO, 7).await.is_ok());
 }
 
-/// A network whose lane comes up while the first message is refused.
+/// A network that refuses the first message and, within that same `send`, reports that the connection is up.
 #[derive(Default)]
 struct Rising {
     inbox: std::sync::OnceLock<Arc<dyn Inbox>>,

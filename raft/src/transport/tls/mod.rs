@@ -4,7 +4,7 @@
 //! `node-<id>.<cluster>.highwater`, which is dialled (a URI alone never passes the check of a server's name). A CA with name
 //! constraints must permit both: DNS names below `highwater`, and no constraint on URIs, which webpki refuses altogether.
 //!
-//! **Invariant:** TLS 1.3, mutual, one provider given explicitly; no resumption and no 0-RTT, since both skip the checks here.
+//! **Invariant:** TLS 1.3, mutual, one crypto provider given explicitly; no resumption and no 0-RTT, since both skip the checks here.
 //! **Invariant:** a certificate that passes verification belongs to this cluster and identifies exactly one node.
 //! This module does not create certificates.
 
@@ -29,13 +29,13 @@ use std::{fmt, sync::Arc, time::Duration};
 /// The ALPN id of the protocol between nodes.
 pub const ALPN: &[u8] = b"highwater-peer/1";
 
-/// Maximum length of a cluster's name.
+/// Maximum length of a cluster's name, in bytes.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 40;
 
 /// A node's certificate, key and trusted CAs, as PEM.
 #[derive(Clone)]
 pub struct NodeIdentity {
-    /// The cluster's name: lower-case letters, digits and inner hyphens, at most [`CLUSTER_NAME_BYTES_MAX`].
+    /// The cluster's name: lower-case letters, digits and inner hyphens, at most [`CLUSTER_NAME_BYTES_MAX`] bytes.
     pub cluster_name: String,
     /// The node that the certificate is for.
     pub node: NodeId,
@@ -56,7 +56,7 @@ impl fmt::Debug for NodeIdentity {
 /// Why an identity cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The name does not fit into a certificate's DNS name.
+    /// The cluster's name cannot be used as a label of a certificate's DNS name.
     #[error("cluster name {name:?} must be 1 to {CLUSTER_NAME_BYTES_MAX} lower-case letters, digits or inner hyphens")]
     ClusterName {
         /// The configured name.
@@ -65,7 +65,7 @@ pub enum IdentityError {
     /// A PEM file does not hold the expected content.
     #[error("the {what} is not usable PEM: {why}")]
     Pem {
-        /// The kind of file.
+        /// The content that was expected, such as "private key".
         what: &'static str,
         /// The parser's error.
         why: String,
@@ -186,7 +186,7 @@ fn pem(what: &'static str, why: &dyn fmt::Display) -> IdentityError {
     IdentityError::Pem { what, why: why.to_string() }
 }
 
-/// The wall clock by which certificates are judged.
+/// The wall clock against which the validity periods of certificates are checked.
 struct Clock(Env);
 
 impl Clock {

@@ -21,23 +21,23 @@ pub enum NotTrusted {
         "the certificate of {whose} is signed by another CA: all nodes need the same ca.pem and certificates made with it"
     )]
     OtherCa {
-        /// The owner that the certificate names.
+        /// The node that the certificate names, as text for the message.
         whose: String,
     },
     /// The certificate has expired.
     #[error("the certificate of {whose} expired {seconds_ago} s ago: make a new one with `highwater cert`")]
     Expired {
-        /// The owner that the certificate names.
+        /// The node that the certificate names, as text for the message.
         whose: String,
-        /// Seconds since it expired.
+        /// Seconds since the certificate expired.
         seconds_ago: u64,
     },
     /// The certificate is not valid yet.
     #[error("the certificate of {whose} is valid in {seconds_ahead} s only: compare the clocks of the two machines")]
     NotYetValid {
-        /// The owner that the certificate names.
+        /// The node that the certificate names, as text for the message.
         whose: String,
-        /// Seconds until it is valid.
+        /// Seconds until the certificate becomes valid.
         seconds_ahead: u64,
     },
     /// The certificate is for another cluster.
@@ -45,7 +45,7 @@ pub enum NotTrusted {
         "the certificate is for cluster \"{actual}\", this is cluster \"{expected}\": compare cluster.name and certificates"
     )]
     OtherCluster {
-        /// This cluster.
+        /// The name of this node's cluster.
         expected: String,
         /// The cluster that the certificate names.
         actual: String,
@@ -66,7 +66,7 @@ pub enum NotTrusted {
     /// Any other verification failure.
     #[error("the certificate of {whose} is not accepted: {why}")]
     Other {
-        /// The owner that the certificate names.
+        /// The node that the certificate names, as text for the message.
         whose: String,
         /// The TLS library's error.
         why: String,
@@ -195,7 +195,7 @@ impl ServerCertVerifier for Server {
     }
 }
 
-/// The verifier of the certificates of peers that dial us. The node id is compared with their HELLO later.
+/// The verifier of the certificates of peers that dial us. The node id is checked later, against the peer's first message (HELLO).
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) inner: Arc<dyn ClientCertVerifier>,

@@ -1,4 +1,8 @@
-//! Incoming side of the cursors: decides which offsets to look up and which records to fetch, and applies the answers.
+//! Incoming side of a consumer's cursors (its read state in each partition): decides which offsets to look up and which records to fetch,
+//! and applies the answers.
+//!
+//! A cursor's version changes with each seek, pause or revocation; answers that name an older version are ignored. "The program" is the
+//! application that uses the consumer. A push subscription delivers within a credit: the records and bytes that it was allowed to send.
 
 use super::{Chunk, Cursor, Cursors, Notice, OutOfRange, Stand, Want, free};
 use crate::{
@@ -12,19 +16,19 @@ use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which a leader may fail to read its log before the program is told. A node that copies a whole replica takes some seconds for a
-/// segment.
+/// Time for which a leader may fail to read its log before the program gets an error. The leader may be repairing the log from another
+/// replica, which takes some seconds for a segment.
 const UNREADABLE_MAX: Duration = Duration::from_secs(10);
-/// Largest gap between two refusals for an unreadable log that still count as one failure.
+/// Longest time between two refusals for an unreadable log for them to count as the same, continuing failure.
 const UNREADABLE_GAP: Duration = Duration::from_secs(2);
 
 impl Cursors {
-    /// Returns the partitions that can be fetched now, and the earliest time at which a postponed one can.
+    /// Returns the partitions that can be fetched now, and the earliest time at which a postponed partition can be fetched.
     pub(in crate::client::consumer) fn wanted(&self, now: Instant) -> (Vec<Want>, Option<Instant>) {
         self.due(now, |cursor| cursor.stand == Stand::Known && !cursor.paused && cursor.leaving.is_none())
     }
 
-    /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed one is due.
+    /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed look-up is due.
     pub(in crate::client::consumer) fn sought(&self, now: Instant) -> (Vec<(Want, Position)>, Option<Instant>) {
         let open = |stand| matches!(stand, Stand::Sought(_) | Stand::Unsure(_) | Stand::Doubted);
         let (wants, later) = self.due(now, |cursor| open(cursor.stand) && cursor.leaving.is_none());
@@ -79,8 +83,8 @@ impl Cursors {
         }
     }
 
-    /// Moves a partition to another offset and drops its buffer, even a fully delivered last chunk: after a move backwards that chunk would
-    /// advance the position to its own end.
+    /// Moves a partition to another offset and drops all its buffered batches, even a fully delivered one: after a move backwards that
+    /// batch would advance the position to its own end.
     fn move_to(&mut self, partition: TopicPartition, offset: u64) {
         self.drop_buffer(partition);
         if let Some(cursor) = self.all.get_mut(&partition) {
@@ -88,14 +92,15 @@ impl Cursors {
         }
     }
 
-    /// Postpones requests for the partition until this time.
+    /// Postpones requests for the partition until the time `until`.
     pub(in crate::client::consumer) fn postpone(&mut self, partition: TopicPartition, version: u64, until: Instant) {
         if let Some(cursor) = self.current(partition, version) {
             cursor.not_before = Some(until);
         }
     }
 
-    /// Postpones requests for an offline partition until this time; returns its topic when it was not offline before.
+    /// Marks a partition as offline and postpones its requests until `until`. Returns the topic's name, for an error to the program, unless
+    /// the partition was marked already.
     pub(in crate::client::consumer) fn offline(
         &mut self,
         partition: TopicPartition,
@@ -107,8 +112,8 @@ impl Cursors {
         (!std::mem::replace(&mut cursor.offline, true)).then(|| cursor.topic.clone())
     }
 
-    /// Handles a leader that cannot read its log, and may repair it from another replica: postpones the partition. Returns its topic, once,
-    /// when the failure has lasted for `UNREADABLE_MAX`.
+    /// Postpones a partition whose leader cannot read its log, as the leader may repair the log from another replica. Returns the topic's
+    /// name, once, for an error to the program when the failure has lasted for `UNREADABLE_MAX`.
     pub(in crate::client::consumer) fn unreadable(
         &mut self,
         partition: TopicPartition,
@@ -128,7 +133,8 @@ impl Cursors {
         }
     }
 
-    /// Stops a partition until the program seeks; returns its topic when it was not stopped before.
+    /// Stops fetching a partition until the program seeks. Returns the topic's name, for an error to the program, unless the partition was
+    /// stopped already.
     pub(in crate::client::consumer) fn fail(&mut self, partition: TopicPartition, version: u64) -> Option<TopicName> {
         let cursor = self.current(partition, version).filter(|cursor| cursor.stand != Stand::Failed)?;
         cursor.stand = Stand::Failed;
@@ -177,8 +183,8 @@ impl Cursors {
         Ok(is_removed.then_some(Notice::Removed { topic, partition, offsets: offset..nearest }))
     }
 
-    /// Buffers the fetched records of a partition. For subscription `source`, `take` is the number of records that its credit covers, from
-    /// the wanted offset on; later ones are ignored.
+    /// Buffers the fetched records of a partition. If a push subscription delivered them, `source` is its id and `take` is the number of
+    /// records, from the wanted offset on, that its credit covers; later records are ignored.
     pub(in crate::client::consumer) fn fetched(
         &mut self,
         want: Want,

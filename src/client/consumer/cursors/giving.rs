@@ -1,4 +1,6 @@
-//! Outgoing side of the cursors: delivers records of all partitions in turn, and frees their credit once they are processed.
+//! Outgoing side of a consumer's cursors (its read state in each partition): delivers buffered records to the application, round-robin over
+//! the partitions. Pushed records hold credit (the allowance of records and bytes that a broker may send), which is freed once they are
+//! processed.
 
 use super::{Cursors, Freed, Stand, free};
 use crate::{
@@ -7,7 +9,8 @@ use crate::{
 };
 
 impl Cursors {
-    /// Takes up to `max` records, from partitions in turn. Records before an error are returned with it.
+    /// Takes up to `max` buffered records, round-robin over the partitions. If a record does not decode, returns the error together with
+    /// the records before it.
     pub(in crate::client::consumer) fn take(&mut self, max: usize) -> (Vec<Delivery>, Option<ConsumeError>) {
         let mut given = Vec::new();
         while let Some(partition) = self.ready.pop_front() {
@@ -74,12 +77,12 @@ impl Cursors {
         None
     }
 
-    /// Takes the credit that became free since the last call.
+    /// Returns and resets the credit that became free since the last call, by subscription.
     pub(in crate::client::consumer) fn take_freed(&mut self) -> Freed {
         std::mem::take(&mut self.freed)
     }
 
-    /// Marks all delivered records as processed; returns whether a revoked partition can be released now.
+    /// Marks all delivered records as processed; returns whether a partition that the group revoked can be released now.
     pub(in crate::client::consumer) fn settle(&mut self) -> bool {
         for (source, credit) in std::mem::take(&mut self.given) {
             free(&mut self.freed, source, credit);

@@ -1,4 +1,8 @@
-//! Cursors of a consumer: its position in each partition, and the records that were fetched ahead. A machine without a runtime.
+//! Cursors of a consumer: its position in each partition, and the records that were fetched ahead. A state machine without I/O or tasks.
+//!
+//! "The program" is the application that uses the consumer; a record is "given" when it is delivered to the program. A chunk is one
+//! buffered record batch. A subscription is a stream on which a node pushes records within a credit, the number of records and bytes that
+//! it may send.
 //!
 //! ```text
 //!  committed ≤ processed ≤ position ≤ fetch_from ≤ (high watermark)
@@ -9,7 +13,8 @@
 //! **Invariants**
 //! - records of a partition are delivered in order, without a gap, from its position on; an answer is used only if it belongs to the
 //!   cursor's present version and begins at or before `fetch_from`, and only its records from `fetch_from` on;
-//! - a version ends with each seek, pause, revocation and loss: answers to its requests are ignored;
+//! - a cursor gets a new version with each seek, pause, revocation and loss of its partition: answers to requests of older versions are
+//!   ignored;
 //! - a revoked partition delivers nothing more, and stays until all its delivered records are processed;
 //! - a group's partition delivers nothing before the coordinator has stored its start offset.
 
@@ -30,7 +35,8 @@ use tokio::time::Instant;
 /// Policy for a position that is not in the log: below the log start, or above the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum OutOfRange {
-    /// Go on at the log start. Records that were removed unread are counted, logged, and told as a notice ([`Notice::Removed`]).
+    /// Go on at the log start. Records that were removed unread are counted, logged, and reported to the program as a notice
+    /// ([`Notice::Removed`]).
     #[default]
     Earliest,
     /// Go on at the high watermark.
@@ -39,7 +45,7 @@ pub enum OutOfRange {
     Error,
 }
 
-/// Credit that becomes free, by subscription: records and bytes.
+/// Amounts of credit, as (records, bytes), by the id of their subscription.
 pub(super) type Freed = BTreeMap<u64, (u32, u32)>;
 
 /// Offset from which a partition's records are to be fetched, with the version of its cursor.
@@ -50,7 +56,7 @@ pub(super) struct Want {
     pub(super) offset: u64,
 }
 
-/// Extent of a commit.
+/// Choice of the records that a commit covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Upto {
     /// Commit the records that the program has processed.
@@ -72,9 +78,9 @@ struct Cursor {
     paused: bool,
     leaving: Option<Instant>,
     not_before: Option<Instant>,
-    /// Whether the program was told that the partition is offline or unreadable, and it has not answered since.
+    /// Whether the program was told that the partition is offline or unreadable, and no leader has served the partition since.
     offline: bool,
-    /// Times of the first and the last refusal in a row by a leader that cannot read its log.
+    /// Times of the first and the latest refusal in the current series of refusals by a leader that cannot read its log.
     unreadable: Option<(Instant, Instant)>,
     chunks: VecDeque<Chunk>,
     high_watermark: u64,
@@ -89,15 +95,16 @@ struct Cursor {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stand {
-    /// The offset at this position has to be looked up.
+    /// The start position (earliest, latest, a time or an offset) still has to be resolved to an offset.
     Sought(Position),
-    /// The session of an earlier owner expired. The log's end is looked up first, as all records before it may have been delivered; then
-    /// the offset at this position.
+    /// The session of the partition's previous owner expired, so any record in the log may have been delivered before. The log's end is
+    /// looked up first, to mark redeliveries; then this start position is resolved.
     Unsure(Position),
-    /// The proposed start offset of the group, which the coordinator still has to confirm or replace with the one it has.
+    /// The start offset is looked up, and the group's coordinator still has to confirm it or replace it with an offset that it has stored.
     Found(u64),
     Known,
-    /// The position is known, but a leader did not have the offset: it must be looked up at a leader that has confirmed its leadership.
+    /// The position is known, but lies above a leader's high watermark. An offset look-up, which the leader answers only after confirming
+    /// its leadership, has to verify the position.
     Doubted,
     /// The partition stands still until the program seeks.
     Failed,
@@ -134,17 +141,17 @@ impl Cursor {
         (self.fetch_from, self.position, self.processed) = (offset, offset, offset);
     }
 
-    /// Whether the cursor has a position.
+    /// Whether the cursor's position is resolved to an offset, and its partition has not failed.
     fn stands(&self) -> bool {
         matches!(self.stand, Stand::Known | Stand::Doubted)
     }
 
-    /// Whether records that were given can be committed; also true for a partition that failed later.
+    /// Whether the cursor has a position that can be committed. A partition that failed after its position was resolved still has one.
     fn is_committable(&self) -> bool {
         self.stands() || self.stand == Stand::Failed && self.stood
     }
 
-    /// Offset up to which records were delivered, to this consumer or to earlier members, if that is known.
+    /// Returns the offset up to which records were delivered, to this consumer or to earlier members; `None` while that is unknown.
     fn given(&self) -> Option<u64> {
         match self.stand {
             Stand::Unsure(_) => None,
@@ -160,7 +167,7 @@ struct Chunk {
     leader_epoch: u64,
     offset_end: u64,
     bytes: usize,
-    /// Subscription that delivered the chunk, and the part of its credit that is still held.
+    /// Id of the subscription that delivered the chunk; `credit` is the (records, bytes) of its credit that the chunk still holds.
     source: u64,
     credit: (u32, u32),
 }
@@ -168,16 +175,16 @@ struct Chunk {
 pub(super) struct Cursors {
     all: BTreeMap<TopicPartition, Cursor>,
     buffered: usize,
-    /// Partitions that may have records to give; the first is next.
+    /// Partitions that may have buffered records, in the order in which they get to deliver them.
     ready: VecDeque<TopicPartition>,
-    /// Partitions of which records were given since the last [`settle`](Self::settle).
+    /// Partitions that have delivered records to the program since the last [`settle`](Self::settle).
     unsettled: Vec<TopicPartition>,
     next_version: u64,
     policy: OutOfRange,
     freed: Freed,
     /// Credit held by records delivered to the program; freed when they are processed.
     given: Freed,
-    /// End offsets of the delivered records, for partitions that this consumer no longer has.
+    /// Offset up to which records were delivered, for each partition that this consumer has stopped consuming.
     given_before: BTreeMap<TopicPartition, u64>,
 }
 
@@ -256,7 +263,7 @@ impl Cursors {
         self.all.keys().copied().collect()
     }
 
-    /// Lists the partitions that are consumed, by topic and number.
+    /// Lists the partitions that are consumed and not revoked, as topic name and partition number.
     pub(super) fn names(&self) -> Vec<(TopicName, u32)> {
         let here = self.all.iter().filter(|(_, cursor)| cursor.leaving.is_none());
         here.map(|(partition, cursor)| (cursor.topic.clone(), partition.partition)).collect()
@@ -276,7 +283,7 @@ impl Cursors {
         cursor.fetch_from = cursor.position;
     }
 
-    /// Begins a new version of the cursor: answers to requests of earlier ones no longer count.
+    /// Drops a partition's buffered records and gives its cursor a new version, so that answers to earlier requests are ignored.
     fn renew(&mut self, partition: TopicPartition) {
         self.drop_buffer(partition);
         let version = self.version();
@@ -285,7 +292,7 @@ impl Cursors {
         }
     }
 
-    /// Drops all buffered records, and ignores those under way: they are fetched again.
+    /// Drops the buffered records of all partitions, and ignores answers that are under way: all those records are fetched again.
     pub(super) fn fetch_again(&mut self) {
         for partition in self.partitions() {
             self.renew(partition);
@@ -317,7 +324,7 @@ impl Cursors {
         }
     }
 
-    /// Offset of the next record to deliver; absent while it is looked up.
+    /// Returns the offset of the next record to deliver; `None` while that offset is being looked up.
     pub(super) fn position(&self, partition: TopicPartition) -> Option<u64> {
         self.all.get(&partition).filter(|cursor| cursor.stands()).map(|cursor| cursor.position)
     }

@@ -1,4 +1,7 @@
-//! Group side of the cursors: assignments, start offsets, and reports to the coordinator.
+//! Group side of a consumer's cursors (its read state in each partition): assignments, start offsets, and reports to the group's
+//! coordinator.
+//!
+//! "The program" is the application that uses the consumer.
 
 use super::{Cursor, Cursors, Notice, Stand, Upto};
 use crate::{
@@ -11,9 +14,9 @@ use tokio::time::Instant;
 /// Start position for partitions without a committed offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::client::consumer) enum Begin {
-    /// Position that this member's program set.
+    /// Start position that this member's program set in the consumer's builder.
     Asked(Position),
-    /// Position that the group has had since it was created.
+    /// Default start position of the group, fixed when the group was created.
     Groups(Position),
 }
 
@@ -26,7 +29,8 @@ impl Begin {
 }
 
 impl Cursors {
-    /// Applies an assignment: starts new partitions, revokes those that it lacks, and leaves the others unchanged.
+    /// Applies an assignment from the coordinator: starts new partitions, revokes those that are no longer assigned, and leaves the others
+    /// unchanged. Returns notices for the program.
     pub(in crate::client::consumer) fn assign(
         &mut self,
         assigned: &[AssignedPartition],
@@ -144,7 +148,7 @@ impl Cursors {
         self.all.iter().any(|(partition, cursor)| among(partition) && open(cursor))
     }
 
-    /// Partitions that are consumed, with the offset up to which records were given.
+    /// Returns all partitions that this member holds, each with the offset up to which its records were delivered, for a heartbeat.
     pub(in crate::client::consumer) fn owned(&self) -> Vec<OwnedPartition> {
         let owned = |(partition, cursor): (&TopicPartition, &Cursor)| OwnedPartition {
             topic: partition.topic,
@@ -156,8 +160,8 @@ impl Cursors {
 
     // ---- leaving
 
-    /// Revoked partitions that can be released: all their delivered records are processed, or they were revoked at `leaving_since_max` or
-    /// earlier.
+    /// Returns the revoked partitions that can be released: those whose delivered records are all processed, and those that were revoked at
+    /// the time `leaving_since_max` or earlier.
     pub(in crate::client::consumer) fn releasable(&self, leaving_since_max: Option<Instant>) -> Vec<TopicPartition> {
         let late = |since: Instant| leaving_since_max.is_some_and(|max| since <= max);
         let may =

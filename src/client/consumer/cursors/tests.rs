@@ -1,4 +1,4 @@
-//! Cursors and answers that arrive in an unlucky order.
+//! Tests of a consumer's cursors (its read state in each partition) with answers that overlap or move a position backwards.
 
 use super::{Cursors, OutOfRange, Want};
 use crate::{
@@ -45,7 +45,7 @@ fn given(cursors: &mut Cursors) -> Vec<u64> {
     given.iter().map(|delivery| delivery.offset).collect()
 }
 
-/// A subscription to the next leader begins while the last one still delivers: records of both are given once.
+/// A subscription to the new leader begins while the old leader still delivers: records that both send reach the application once.
 #[test]
 fn deliveries_of_two_leaders_that_overlap_are_taken_once() {
     let mut cursors = cursors(10);
@@ -61,7 +61,8 @@ fn deliveries_of_two_leaders_that_overlap_are_taken_once() {
     assert_eq!(records, [(1, 10), (2, 20)]);
 }
 
-/// After a loss of data the log is shorter than it was: reading goes on at the position that was looked up.
+/// After a loss of data the log ends before the consumer's position: reading goes on at the offset that is looked up then, and skips no
+/// record.
 #[test]
 fn a_position_that_goes_back_skips_nothing() {
     let mut cursors = cursors(10);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Group {
-    /// Continues a stored generation. Each member's session begins now.
+    /// Restores the group as stable in the roster's generation. Each member's session timer starts at `now`.
     pub(in super::super) fn restore(&mut self, roster: Roster, now: Instant) {
         let Roster { generation, kind, protocol, leader, members } = roster;
         *self = Self { state: State::Stable, generation, kind, protocol, leader, is_stored: true, ..Self::new(now) };
@@ -56,14 +56,15 @@ impl Group {
         self.state == State::Stable && !self.is_stored
     }
 
-    /// Marks the group as stored, and answers the syncs that waited for that.
+    /// Marks the group as stored in the log, and answers the members' sync requests that waited for that.
     pub(in super::super) fn stored(&mut self, now: Instant) {
         self.is_stored = true;
         self.send_assignments(now);
     }
 
-    /// Returns the error for a member whose instance id belongs to `holder`. A holder restored from the roster may be outdated: the
-    /// member may have replaced it since. The member is then told to join again, because being fenced is fatal to a client.
+    /// Returns the error for a requester whose instance id belongs to the member `holder`: normally `FencedInstance`. If `holder` was only
+    /// restored from the roster, the requester may have replaced it since the roster was stored. The requester then gets `UnknownMember`
+    /// and joins again, because being fenced is fatal to a client.
     pub(super) fn fenced_by(&self, holder: &str) -> Wrong {
         match self.members.get(holder) {
             Some(holder) if holder.is_restored => Wrong::UnknownMember,

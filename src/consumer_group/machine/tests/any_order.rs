@@ -1,4 +1,4 @@
-//! Any order of joins, leaves, expiries, late reports, commits and topic changes: the invariants hold.
+//! Property tests: a group's invariants hold for any order of joins, leaves, expiries, late reports, commits and topic changes.
 //!
 //! Members are modelled as clients are: a client consumes what the newest answer lists, and reports what it consumes.
 //! Reports and answers are delayed and overtake each other.
@@ -45,7 +45,8 @@ fn step() -> impl Strategy<Value = Step> {
 struct Client {
     generation: Generation,
     consumes: BTreeSet<TopicPartition>,
-    /// The client's incarnation under this member id: answers to an earlier one are dropped, as they would be with its connection.
+    /// The number of this client among those that used its member id. Answers to an earlier client are dropped, as they would be with that
+    /// client's connection.
     life: u64,
 }
 
@@ -178,7 +179,7 @@ impl World {
         }
     }
 
-    /// Checks the invariants between a state and the next.
+    /// Checks the invariants of the step from the state `before` to the current one, which the command `raw` caused.
     fn check(&self, before: &CoordinatorMachine, raw: &Raw) {
         let Some(group) = self.machine.group(&g()) else { return };
         let wants = |member: &Member, topic: TopicId| {
@@ -222,7 +223,7 @@ impl World {
         }
     }
 
-    /// Exchanges reports and answers until the group is stable, then checks that each member consumes exactly its target partitions.
+    /// Exchanges reports and answers until the group is stable, then checks that each member consumes exactly the partitions meant for it.
     fn settle(&mut self) {
         (self.reports, self.answers) = (Vec::new(), Vec::new());
         for _ in 0..4 {

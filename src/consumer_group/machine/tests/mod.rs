@@ -172,7 +172,7 @@ pub(super) fn restored(machine: &CoordinatorMachine) -> CoordinatorMachine {
     other
 }
 
-/// A valid checksum is not enough: numbers that would overflow later, or make huge lists, are refused.
+/// Restoring refuses a checkpoint that decodes well but holds counters that would overflow later, or a huge partition count.
 #[test]
 fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
     let counters: [fn(&mut CoordinatorMachine); 4] = [

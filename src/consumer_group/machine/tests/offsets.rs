@@ -19,7 +19,7 @@ enum Step {
     Expire {
         who: usize,
     },
-    /// A member reports only its assigned partitions: in the current generation if `knows`, else in the one before.
+    /// A member reports that it consumes just its assigned partitions. It states the current generation if `knows`, else the one before.
     Report {
         who: usize,
         knows: bool,
@@ -73,7 +73,7 @@ struct Model {
     /// Each partition's owner, with the generation in which it got the partition.
     owners: BTreeMap<u32, (MemberId, Generation)>,
     committed: BTreeMap<u32, u64>,
-    /// The number of each member's last commit.
+    /// The serial number that each member gave its last commit.
     counted: BTreeMap<MemberId, u64>,
     generation: Generation,
 }

@@ -217,12 +217,14 @@ impl World {
         }
     }
 
-    /// Runs all pending steps of leaders, which restores every group that has a quorum.
+    /// Plays each group's leader: reports learners as caught up and makes them voters. Asserts that this restores every group with a
+    /// quorum.
     fn heal(&mut self) {
         let groups: Vec<_> = self.machine.metadata().groups.keys().copied().collect();
         for group in groups {
             let mut quorum = true;
-            // Two rounds: a report may show that a majority is not lost after all, and its successors start only then.
+            // Two rounds: a report may show that a majority is not lost after all, and the replacements for its lost replicas start only
+            // then.
             for _ in 0..2 {
                 let placement = self.machine.metadata().groups[&group].clone();
                 for replica in placement.replicas.iter().filter(|r| r.state == ReplicaState::Learner) {

@@ -1,4 +1,5 @@
-//! Scenarios: commands in, replies and metadata out. After each command the state goes through a checkpoint.
+//! Harness for scripted tests of the controller's state machine: a script of commands yields a transcript of replies and metadata. After
+//! each command the state is written to a checkpoint and restored from it.
 
 use super::*;
 use crate::types::{NodeId, TopicId, TopicName};
@@ -86,8 +87,8 @@ fn command(line: &str) -> Command {
     }
 }
 
-/// Runs a script and returns its transcript. A line is a command as above; `quiet COMMAND` prints nothing; `version`, `nodes`, `topics`,
-/// `group N` and `hosted NODE` show state.
+/// Runs a script and returns its transcript. A line is a command in the syntax of `command`; `quiet COMMAND` prints nothing; `version`,
+/// `nodes`, `topics`, `group N` and `hosted NODE` show state.
 fn run(script: &str) -> String {
     let mut machine = ControllerMachine::default();
     let mut out = String::new();
@@ -163,7 +164,7 @@ pub(super) fn restored(machine: &ControllerMachine) -> ControllerMachine {
     other
 }
 
-/// A valid checksum is not enough: counters that would overflow later are refused.
+/// A checkpoint that decodes is still refused if one of its counters is so high that it would overflow later.
 #[test]
 fn a_checkpoint_with_counters_that_cannot_be_is_refused() {
     let counters: [fn(&mut ControllerMachine); 4] = [

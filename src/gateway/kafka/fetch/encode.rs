@@ -12,14 +12,14 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// The first version whose fields are compact and may be tagged.
 const FLEXIBLE: i16 = 12;
 
-/// A topic of the answer.
+/// A topic in the answer to a Fetch, with the results of its partitions.
 pub(super) struct Topic {
     pub(super) name: StrBytes,
     pub(super) id: Uuid,
     pub(super) parts: Vec<Part>,
 }
 
-/// A partition of the answer.
+/// The result for one partition in the answer to a Fetch.
 pub(super) struct Part {
     pub(super) partition: i32,
     /// Partition and offset to read; absent if the partition was refused before anything was read.
@@ -27,7 +27,7 @@ pub(super) struct Part {
     pub(super) error: ErrorCode,
     pub(super) high_watermark: i64,
     pub(super) log_start: i64,
-    /// Node that the client is to read from; −1 is this one.
+    /// Id of the node that the client should read from instead; −1 tells it to stay with the answering node.
     pub(super) preferred_replica: i32,
     /// Diverging epoch and its end offset, if the client has read beyond the end of that epoch in this log.
     pub(super) diverging: Option<(i32, i64)>,

@@ -1,4 +1,5 @@
-//! Decoder of Produce requests. The codec bounds each list alone; a frame of 64 MiB needs a bound on all lists together.
+//! Decoder of Produce requests. The codec library limits only the length of each single list; a frame of up to 64 MiB needs a limit on the
+//! partitions of all its topics together.
 
 use super::BY_ID;
 use crate::{
@@ -13,7 +14,7 @@ use bytes::Bytes;
 /// The first version whose fields are compact and may be tagged.
 const FLEXIBLE: i16 = 9;
 
-/// Decodes a frame. Records stay slices of it; tagged fields are dropped.
+/// Decodes a Produce frame. The records are slices of the frame, not copies; tagged fields are dropped.
 pub(in crate::gateway::kafka) fn request(frame: Bytes, version: i16) -> Result<ProduceRequest, DecodeError> {
     let flexible = version >= FLEXIBLE;
     let mut from = wire::decoder(frame)?;

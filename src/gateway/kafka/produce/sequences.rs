@@ -12,9 +12,11 @@ use crate::{
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// Maximum entries kept per connection. Dropping entries costs their producers one more retry.
+/// Maximum entries (one per partition and producer) kept per connection. Above it all are dropped, which costs their producers one more
+/// retry.
 const ENTRIES_MAX: usize = limits::PARTITIONS_PER_SESSION_MAX as usize;
-/// Time after which a batch that was not sent again holds up no later one: another leader has taken it, or its client gave up.
+/// Time after which a batch that was not retried stops blocking its producer's later batches: another leader has taken it, or the client
+/// gave up.
 const RETRIED_WITHIN: Duration = Duration::from_secs(300);
 
 /// The lowest sequence that each producer has sent on a connection since its last acknowledgement.
@@ -31,8 +33,8 @@ struct Lowest {
 }
 
 impl Sequences {
-    /// Records a batch's arrival. Returns true for the retry of the producer's lowest batch after it was refused as from an unknown
-    /// producer: the partition must then accept its sequence.
+    /// Records a batch's arrival. Returns true if the batch has its producer's lowest outstanding sequence and was refused before because
+    /// the producer is unknown: the partition must then accept this sequence.
     pub(super) fn arrived(
         &mut self,
         at: TopicPartition,

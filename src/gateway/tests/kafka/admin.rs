@@ -1,4 +1,4 @@
-//! Administrative requests, and those that are not served.
+//! Tests of Kafka's administrative requests, and of the requests that the gateway does not support.
 
 use super::{Client, local, world};
 use crate::{

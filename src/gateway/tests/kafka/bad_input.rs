@@ -1,10 +1,10 @@
-//! Every request in every version: truncated, oversized and damaged.
+//! Tests that send every Kafka request in every version truncated, oversized and damaged.
 
 use super::{Client, batch, fuzz, local, produce, settle, world};
 use crate::limits;
 use tokio::{io::AsyncWriteExt, time::Instant};
 
-/// Key, version, correlation id and an absent client id.
+/// Bytes of a request header with API key, version, correlation id and a null client id.
 const HEADER_LEN: usize = 10;
 
 #[tokio::test(start_paused = true)]
@@ -28,8 +28,8 @@ async fn truncated_and_oversized_requests_close_their_connection_at_once() {
     .await;
 }
 
-/// Puts counts of 1 and of 2^31 at every place of every request, with zeros or small random bytes behind them. Tries a sample
-/// unless `HIGHWATER_EXHAUSTIVE` is set.
+/// Writes list lengths of 1 and of about 2^31 at every byte position of every request, followed by zeros or small random bytes. Tries only
+/// a sample of these cases unless `HIGHWATER_EXHAUSTIVE` is set.
 #[tokio::test(start_paused = true)]
 async fn a_damaged_request_is_answered_if_and_only_if_it_decodes() {
     local(async {

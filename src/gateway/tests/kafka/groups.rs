@@ -1,4 +1,4 @@
-//! Members and commits, with a real coordinator.
+//! Tests of consumer groups' members and offset commits, with a real coordinator.
 
 use super::{Client, World, local, settle, world};
 use crate::{
@@ -24,7 +24,7 @@ use highwater_raft::{GroupId, ReplicaId};
 use std::{rc::Rc, time::Duration};
 
 const BILLING: GroupName = GroupName::from_static("billing");
-/// A consumer's subscription to two topics.
+/// A subscription to the topics `other` and `orders`, encoded in Kafka's consumer protocol.
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x02\0\x05other\0\x06orders\xff\xff\xff\xff";
 
 /// Creates the test world with a group coordinator, which is the last of its `replica_handles`.
@@ -71,7 +71,7 @@ impl Client {
         self.ask(3, request).await
     }
 
-    /// Becomes the only member of generation 1, and returns its id.
+    /// Joins and syncs as the only member of generation 1, and returns the member id.
     async fn become_member(&mut self) -> String {
         let member_id = self.join("", SUBSCRIPTION).await.member_id;
         let id = member_id.to_string();
@@ -83,7 +83,7 @@ impl Client {
         id
     }
 
-    /// Deletes the offsets of partition 0 and of one that does not exist, and returns the codes.
+    /// Deletes the committed offsets of partition 0 and of a partition that does not exist, and returns the two error codes.
     async fn delete_offsets(&mut self) -> Vec<i16> {
         let partitions =
             [0, 9].map(|partition_index| message!(OffsetDeleteRequestPartition { partition_index })).into();
@@ -92,7 +92,7 @@ impl Client {
         answer.topics[0].partitions.iter().map(|one| one.error_code).collect()
     }
 
-    /// Commits offsets of partitions 0 and 1, from outside if `member` is empty, and returns the codes.
+    /// Commits offsets of partitions 0 and 1, as a non-member if `member` is empty, and returns the two error codes.
     async fn commit(&mut self, member: &str, offsets: [i64; 2]) -> Vec<i16> {
         let partition = |(partition_index, committed_offset): (i32, i64)| {
             message!(OffsetCommitRequestPartition { partition_index, committed_offset })

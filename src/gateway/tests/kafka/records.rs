@@ -1,4 +1,4 @@
-//! Produce and Fetch: timestamps, sequences and leader epochs.
+//! Tests of Kafka's Produce and Fetch: timestamps, sequences and leader epochs.
 
 use super::{Builder, Client, Compression, batch, local, settle, world};
 use crate::{
@@ -148,7 +148,8 @@ async fn a_fetch_is_checked_against_leader_epochs() {
     .await;
 }
 
-/// librdkafka orders positions by their epochs first, and commits none that is below the committed one.
+/// librdkafka compares positions by leader epoch first, and commits no position below the committed one. An old offset listed with a new
+/// epoch would therefore block its commits.
 #[tokio::test(start_paused = true)]
 async fn an_old_record_is_not_listed_with_the_epoch_of_a_later_leader() {
     local(async {

@@ -29,7 +29,7 @@ fn step() -> impl Strategy<Value = Step> {
 /// Appended batches, per producer: (epoch, sequence, records, offset) in order.
 type Appends = BTreeMap<i64, Vec<(i16, u32, i32, u64)>>;
 
-/// The command of a step. Retries repeat a batch that was sent, so that they can be duplicates.
+/// Builds a step's command, and for a `Send` also the batch's (producer, epoch, sequence, records). A retry repeats an appended batch.
 fn command(step: &Step, appended: &Appends) -> (Command, Option<(i64, i16, u32, i32)>) {
     match step {
         Step::Send { producer, epoch, off, records } => {

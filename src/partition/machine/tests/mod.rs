@@ -14,7 +14,7 @@ macro_rules! check {
     };
 }
 
-/// A batch that is only a header: the machine never looks at records.
+/// Builds a batch that consists of its header alone, which is enough because the machine never looks at records.
 pub(super) fn batch(producer: Option<(i64, i16, u32)>, records: i32) -> Bytes {
     let (producer_id, producer_epoch, sequence) = producer.map_or((-1, -1, -1), |(id, e, s)| (id, e, s.cast_signed()));
     let header = Header {
@@ -350,7 +350,7 @@ fn the_least_recent_producer_makes_room() {
     restored(&machine);
 }
 
-/// A valid checksum is not enough: numbers that would overflow later are refused.
+/// Restoring refuses a checkpoint that decodes well but holds offsets that are inconsistent or would overflow later.
 #[test]
 fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
     let refused = |change: fn(&mut PartitionMachine)| {

@@ -28,7 +28,7 @@ enum Step {
         records: i32,
     },
     Anonymous,
-    /// Expires producers that were idle for longer than the given time.
+    /// Expires producers that were idle for longer than `silent_ms` milliseconds.
     Expire {
         silent_ms: u64,
     },

@@ -1,4 +1,4 @@
-//! Changes of a queue's mode while records are with workers.
+//! Tests that change a work queue's mode while records are leased to workers.
 
 use super::*;
 
@@ -22,7 +22,7 @@ impl World {
         self.settle(self.held.iter().position(|held| held.first == offset).unwrap(), change);
     }
 
-    /// Returns a queue that became keyed while workers had records 0 and 2, which share a key, and 1.
+    /// Returns a queue that changed to mode `keyed` while records 0, 1 and 2 were leased. Records 0 and 2 have the same key.
     fn newly_keyed() -> Self {
         let mut world = Self::new(QueueMode::Any);
         world.produce(3);

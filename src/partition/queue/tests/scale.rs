@@ -1,4 +1,5 @@
-//! Memory and time of queues with many records. `HIGHWATER_RECORDS=1000000` and `--nocapture` print the figures of that size.
+//! Tests of the memory and time that work queues with many records take. Run them with `HIGHWATER_RECORDS=1000000` and `--nocapture` to
+//! print the figures for that many records.
 
 use super::*;
 
@@ -29,7 +30,7 @@ impl World {
         (self.machine.queues()[&QUEUE].heap_bytes() + self.leases.heap_bytes()) as u64
     }
 
-    /// Elects a replica restored from a checkpoint, and returns the checkpoint's size.
+    /// Restores the machine from its checkpoint and starts a new term on it. Returns the checkpoint's size in bytes.
     fn elect_new_replica(&mut self) -> u64 {
         let (checkpoint, mut machine) = (self.machine.checkpoint(), PartitionMachine::default());
         machine.restore(&checkpoint).unwrap();
@@ -40,8 +41,8 @@ impl World {
     }
 }
 
-/// Returns a queue in which a failing key holds up `parked` records, and the keys of all records. Every other record is of that key, so
-/// each one leaves a gap among the settled: the most that a record can cost.
+/// Returns a queue in which one failing key holds up `parked` records, and the key hashes of all records. Every second record has that key,
+/// so each leaves a gap among the accepted records, which is the worst case for memory.
 fn blocked(parked: u64) -> (World, Vec<Option<u64>>) {
     let mut world = World::filled(QueueMode::Keyed, 2 * parked);
     let keys: Vec<_> = (0..2 * parked).map(|n| Some(if n.is_multiple_of(2) { 0 } else { n % 2_000 })).collect();

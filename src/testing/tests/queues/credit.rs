@@ -1,4 +1,4 @@
-//! Credit of workers, and fairness between partitions.
+//! Tests of a worker's credit (its limit on the records and bytes that it holds at once), and of fairness between partitions.
 
 use super::*;
 

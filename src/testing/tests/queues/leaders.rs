@@ -1,4 +1,4 @@
-//! Each feature of a work queue in isolation, with the leader killed midway.
+//! Tests of each feature of a work queue in isolation, with the leader killed midway.
 
 use super::*;
 use crate::api::EXPIRY_HEADER;

@@ -1,4 +1,4 @@
-//! Bad input to work queues, and the errors that it gets.
+//! Tests of bad input to work queues, and of the errors with which it is refused.
 
 use super::*;
 use crate::{

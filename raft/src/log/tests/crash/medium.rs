@@ -19,7 +19,7 @@ pub(super) struct Medium {
     inodes: BTreeMap<u64, Inode>,
     names: Names,
     unsynced_names: Vec<NameChange>,
-    /// Number of changes so far.
+    /// Number of disk steps taken so far; it also numbers each unsynced change.
     changes: u64,
 }
 
@@ -61,7 +61,7 @@ pub(super) enum Sectors {
     From(u32),
     Without(u32),
     Only(u32),
-    /// Bits for the first 64 sectors.
+    /// The sectors whose bit is set survive; the mask covers the first 64 sectors.
     Mask(u64),
 }
 
@@ -125,7 +125,8 @@ impl Medium {
         }
     }
 
-    /// All states that a loss of power may leave now. `deep`: all subsets of the sectors of a write, where they are few.
+    /// Returns all states that a loss of power may leave now. With `deep`, more ways to tear a write are included: for a small write, every
+    /// subset of its sectors.
     pub(super) fn states(&self, deep: bool) -> BTreeSet<State> {
         let mut states = BTreeSet::new();
         let mut names = self.names.clone();
@@ -148,12 +149,12 @@ impl Medium {
         states
     }
 
-    /// Number of unsynced changes to files, each of which a loss of power may take or leave.
+    /// Returns the number of unsynced changes to files, each of which may or may not survive a loss of power.
     pub(super) fn unsynced(&self) -> usize {
         self.inodes.values().map(|inode| inode.unsynced.len()).sum()
     }
 
-    /// Builds the files of a state.
+    /// Returns the path and content of each file that the disk holds in `state`.
     pub(super) fn files(&self, state: &State) -> Files {
         let content = |inode: &u64| {
             let Some(inode) = self.inodes.get(inode) else { return Vec::new() };
@@ -171,7 +172,7 @@ impl Medium {
 
 type Kept = BTreeMap<u64, Sectors>;
 
-/// Subsets of the unsynced changes (number, sectors) that a loss of power may leave.
+/// Returns the subsets of the unsynced changes that a loss of power may leave. Each change is given as (its number, its count of sectors).
 fn subsets(unsynced: &[(u64, usize)], deep: bool) -> Vec<Kept> {
     let whole = |chosen: &[(u64, usize)]| chosen.iter().map(|(n, _)| (*n, Sectors::All)).collect::<Kept>();
     let mut all: Vec<Kept> = (0..=unsynced.len()).map(|len| whole(&unsynced[..len])).collect();

@@ -5,7 +5,7 @@
 //! exactly the state after one and the same operation, with no acknowledged operation missing and no unrequested one
 //! present; a second recovery gives the same state.
 //!
-//! The reverse is tested, too: missing synced data are reported, by every start until the damage is durably recorded.
+//! The opposite case is tested too: if synced data are missing, every start reports that until the damage is durably recorded.
 //!
 //! `HIGHWATER_CRASH=deep` (with `-- --nocapture every_crash`, to see progress) also tries each subset of the sectors of small
 //! writes, recovers twice from every state, and interrupts more recoveries. If there are more than [`DEEP_STATES`] such states it
@@ -26,11 +26,12 @@ use workload::{Life, Logical, Seen, checkpoint, is_content, live, offset_at, sta
 const RECOVERED_TWICE: usize = 4;
 /// Sampling interval: every n-th recovery is also interrupted by a power loss at each of its steps.
 const BROKEN_OFF: usize = 200;
-/// `BROKEN_OFF` for a `deep` run. Interrupting one recovery costs about fifty more, so interrupting all would take hours.
+/// Sampling interval that replaces `BROKEN_OFF` in a `deep` run. Interrupting one recovery costs about fifty more recoveries, so
+/// interrupting all would take hours.
 const DEEP_BROKEN_OFF: usize = 40;
 /// Maximum number of states that a `deep` run tries in addition to the usual ones.
 const DEEP_STATES: usize = 50_000;
-/// Number of states between two lines of progress.
+/// Number of disk states tried between two progress lines of a `deep` run.
 const PROGRESS: usize = 1_000;
 
 #[derive(Default, Debug)]
@@ -130,8 +131,8 @@ fn number(left: &Left) -> u64 {
     hasher.finish()
 }
 
-/// Checks that the run covers what this test is for: files are switched and recycled, entries carried and moved,
-/// segments sealed, trimmed and replaced.
+/// Checks that the workload covers what this test is for: WAL files are recycled and used again, segments are created and deleted, and
+/// checkpoint files are written.
 fn reaches_what_it_is_for(life: &Life) {
     let named = |wanted: &dyn Fn(&str, &str) -> bool| {
         use crate::testing::disk::{NameChange, Step};
@@ -153,7 +154,8 @@ fn reaches_what_it_is_for(life: &Life) {
     assert!(reached.iter().all(|count| *count > 0), "retired, reused, segments, gone, bases, restarts: {reached:?}");
 }
 
-/// The check can fail: a group's folder may be gone when the folder above it is not synced.
+/// Shows that the crash check can fail: if the syncs of the folder `groups` are left out, a group's folder may be lost, and that is
+/// noticed.
 #[test]
 fn a_folder_whose_name_is_not_synced_is_missed() {
     use crate::testing::disk::Step;
@@ -172,7 +174,8 @@ fn a_folder_whose_name_is_not_synced_is_missed() {
     assert!(why.as_ref().is_some_and(|why| why.starts_with("group ")), "{why:?}");
 }
 
-/// Recovers from these files; returns the number of the operation whose expected state was found.
+/// Recovers from `files`, and returns the number of the operation after which the workload had the recovered state. That number must lie
+/// within `bounds`: the last acknowledged and the last requested operation.
 async fn recovered(
     life: &Life,
     files: Files,
@@ -221,7 +224,7 @@ fn place(life: &Life, seen: &Seen, (acked, asked): (usize, usize)) -> Result<usi
     })
 }
 
-/// Opens a directory and reads all of it; then the process dies.
+/// Opens a data directory made of `files`, reads all its content, then kills the simulated process. Returns the content and the disk.
 async fn open(files: Files) -> Result<(Seen, Arc<SimDisk>), String> {
     let disk = holding(files);
     read_all(&disk).await.map(|seen| (seen, disk))
@@ -295,7 +298,7 @@ async fn served(group: &Group) -> Result<(), String> {
     Ok(())
 }
 
-/// Synced data that are missing are never taken for a torn write.
+/// A synced WAL sector that is zeroed is never mistaken for a torn write: recovery reports damage, or loses nothing.
 #[test]
 fn a_synced_sector_that_is_gone_is_said() {
     let (sectors, said) = run(async {

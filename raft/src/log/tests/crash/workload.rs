@@ -8,18 +8,18 @@ use std::{cell::RefCell, collections::BTreeMap, sync::Mutex};
 const BOUNDARY: u64 = 8;
 pub(super) const K: GroupId = GroupId(1026);
 
-/// Files of four pages: they are full after a few flushes.
+/// Returns options with WAL files of 16 KiB, which are full after a few flushes.
 pub(super) fn tiny() -> Options {
     Options { wal_file_bytes: 16 << 10, cache_bytes: 3 << 10, free_bytes_min: 0, ..Options::default() }
 }
 
-/// State of a group as its owner sees it.
+/// State of a group that is visible through the log's API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Logical {
     pub(super) replica: u64,
     pub(super) vote: Option<Bytes>,
     pub(super) purged: Option<LogId>,
-    /// Entries behind the purge point.
+    /// Ids of the entries after `purged`.
     pub(super) entries: Vec<LogId>,
 }
 
@@ -29,7 +29,7 @@ impl Logical {
     }
 }
 
-/// State of a directory as its owner sees it.
+/// State of a data directory that is visible through the log's API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Seen {
     pub(super) groups: BTreeMap<GroupId, Logical>,
@@ -43,7 +43,7 @@ fn content(group: GroupId, id: LogId) -> Entry {
 }
 
 thread_local! {
-    /// Entries made so far, since they are compared often.
+    /// Cache of the expected entries, since they are compared often.
     static MADE: RefCell<BTreeMap<(GroupId, LogId), Entry>> = RefCell::default();
 }
 
@@ -66,7 +66,7 @@ pub(super) fn checkpoint(last: LogId) -> Checkpoint {
     Checkpoint { last, offset: offset_at(last.index + 1), membership: Bytes::from_static(b"members"), machine }
 }
 
-/// Record of a run: changes of the disk, and the states that are expected.
+/// Record of one run of the script: every disk step, and the expected state after each operation.
 pub(super) struct Life {
     pub(super) steps: Vec<Step>,
     /// Expected state after each operation; the first is that of an unused directory.
@@ -84,7 +84,7 @@ impl Life {
     }
 }
 
-/// Future that ends when an operation is acknowledged; it may be dropped.
+/// Future that ends when an operation is acknowledged. A caller that does not want to wait drops it.
 struct Wait(tokio::sync::oneshot::Receiver<()>);
 
 impl IntoFuture for Wait {
@@ -172,7 +172,7 @@ impl Run {
         self.directory.close().await;
     }
 
-    /// Notes the state that the next operation leads to; returns its callback and a future for the acknowledgement.
+    /// Registers the next operation, whose expected effect is `change`; returns its callback and a future for its acknowledgement.
     fn asks(&mut self, change: impl FnOnce(&mut Seen)) -> (Done, Wait) {
         let mut seen = self.seen.last().unwrap().clone();
         change(&mut seen);

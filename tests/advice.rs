@@ -343,7 +343,6 @@ fn produce_at_partition() -> Vec<partition::ProduceError> {
     use partition::{ProduceError, machine::Refusal};
     vec![
         ProduceError::NotLeader { leader: Some(NodeId(2)), epoch: 7 },
-        ProduceError::NotReady { epoch: 7 },
         ProduceError::Refused(Refusal::OutOfOrder { producer: ProducerId(77), expected: 5, found: 9 }),
         ProduceError::Refused(Refusal::Fenced { producer: ProducerId(77), current: 3, found: 2 }),
         ProduceError::Refused(Refusal::UnknownProducer { producer: ProducerId(77), found: 4 }),

@@ -53,8 +53,18 @@ const CLI_WITH_NODE: &[&str] = &["serve", "dev", "cert", "config"];
 const USE_RAFT: &[&str] =
     &["advice", "replica", "controller", "partition", "consumer_group", "peer", "node", "testing"];
 /// Its parts for every layer: the seams and the ids.
-const RAFT_SEAMS: &[&str] =
-    &["clock", "env", "observe", "sabotage", "NodeId", "GroupId", "ReplicaId", "BootId", "DirectoryId"];
+const RAFT_SEAMS: &[&str] = &[
+    "clock",
+    "env",
+    "observe",
+    "sabotage",
+    "signatures_by_inner",
+    "NodeId",
+    "GroupId",
+    "ReplicaId",
+    "BootId",
+    "DirectoryId",
+];
 /// Its parts for machines.
 const RAFT_FOR_MACHINES: &[&str] = &["machine", "NodeId", "GroupId", "ReplicaId", "DirectoryId", "Payload"];
 /// Modules whose machines are replicated: even the word `now` is wrong there.

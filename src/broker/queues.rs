@@ -290,10 +290,7 @@ impl Broker {
                     let (told, queue) = told?;
                     told.await.map_err(|error| broker.unavailable(&queue, &error))
                 };
-                match told.await {
-                    Ok(standing) => SettledPartition { refused: None, standing },
-                    Err(refused) => SettledPartition { refused: Some(refused), standing: Vec::new() },
-                }
+                settled_partition(told.await)
             }
         };
         let told = wrong.map(|()| join_all(settle.partitions.into_iter().map(tell).collect::<Vec<_>>()));
@@ -314,11 +311,8 @@ impl Broker {
                 told.map_err(|error| broker.unavailable(&queue, &error))
             }
         });
-        let told = join_all(tell.collect::<Vec<_>>()).await.into_iter().map(|told: Result<_, Refused>| match told {
-            Ok(standing) => SettledPartition { refused: None, standing },
-            Err(refused) => SettledPartition { refused: Some(refused), standing: Vec::new() },
-        });
-        Ok(api::Settled { partitions: told.collect() })
+        let told = join_all(tell.collect::<Vec<_>>()).await;
+        Ok(api::Settled { partitions: told.into_iter().map(settled_partition).collect() })
     }
 
     pub(super) async fn describe_queue(&self, describe: api::DescribeQueue) -> Result<api::QueueDescription, Refused> {
@@ -369,6 +363,10 @@ impl Broker {
         let purged = queue.handle.purge(queue.id, &purge.records, purge.cancel).await;
         purged.map(|records| api::Purged { records }).map_err(|error| self.unavailable(&queue, &error))
     }
+}
+
+fn settled_partition(told: Result<Vec<api::Standing>, Refused>) -> SettledPartition {
+    SettledPartition { refused: told.as_ref().err().cloned(), standing: told.unwrap_or_default() }
 }
 
 fn said_of(partition: TopicPartition, refused: Option<Refused>) -> AcquiredPartition {

@@ -586,18 +586,25 @@ impl Admin {
     /// Asks the leader of a partition to hand over leadership to another node with a replica.
     pub async fn transfer_leader(&self, name: &TopicName, partition: u32, to: NodeId) -> Result<(), AdminError> {
         let topic = self.inner.cluster.topic(name).await?;
-        let at = TopicPartition { topic: topic.id, partition };
+        let transfer = TransferLeader { topic: topic.id, partition, to };
+        let frame = self.ask_leader(name, TopicPartition { topic: topic.id, partition }, transfer.into()).await?;
+        self.inner.cluster.ask();
+        done("TransferLeader", &frame)
+    }
+
+    /// Asks a partition's leader, and looks for it again when it moves.
+    pub(super) async fn ask_leader(
+        &self,
+        name: &TopicName,
+        at: TopicPartition,
+        request: Message,
+    ) -> Result<Frame, AdminError> {
         let begun = clock::now();
         loop {
             let mut why = String::from("no leader is known");
             if let Some(route) = self.inner.cluster.route(at) {
-                let transfer = TransferLeader { topic: topic.id, partition, to };
-                let answer = self.inner.cluster.call(route.node, transfer, self.inner.request_timeout).await;
-                match answer {
-                    Ok(frame) => {
-                        self.inner.cluster.ask();
-                        return done("TransferLeader", &frame);
-                    }
+                match self.inner.cluster.call(route.node, request.clone(), self.inner.request_timeout).await {
+                    Ok(frame) => return Ok(frame),
                     Err(RequestError::Refused { refused }) if refused.code.is_retriable() => {
                         if refused.code == Code::NotLeader {
                             self.inner.cluster.refused(at, route, &refused);
@@ -609,7 +616,7 @@ impl Admin {
                 }
             }
             if begun.elapsed() >= self.inner.request_timeout {
-                return Err(AdminError::NoLeader { topic: name.to_string(), partition, why });
+                return Err(AdminError::NoLeader { topic: name.to_string(), partition: at.partition, why });
             }
             self.inner.cluster.ask();
             tokio::time::sleep(PAUSE_MIN).await;

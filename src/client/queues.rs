@@ -3,12 +3,11 @@
 //! A work queue leases each record of a topic to one worker of a group, and again after each failed attempt. A record is settled once it
 //! has left the queue: accepted by a worker, dead-lettered, expired or purged.
 
-use super::{Admin, AdminError, RequestError, cluster::Route, pool::unexpected};
+use super::{Admin, AdminError, cluster::Route, pool::unexpected};
 use crate::{
     api::{Code, DescribeQueue, Message, PurgeQueue, QueuePartition, Refused},
     clock,
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName, TopicPartition},
-    wire::Frame,
 };
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -150,8 +149,7 @@ impl Admin {
         records: Vec<(u64, u64)>,
         cancel: bool,
     ) -> Result<u64, AdminError> {
-        let (inner, begun) = (self.inner(), clock::now());
-        let known = inner.cluster.topic_with(topic, partition).await?;
+        let known = self.inner().cluster.topic_with(topic, partition).await?;
         if partition >= known.partitions {
             let said = format!("the topic has partitions 0 to {}, not {partition}", known.partitions.saturating_sub(1));
             let refused = Refused::new(Code::UnknownPartition, said);
@@ -159,29 +157,10 @@ impl Admin {
         }
         let at = TopicPartition { topic: known.id, partition };
         let purge = PurgeQueue { group: group.clone(), topic: at.topic, partition, records, cancel };
-        let mut why = String::from("no leader is known");
-        while begun.elapsed() < inner.request_timeout {
-            if let Some(route) = inner.cluster.route(at) {
-                let answer = inner.cluster.call(route.node, purge.clone(), inner.request_timeout).await;
-                match answer {
-                    Ok(Frame { message: Message::Purged(purged), .. }) => return Ok(purged.records),
-                    Ok(frame) => {
-                        return Err(unexpected(&format!("node {}", route.node), "PurgeQueue", &frame.message).into());
-                    }
-                    Err(RequestError::Refused { refused }) if refused.code.is_retriable() => {
-                        why.clone_from(&refused.message);
-                        inner.cluster.refused(at, route, &refused);
-                    }
-                    Err(error @ (RequestError::Unreachable { .. } | RequestError::TimedOut { .. })) => {
-                        why = error.to_string();
-                    }
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            inner.cluster.ask();
-            tokio::time::sleep(PAUSE).await;
+        match self.ask_leader(topic, at, purge.into()).await?.message {
+            Message::Purged(purged) => Ok(purged.records),
+            other => Err(unexpected("the leader", "PurgeQueue", &other).into()),
         }
-        Err(AdminError::NoLeader { topic: topic.to_string(), partition, why })
     }
 
     pub(crate) async fn queue_states(

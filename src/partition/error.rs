@@ -23,12 +23,6 @@ pub enum ProduceError {
         /// The leader's epoch.
         epoch: u64,
     },
-    /// This replica leads, but is not ready to serve yet.
-    #[error("the leader of epoch {epoch} is not ready yet")]
-    NotReady {
-        /// The leader's epoch.
-        epoch: u64,
-    },
     /// The state machine refused a batch.
     #[error(transparent)]
     Refused(#[from] Refusal),
@@ -73,7 +67,6 @@ impl ProduceError {
         let (code, leader, leader_epoch) = match self {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
             Self::Unknown { leader, epoch } => (Code::OutcomeUnknown, *leader, *epoch),
-            Self::NotReady { epoch } => (Code::NotReady, None, *epoch),
             Self::Refused(refusal) => (code_of(refusal), None, 0),
             Self::NoQuorum => (Code::NoQuorum, None, 0),
             Self::DiskFull => (Code::DiskFull, None, 0),
@@ -102,7 +95,6 @@ impl Advice for ProduceError {
     fn reaction(&self) -> Reaction {
         match self {
             Self::NotLeader { .. } | Self::Unknown { .. } | Self::Gone => Reaction::Refresh,
-            Self::NotReady { .. } => Reaction::Retry { after_ms: 20 },
             Self::DiskFull => Reaction::Retry { after_ms: 1_000 },
             Self::NoQuorum => Reaction::Retry { after_ms: 200 },
             Self::Refused(refusal) => refusal.reaction(),
@@ -115,7 +107,6 @@ impl Advice for ProduceError {
             Self::Unknown { .. } => {
                 "send the same batches with the same sequence to the new leader; it drops what it has".into()
             }
-            Self::NotReady { .. } => "try again in some milliseconds".into(),
             Self::NoQuorum => "try again; if it stays so, start the nodes that are down".into(),
             Self::Refused(refusal) => refusal.advice(),
             Self::DiskFull => "free space on the leader's disk, or shorten the retention of its topics".into(),

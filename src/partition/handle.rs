@@ -433,11 +433,6 @@ impl Handle {
         self.enter(machine::Trim { offset }.command()).await.map(drop)
     }
 
-    /// Proposes to advance the log start to `offset` if this replica leads, without waiting for the outcome.
-    pub fn trim(&self, offset: u64) {
-        self.propose(machine::Trim { offset }.command());
-    }
-
     /// Proposes a command if this replica leads, without waiting for the outcome.
     pub(crate) fn propose(&self, command: Command) {
         self.0.address.send(Request::Propose(command));

@@ -23,7 +23,6 @@ struct Pool {
     limit: u64,
     /// The free bytes, one semaphore permit each. The semaphore is fair: returned bytes go to the longest waiter, never to a later arrival.
     free: Semaphore,
-    refused: AtomicU64,
 }
 
 struct Share {
@@ -61,7 +60,7 @@ impl BytePool {
     pub fn new(name: &'static str, limit: u64) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS as u64);
         let free = Semaphore::new(usize::try_from(limit).expect("bounded above"));
-        Self { pool: Arc::new(Pool { name, limit, free, refused: AtomicU64::new(0) }), share: None }
+        Self { pool: Arc::new(Pool { name, limit, free }), share: None }
     }
 
     /// Creates a user's share of this pool. The share's `limit` is enforced only while more than half of the pool is taken.
@@ -87,7 +86,6 @@ impl BytePool {
                 None => PoolFull { pool: pool.name, wanted: bytes, taken, limit: pool.limit },
             },
         };
-        pool.refused.fetch_add(1, Relaxed);
         Err(full)
     }
 
@@ -118,11 +116,6 @@ impl BytePool {
     /// The pool's size in bytes.
     pub fn limit(&self) -> u64 {
         self.pool.limit
-    }
-
-    /// Returns the number of requests that the pool and its shares have refused so far.
-    pub fn refused(&self) -> u64 {
-        self.pool.refused.load(Relaxed)
     }
 }
 
@@ -195,7 +188,7 @@ mod tests {
         let pool = BytePool::new("test", 10_000);
         let mut a = pool.take(6_000).unwrap();
         let refused = pool.take(6_000).unwrap_err();
-        assert_eq!((refused.taken, pool.refused()), (6_000, 1));
+        assert_eq!(refused.taken, 6_000);
         a.shrink(2_000);
         let b = pool.take(6_000).unwrap();
         a.merge(b);

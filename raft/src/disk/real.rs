@@ -263,20 +263,12 @@ impl RealFile {
     fn read_now(&self, mut position: u64, len: usize) -> io::Result<Bytes> {
         let mut buffer = Vec::with_capacity(len);
         while buffer.len() < len {
-            let mut left = Vec::new();
-            let into = if buffer.is_empty() {
-                &mut buffer
-            } else {
-                left.reserve_exact(len - buffer.len());
-                &mut left
-            };
-            match rustix::io::pread(&self.file, rustix::buffer::spare_capacity(into), position) {
+            match rustix::io::pread(&self.file, rustix::buffer::spare_capacity(&mut buffer), position) {
                 Err(rustix::io::Errno::INTR) => continue,
                 Err(e) => return Err(e.into()),
                 Ok(0) => break,
                 Ok(read) => position += read as u64,
             }
-            buffer.extend_from_slice(&left);
         }
         buffer.truncate(len);
         Ok(buffer.into())

@@ -17,8 +17,8 @@
 //! **Invariant:** a node gets a lost replica's id back only together with the data directory that holds that replica.
 
 use super::{
-    ControllerMachine, Placement, Purpose, Refusal, Replica, ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Reply,
-    Swapped, nodes::CONTROLLER,
+    ControllerMachine, Placement, Refusal, Replica, ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Reply, Swapped,
+    nodes::CONTROLLER,
 };
 use crate::types::NodeId;
 use highwater_raft::{DirectoryId, GroupId, ReplicaId};
@@ -140,10 +140,5 @@ impl ControllerMachine {
         if let Some(placement) = self.change().groups.get_mut(&group) {
             edit(placement);
         }
-    }
-
-    /// Returns the Raft groups in which a majority of replicas is damaged or lost.
-    pub fn offline(&self) -> impl Iterator<Item = (GroupId, Purpose)> {
-        self.metadata.groups.iter().filter(|(_, group)| group.is_offline()).map(|(id, group)| (*id, group.purpose))
     }
 }

@@ -209,16 +209,8 @@ impl Advice for Refusal {
     fn reaction(&self) -> Reaction {
         match self {
             Self::NotBootstrapped => Reaction::Retry { after_ms: 200 },
-            Self::Bootstrapped { .. } | Self::BadBootstrap { .. } => Reaction::Reject,
-            Self::BadNode { .. } | Self::UnknownNode { .. } => Reaction::Reject,
-            Self::TopicExists { .. } | Self::TopicIdExists { .. } => Reaction::Reject,
-            Self::TopicDeleted { .. } | Self::UnknownTopic { .. } => Reaction::Reject,
-            Self::TooFewNodes { .. } | Self::TooManyCopies { .. } | Self::TooManyPartitions { .. } => Reaction::Reject,
-            Self::FewerPartitions { .. } | Self::NodesFull { .. } | Self::NoProducerIds => Reaction::Reject,
-            Self::NoMemory { .. } | Self::OlderNode { .. } | Self::OtherNodesDirectory { .. } => Reaction::Reject,
             Self::BadSetting(error) => error.reaction(),
-            Self::UnknownGroup { .. } | Self::UnknownReplica { .. } => Reaction::Reject,
-            Self::Malformed { .. } | Self::UnknownCommand { .. } => Reaction::Reject,
+            _ => Reaction::Reject,
         }
     }
 

@@ -14,7 +14,7 @@ use crate::{
     },
     runtime::Env,
     session::Session,
-    types::NodeId,
+    types::{NodeId, TopicPartition},
 };
 use std::{
     cell::{OnceCell, RefCell},
@@ -77,6 +77,12 @@ impl Client {
     /// Checks the right to an administrative request, for a dry run, which does not pass [`ask`](Self::ask).
     pub(super) fn may(&self, kind: api::Kind) -> Result<(), Refusal> {
         self.broker.caller().may(kind).map_err(|refused| Refusal::of(refused, About::Cluster))
+    }
+
+    /// Finds a topic's id by its name, and pairs it with a partition's index.
+    pub(super) fn partition(&self, topic: &str, index: i32) -> Result<TopicPartition, ErrorCode> {
+        let found = self.broker.topic_named(topic).zip(u32::try_from(index).ok());
+        found.map(|(topic, partition)| TopicPartition { topic, partition }).ok_or(ErrorCode::UnknownTopicOrPartition)
     }
 
     /// Generates a random UUID.

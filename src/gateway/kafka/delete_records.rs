@@ -11,7 +11,7 @@ use super::{
         message,
     },
 };
-use crate::{api, types::TopicPartition};
+use crate::api;
 
 /// Offset that stands for the high watermark, and so deletes all records.
 const ALL: i64 = -1;
@@ -41,9 +41,7 @@ impl Serve for DeleteRecordsRequest {
 
 async fn delete(client: &Client, topic: &str, asked: &DeleteRecordsPartition) -> Result<u64, ErrorCode> {
     let said = |refused| ErrorCode::of(&refused, About::Partition);
-    let topic = client.broker.topic_named(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let partition = u32::try_from(asked.partition_index).map_err(|_| ErrorCode::UnknownTopicOrPartition)?;
-    let at = TopicPartition { topic, partition };
+    let at = client.partition(topic, asked.partition_index)?;
     let marks = client.broker.led(at).map_err(said)?;
     let offset = match asked.offset {
         ALL => marks.high_watermark,
@@ -52,6 +50,6 @@ async fn delete(client: &Client, topic: &str, asked: &DeleteRecordsPartition) ->
     if offset > marks.high_watermark {
         return Err(ErrorCode::OffsetOutOfRange);
     }
-    client.ask(api::DeleteRecords { topic, partition, offset }).await.map_err(said)?;
+    client.ask(api::DeleteRecords { topic: at.topic, partition: at.partition, offset }).await.map_err(said)?;
     Ok(client.broker.led(at).map_err(said)?.log_start)
 }

@@ -10,7 +10,6 @@ use super::{
         message,
     },
 };
-use crate::types::TopicPartition;
 use std::collections::BTreeSet;
 
 impl Serve for DescribeProducersRequest {
@@ -34,9 +33,8 @@ impl Serve for DescribeProducersRequest {
 }
 
 async fn producers(client: &Client, topic: &str, partition: i32) -> Result<Vec<ProducerState>, ErrorCode> {
-    let topic = client.broker.topic_named(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let partition = u32::try_from(partition).map_err(|_| ErrorCode::UnknownTopicOrPartition)?;
-    let found = client.broker.producers(TopicPartition { topic, partition }).await;
+    let at = client.partition(topic, partition)?;
+    let found = client.broker.producers(at).await;
     let found = found.map_err(|refused| ErrorCode::of(&refused, About::Partition))?;
     let state = |(producer, last): (crate::batch::Producer, u64)| {
         message!(ProducerState {

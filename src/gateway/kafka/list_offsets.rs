@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     api::{ListOffsets, OffsetQuery, Refused},
-    types::{Position, TopicPartition},
+    types::Position,
 };
 use futures_util::{StreamExt, stream};
 
@@ -75,9 +75,7 @@ async fn answer(
 
 async fn find(client: &Client, topic: &str, asked: &ListOffsetsPartition) -> Result<Found, ErrorCode> {
     let said = |refused: Refused| ErrorCode::of(&refused, About::Partition);
-    let topic = client.broker.topic_named(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let partition = u32::try_from(asked.partition_index).map_err(|_| ErrorCode::UnknownTopicOrPartition)?;
-    let at = TopicPartition { topic, partition };
+    let at = client.partition(topic, asked.partition_index)?;
     check_epoch(asked.current_leader_epoch, client.broker.led(at).map_err(said)?.epoch)?;
     let position = match asked.timestamp {
         LATEST => Position::Latest,
@@ -90,8 +88,9 @@ async fn find(client: &Client, topic: &str, asked: &ListOffsetsPartition) -> Res
         time if ELSEWHERE.contains(&time) => return Ok(NONE),
         _ => return Err(ErrorCode::InvalidRequest),
     };
-    let listed =
-        client.broker.list_offsets(ListOffsets { partitions: vec![OffsetQuery { topic, partition, at: position }] });
+    let listed = client.broker.list_offsets(ListOffsets {
+        partitions: vec![OffsetQuery { topic: at.topic, partition: at.partition, at: position }],
+    });
     let found = listed.await.partitions.into_iter().next().ok_or(ErrorCode::UnknownServerError)?;
     match found.refused {
         Some(refused) => Err(said(refused)),

@@ -40,9 +40,7 @@ impl Serve for OffsetForLeaderEpochRequest {
 }
 
 async fn end(client: &Client, topic: &str, asked: &OffsetForLeaderPartition) -> Result<(i32, i64), ErrorCode> {
-    let topic = client.broker.topic_named(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let partition = u32::try_from(asked.partition).map_err(|_| ErrorCode::UnknownTopicOrPartition)?;
-    let at = TopicPartition { topic, partition };
+    let at = client.partition(topic, asked.partition)?;
     let said = |refused| ErrorCode::of(&refused, About::Partition);
     check_epoch(asked.current_leader_epoch, client.broker.led(at).map_err(said)?.epoch)?;
     Ok(end_of_epoch(client, at, asked.leader_epoch).await.map_err(said)?.unwrap_or((-1, -1)))

@@ -195,7 +195,7 @@ fn the_rules_find_what_is_planted() {
         ("raft/src/openraft/store.rs", "use openraft::Raft;"),
         (
             "src/session/machine.rs",
-            "use tokio::time::Instant; use crate::wire::Fetch; fn step(&mut self, now: Instant) {}",
+            "use tokio::time::Instant; use crate::api::Fetch; fn step(&mut self, now: Instant) {}",
         ),
         (
             "src/partition/machine.rs",

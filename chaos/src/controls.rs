@@ -379,7 +379,7 @@ mod tests {
             let wrong = vec![format!("{run} the bug, seed 7: {why}")];
             assert_eq!(
                 Found::of(&begun(planted), None).unwrap(),
-                Found { wrong, runs: 2, seconds: 61.5, ..Found::default() }
+                Found { wrong, runs: 2, seconds: 601.5, ..Found::default() }
             );
         }
         assert_eq!(Found::of(&word(&found), None).unwrap(), found, "all is said: it only does not go");

@@ -61,7 +61,7 @@ impl Record {
         self.header(EXPIRY_HEADER, at_ms.to_string())
     }
 
-    /// Bytes that the record takes of a producer's buffer.
+    /// Bytes that the record takes up in a producer's buffer.
     pub(crate) fn cost(&self) -> usize {
         const BOOKKEEPING: usize = 56;
         BOOKKEEPING + self.size()

@@ -9,7 +9,8 @@ use crate::types::NodeId;
 use highwater_raft::{GroupId, ReplicaId};
 use std::collections::BTreeMap;
 
-/// A reconciliation step. Removals come first, so that another replica of the same group can be created.
+/// An action that brings this node's replicas in line with the metadata. `plan` lists removals first: a node holds one replica of a group,
+/// so the old one must go before its replacement is created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Close the replica and delete its data.

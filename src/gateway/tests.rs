@@ -314,7 +314,7 @@ async fn what_is_produced_is_fetched_and_a_parked_fetch_wakes_for_it() {
     .await;
 }
 
-/// The partition that is read first must rotate on each link (stream of requests), also when two links of a connection fetch alternately.
+/// Successive fetches on one link (a stream of requests) start at successive partitions, also when two links fetch in turn.
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() {
     local(async {

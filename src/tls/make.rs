@@ -267,7 +267,7 @@ impl Authority {
         Ok(path)
     }
 
-    /// Signs a client certificate with the given URIs in place of this cluster's names.
+    /// Signs a client certificate whose subject alternative names are `uris`, instead of the URI that identifies a client of this cluster.
     #[cfg(test)]
     pub(super) fn issue_foreign(&self, uris: &[&str]) -> Result<Issued, TlsError> {
         let mut leaf = CertificateParams::default();

@@ -4,8 +4,9 @@ use crate::support::{self, Cluster, Used, Wire, topic};
 use bytes::Bytes;
 use highwater::{
     api::{Fetch, FetchPartition, Message},
-    client::{Producer, Record},
+    client::{Client, Producer, Record},
     limits,
+    types::TopicName,
     wire::{Frame, Link},
 };
 use std::{
@@ -47,21 +48,42 @@ fn rss(cluster: &Cluster) -> u64 {
     cluster.nodes.iter().map(|node| support::rss_kib(node.pid())).sum()
 }
 
-/// Measures the cluster's resource use without requests.
-async fn idle(cluster: &Cluster, time: Duration) -> Used {
-    let (before, begun) = (used(cluster), Instant::now());
+/// Measures each cluster's resource use per second. All are watched at once, so other programs disturb them alike.
+async fn watch(clusters: [&Cluster; 3], time: Duration) -> [Used; 3] {
+    let (before, begun) = (clusters.map(used), Instant::now());
     tokio::time::sleep(time).await;
-    let (after, seconds) = (used(cluster), begun.elapsed().as_secs_f64());
+    let (after, seconds) = (clusters.map(used), begun.elapsed().as_secs_f64());
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss, reason = "figures")]
     let per_second = |n: u64| (n as f64 / seconds) as u64;
-    // A thread that ends takes its count with it.
-    let more = |of: fn(&Used) -> u64| per_second(of(&after).saturating_sub(of(&before)));
-    Used { cpu_ms: more(|used| used.cpu_ms), voluntary: more(|u| u.voluntary), involuntary: more(|u| u.involuntary) }
+    [0, 1, 2].map(|n| {
+        // A thread that ends takes its count with it.
+        let more = |of: fn(&Used) -> u64| per_second(of(&after[n]).saturating_sub(of(&before[n])));
+        Used { cpu_ms: more(|u| u.cpu_ms), voluntary: more(|u| u.voluntary), involuntary: more(|u| u.involuntary) }
+    })
 }
 
-/// Three looks one after the other, `time` in all: one of them may fall into another program's burst.
-async fn three(cluster: &Cluster, time: Duration) -> [Used; 3] {
-    [idle(cluster, time / 3).await, idle(cluster, time / 3).await, idle(cluster, time / 3).await]
+/// Gives each cluster three looks, one after the other and `time` in all: one of them may fall into another program's burst.
+async fn three_looks(clusters: [&Cluster; 3], time: Duration) -> [[Used; 3]; 3] {
+    let looks = [watch(clusters, time / 3).await, watch(clusters, time / 3).await, watch(clusters, time / 3).await];
+    [0, 1, 2].map(|cluster| looks.map(|look| look[cluster]))
+}
+
+/// Creates the topic. Returns a client, and the leader of each partition.
+async fn with_topic(cluster: &Cluster, name: &TopicName) -> (Client, BTreeMap<u32, u32>) {
+    let client = cluster.client().await;
+    support::create(&client, name, PARTITIONS).await;
+    support::settled(&client).await;
+    let leaders = support::leaders(&client, name).await;
+    (client, leaders)
+}
+
+/// Opens connections to the partitions' leaders, in turn; each comes with its partition.
+async fn connect(cluster: &Cluster, leaders: &BTreeMap<u32, u32>) -> Vec<(u32, Wire)> {
+    let mut connections = Vec::new();
+    for partition in (0..PARTITIONS).cycle().take(usize::try_from(CONNECTIONS).unwrap()) {
+        connections.push((partition, cluster.wire(leaders[&partition]).await));
+    }
+    connections
 }
 
 fn median(mut of: [u64; 3]) -> u64 {
@@ -74,7 +96,7 @@ fn noise([a, b, c]: [u64; 3]) -> u64 {
     median([a.abs_diff(b), b.abs_diff(c), c.abs_diff(a)])
 }
 
-/// The middle one of three looks is at most `more` above that of three looks before. Noise is forgiven up to a bound, or a noisy
+/// The middle one of three looks is at most `more` above that of three looks at another cluster. Noise is forgiven up to a bound, or a noisy
 /// machine would pass for anything.
 fn is_no_more(before: [u64; 3], after: [u64; 3], more: u64, noise_max: u64) -> bool {
     median(after) <= median(before) + more + noise(before).min(noise_max)
@@ -117,27 +139,23 @@ fn ten_thousand_waits_cost_next_to_nothing_and_wake_alone() {
     let parked = support::number("HIGHWATER_PARKED", 10_000);
     let time = support::number("HIGHWATER_IDLE_SECONDS", if cfg!(debug_assertions) { 4 } else { 45 });
     let time = Duration::from_secs(time.min(u64::from(WAIT_MS) / 1_000 - WAKING));
-    let cluster = Cluster::three("");
+    // Three equal clusters: nobody asks the first, the second has connections, the third has fetches parked on as many.
+    let [unasked, only_connected, cluster] = [(); 3].map(|()| Cluster::three(""));
     let runtime = support::runtime();
     runtime.block_on(async {
-        let client = cluster.client().await;
         let name = topic("orders");
-        support::create(&client, &name, PARTITIONS).await;
-        support::settled(&client).await;
+        let _client = with_topic(&unasked, &name).await;
+        let (_client, leaders) = with_topic(&only_connected, &name).await;
+        let _connections = connect(&only_connected, &leaders).await;
+        let (client, leaders) = with_topic(&cluster, &name).await;
         let id = client.topic(&name).await.unwrap().id;
-        let leaders = support::leaders(&client, &name).await;
         // Groups that took an entry lately are heartbeaten for five seconds more.
         tokio::time::sleep(Duration::from_secs(6)).await;
-        let (rss_before, without) = (rss(&cluster), three(&cluster, time).await);
 
-        // As many connections to each node as it leads partitions; each waits for those.
-        let mut connections = Vec::new();
+        let rss_before = rss(&cluster);
+        let connections = connect(&cluster, &leaders).await;
+        let rss_connected = rss(&cluster);
         let mut waits: BTreeMap<u32, Vec<Link>> = BTreeMap::new();
-        for n in 0..CONNECTIONS {
-            let partition = u32::try_from(n).unwrap() % PARTITIONS;
-            connections.push((partition, cluster.wire(leaders[&partition]).await));
-        }
-        let (rss_connected, connected) = (rss(&cluster), three(&cluster, time).await);
         let first_ends = tokio::time::Instant::now() + Duration::from_millis(WAIT_MS.into());
         for (partition, wire) in &connections {
             for _ in 0..parked / CONNECTIONS {
@@ -147,7 +165,8 @@ fn ten_thousand_waits_cost_next_to_nothing_and_wake_alone() {
             }
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let (rss_parked, with) = (rss(&cluster), three(&cluster, time).await);
+        let rss_parked = rss(&cluster);
+        let [without, connected, with] = three_looks([&unasked, &only_connected, &cluster], time).await;
         let cpu = |looks: [Used; 3]| looks.map(|used| used.cpu_ms);
         let switches = |looks: [Used; 3]| looks.map(|used| used.voluntary);
         for (what, looks, rss) in [

@@ -90,9 +90,14 @@ impl Drop for Program {
 }
 
 impl Program {
+    /// Sends a signal. After `STOP` it waits until all threads stand: on a busy machine they run on for a moment.
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
-        let pid = rustix::process::Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
-        rustix::process::kill_process(pid, signal).unwrap();
+        use rustix::process::{Pid, Signal, WaitId, WaitIdOptions as Until, kill_process, waitid};
+        let pid = Pid::from_raw(i32::try_from(self.0.id()).unwrap()).unwrap();
+        kill_process(pid, signal).unwrap();
+        if signal == Signal::STOP {
+            waitid(WaitId::Pid(pid), Until::STOPPED | Until::EXITED | Until::NOWAIT).unwrap();
+        }
     }
 
     pub(crate) fn ended(&mut self, what: &str) -> ExitStatus {

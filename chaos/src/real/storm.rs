@@ -373,7 +373,8 @@ fn kill_of(who: Who, victims: &[u32], killed: &[u32], led: &BTreeMap<u32, u32>) 
     }
 }
 
-/// Returns the report's name for a power loss, or `None` if no target was up; it is "of all" only if all nodes were up.
+/// Returns the fault's label in the report: "power loss of all" if it targeted all nodes and all were up, otherwise "power loss"; `None` if
+/// no target was up.
 fn loss_of(who: Who, victims: &[u32], up: &[u32]) -> Option<&'static str> {
     match up {
         [] => None,

@@ -392,7 +392,7 @@ impl World {
         way
     }
 
-    /// Cuts a client off from all nodes for a while, if there is such a client.
+    /// Cuts client `process` off from all nodes for `time`. Returns whether there is such a client; waits for `time` in either case.
     pub(super) async fn deafen(&self, process: u32, time: Duration) -> bool {
         let way = self.ways.borrow().iter().find(|(of, _)| *of == process).map(|(_, way)| way.clone());
         let Some(way) = way else {

@@ -31,8 +31,8 @@ impl Group {
         self.replica.shared.replica
     }
 
-    /// Proposes an entry that may be appended only in `term`. The group's owner gets the outcome as events; `HandedOver` and `Refused`
-    /// carry `proposal`, a number that the caller chooses.
+    /// Proposes an entry that may be appended only in `term`, and returns at once. The outcome comes as [`Event`](super::Event)s to the
+    /// [`Owner`](super::Owner) that opened this replica; they repeat `proposal`, a number of the caller's choice, to be matched to this call.
     pub fn propose(&self, proposal: u64, term: u64, payload: Payload) {
         self.replica.propose(Proposed { proposal, term, payload });
     }

@@ -15,6 +15,7 @@ use crate::{
         rpc::{BROKER, CallError, ReplySender, Service},
     },
 };
+use futures_util::future::BoxFuture;
 use std::{
     collections::BTreeMap,
     future::Future,
@@ -161,9 +162,16 @@ impl RaftHost {
 
     /// Opens a group on the current runtime, where all its tasks then live. Creates the group's log if it is not there. If the log has a
     /// checkpoint, `owner` first gets [`super::Event::Restore`], and must answer it while this call waits.
-    pub async fn open(&self, group: GroupId, replica: ReplicaId, owner: Arc<dyn Owner>) -> Result<Group, OpenError> {
-        let replica = self.node.open(group, replica, owner).await?;
-        Ok(Group { replica, node: self.node.clone() })
+    pub fn open(
+        &self,
+        group: GroupId,
+        replica: ReplicaId,
+        owner: Arc<dyn Owner>,
+    ) -> BoxFuture<'_, Result<Group, OpenError>> {
+        // Boxed, so that openraft is compiled once, here. The body of an `async fn` is compiled in each crate that awaits it.
+        Box::pin(
+            async move { Ok(Group { replica: self.node.open(group, replica, owner).await?, node: self.node.clone() }) },
+        )
     }
 
     /// Closes the group and removes its log for ever.

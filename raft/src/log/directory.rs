@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{DirectoryId, GroupId, ReplicaId, disk::Disk, env::Env};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use std::{
     collections::BTreeMap,
     io,
@@ -55,11 +56,14 @@ impl Inner {
 
 impl Directory {
     /// Opens a directory and recovers its groups. A damaged group is marked faulty; if damage cannot be traced to a group, all groups are.
-    pub async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Result<Directory, OpenError> {
-        let Opened { core, faulty, notes } = open::open(disk, options, env).await?;
-        let changes = std::array::from_fn(|_| tokio::sync::Mutex::new(()));
-        let inner = Inner { core, faulty: Mutex::new(faulty), notes: Mutex::new(notes), changes };
-        Ok(Directory { inner: Arc::new(inner) })
+    pub fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> BoxFuture<'static, Result<Directory, OpenError>> {
+        // Boxed, so that the log is compiled once, here.
+        Box::pin(async move {
+            let Opened { core, faulty, notes } = open::open(disk, options, env).await?;
+            let changes = std::array::from_fn(|_| tokio::sync::Mutex::new(()));
+            let inner = Inner { core, faulty: Mutex::new(faulty), notes: Mutex::new(notes), changes };
+            Ok(Directory { inner: Arc::new(inner) })
+        })
     }
 
     /// Returns the directory's random id, stored at the first start. It changes when the directory as a whole is found damaged.

@@ -104,7 +104,7 @@ pub(super) struct State {
     pub(super) recorded: Option<LogId>,
     /// Segments, ascending; the last one is open. Never empty.
     pub(super) segments: Vec<Segment>,
-    /// Segment boundaries that the recycler has not reached yet, each as the checkpoint of the state at that boundary.
+    /// Points at which a segment is to end and whose entries are still in the WAL, each as the state machine's checkpoint at that point.
     pub(super) seals: VecDeque<Checkpoint>,
     pub(super) restart: Option<Checkpoint>,
     /// Installed checkpoint that is not yet written to a checkpoint file.

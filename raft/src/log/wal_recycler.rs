@@ -163,7 +163,8 @@ impl WalRecycler {
         Ok(Some(carried))
     }
 
-    /// Moves applied entries to segments, then writes a restart checkpoint that does not run ahead of them.
+    /// Moves applied entries to segments. Then saves the state machine's checkpoint as the restart checkpoint, if it is newer than the saved
+    /// one and all entries that it covers are in segments.
     async fn checkpointed(&self, core: &Core, shared: &Shared) -> io::Result<()> {
         let found = ask(shared).await;
         if sabotage::on(Bug::CheckpointAhead)

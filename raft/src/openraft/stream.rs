@@ -132,7 +132,8 @@ impl<'c, S> Pipeline<'c, S> {
         self.bytes += bytes;
     }
 
-    /// Sends an append, or holds it back if it has no entries. Either way, an append that was held back before is dropped.
+    /// Sends an append, or holds it back if it has no entries, is not the stream's first and `commit_hold` is not zero. Either way, an append
+    /// that was held back before is dropped.
     fn take(&mut self, append: AppendEntriesRequest<Types>) {
         let before = self.held.take();
         let hold = self.client.shared.options.commit_hold;

@@ -33,7 +33,8 @@ fn long(size: u64) -> History {
     history
 }
 
-/// Builds the client events of one record, from send to commit. The first event is at time `at`, the others follow 1 µs apart.
+/// Builds the client events of one record, from send to commit. Their `asked` times assume that the caller records the first event at `at`
+/// and the others 1 µs apart.
 fn sent(partition: u32, offset: u64, value: Value, at: u64) -> Vec<What> {
     vec![
         What::Send { partition, value },

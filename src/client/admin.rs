@@ -611,7 +611,9 @@ impl Admin {
                         }
                         why = refused.message;
                     }
-                    Err(error @ RequestError::Unreachable { .. }) => why = error.to_string(),
+                    Err(error @ (RequestError::Unreachable { .. } | RequestError::TimedOut { .. })) => {
+                        why = error.to_string();
+                    }
                     Err(error) => return Err(error.into()),
                 }
             }

@@ -599,9 +599,8 @@ impl Admin {
         at: TopicPartition,
         request: Message,
     ) -> Result<Frame, AdminError> {
-        let begun = clock::now();
+        let (begun, mut why) = (clock::now(), String::from("no leader is known"));
         loop {
-            let mut why = String::from("no leader is known");
             if let Some(route) = self.inner.cluster.route(at) {
                 match self.inner.cluster.call(route.node, request.clone(), self.inner.request_timeout).await {
                     Ok(frame) => return Ok(frame),

@@ -83,11 +83,11 @@ async fn alter(client: &Client, kind: i8, name: &str, edits: Vec<Edit<'_>>, only
     for (name, value) in &settings {
         configs::check(&client.broker, name, value.as_deref()).map_err(bad)?;
     }
-    if only_checks || settings.is_empty() {
-        return client.may(api::Kind::AlterTopic);
+    let alter = api::AlterTopic { name: topic, settings, partitions: 0 };
+    if only_checks || alter.settings.is_empty() {
+        return client.may(alter);
     }
-    let altered = client.ask(api::AlterTopic { name: topic, settings, partitions: 0 }).await;
-    altered.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))
+    client.ask(alter).await.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))
 }
 
 /// Translates Kafka's edits into changes of a topic whose present settings are `current`.

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     api::{self, Code, Message, Refused},
+    auth,
     broker::{
         Broker,
         classic::{Who, Wrong},
@@ -74,9 +75,9 @@ impl Client {
         answer.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "no answer in time: try again")))
     }
 
-    /// Checks the right to an administrative request, for a dry run, which does not pass [`ask`](Self::ask).
-    pub(super) fn may(&self, kind: api::Kind) -> Result<(), Refusal> {
-        self.broker.caller().may(kind).map_err(|refused| Refusal::of(refused, About::Cluster))
+    /// Authorises a native request without sending it, for a dry run.
+    pub(super) fn may(&self, message: impl Into<Message>) -> Result<(), Refusal> {
+        auth::allow(self.broker.caller(), &message.into()).map_err(|refused| Refusal::of(refused, About::Cluster))
     }
 
     /// Finds a topic's id by its name, and pairs it with a partition's index.

@@ -48,9 +48,9 @@ async fn create(client: &Client, topic: &CreatePartitionsTopic, only_checks: boo
         let said = format!("{} partitions are added, and {} are assigned", partitions as usize - there, assigned.len());
         return Err(Refusal(ErrorCode::InvalidReplicaAssignment, said));
     }
+    let alter = api::AlterTopic { name, settings: Vec::new(), partitions };
     if only_checks {
-        return client.may(api::Kind::AlterTopic);
+        return client.may(alter);
     }
-    let altered = client.ask(api::AlterTopic { name, settings: Vec::new(), partitions }).await;
-    altered.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))
+    client.ask(alter).await.map(drop).map_err(|refused| Refusal::of(refused, About::Cluster))
 }

@@ -113,15 +113,15 @@ async fn create(
         return Err(Refusal(ErrorCode::InvalidReplicationFactor, said));
     }
     let settings = settings(client, topic).map_err(|said| Refusal(ErrorCode::InvalidConfig, said))?;
+    let create = api::CreateTopic { name, id: None, partitions, replication_factor, settings: settings.clone() };
     if only_checks {
-        client.may(api::Kind::CreateTopic)?;
+        client.may(create)?;
         let defaults = client.broker.new_topics();
         let or = |asked, default| if asked == 0 { default } else { asked };
         let partitions = or(partitions, defaults.0);
         let replication_factor = or(replication_factor, defaults.1.min(u32::try_from(nodes).unwrap_or(u32::MAX)));
         return Ok((api::TopicCreated { partitions, replication_factor, ..api::TopicCreated::default() }, settings));
     }
-    let create = api::CreateTopic { name, id: None, partitions, replication_factor, settings: settings.clone() };
     match client.ask(create).await {
         Ok(Message::TopicCreated(created)) => Ok((created, settings)),
         Ok(_) => Err(Refusal(ErrorCode::UnknownServerError, "the topic was answered with something else".into())),

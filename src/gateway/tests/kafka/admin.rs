@@ -87,6 +87,7 @@ async fn topics_are_checked_against_all_nodes_and_refused_with_kafkas_codes() {
             ("new", 1, 0, 38),
             ("new", 0, 1, 37),
             ("a b", 1, 1, 17),
+            ("__new", 1, 1, 17),
             ("orders", 1, 1, 36),
         ] {
             let topics = vec![message!(CreatableTopic { name: name.into(), num_partitions, replication_factor })];

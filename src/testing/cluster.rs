@@ -234,6 +234,12 @@ impl TestCluster {
         self.0.dialers().iter().for_each(|dialer| dialer.lag(node.0, time));
     }
 
+    /// Cuts all clients off from a node: their dials get no answer.
+    #[cfg(test)]
+    pub(crate) fn part_clients(&self, node: NodeId) {
+        self.0.dialers().iter().for_each(|dialer| dialer.part(node.0));
+    }
+
     /// Restores all links between nodes.
     pub fn heal(&self) {
         self.0.hub.heal();

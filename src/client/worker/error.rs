@@ -45,8 +45,11 @@ pub enum WorkError {
         /// The broker's refusal.
         refused: Refused,
     },
-    /// The record's lease ended before the verdict took effect: the record goes to another worker, or has left the queue in another way.
-    #[error("the lease of {topic}/{partition}:{offset} is over: the record goes to another worker")]
+    /// The record's lease ended before its verdict was confirmed. The record goes to another worker, unless it has left the queue: for
+    /// example by this verdict, if only the confirmation was lost.
+    #[error(
+        "the lease of {topic}/{partition}:{offset} ended before its outcome was confirmed: another worker may get the record"
+    )]
     Lost {
         /// Topic of the record.
         topic: TopicName,

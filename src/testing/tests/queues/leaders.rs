@@ -157,6 +157,17 @@ fn a_job_that_became_a_dead_letter_behind_its_workers_back_is_not_done() {
 }
 
 #[test]
+fn a_purge_finds_the_next_leader_when_the_dial_to_the_last_is_never_answered() {
+    TestCluster::builder().seed(50).run(|cluster| async move {
+        let client = begin(&cluster, 1, "", 3).await;
+        let leader = cluster.leader(&jobs(), 0).await;
+        cluster.kill(leader);
+        cluster.part_clients(leader);
+        assert_eq!(client.admin().purge_queue(&workers(), &jobs(), 0, vec![(0, 2)]).await, Ok(2));
+    });
+}
+
+#[test]
 fn a_new_queue_and_a_new_leader_bury_within_two_seconds() {
     TestCluster::builder().seed(50).run(|cluster| async move {
         let client = begin(&cluster, 1, "", 2).await;

@@ -118,7 +118,8 @@ async fn lead(manager: &ReplicaManager, controller: &Controller, peer_client: Ar
 /// quorum the leader keeps its role, as no other can be elected, and its clients would wait in vain. The check can last a whole quorum
 /// timeout, so the partitions are checked concurrently.
 async fn watch_offline(manager: &ReplicaManager, controller: &Controller) {
-    let mut asked = BTreeSet::new();
+    // This task may have been restarted, and then any leader may have been told that it is stranded.
+    let mut asked: BTreeSet<_> = manager.all().into_keys().collect();
     loop {
         tokio::time::sleep(EVERY).await;
         let (hosted, metadata) = (manager.all(), controller.metadata());

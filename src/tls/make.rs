@@ -362,7 +362,7 @@ enum Over {
     Refuse,
 }
 
-/// Writes a file atomically through a temporary file. That file is renamed for `Over::Replace`, and hard-linked for `Over::Refuse`, since a
+/// Writes a file atomically and durably through a temporary file. That file is renamed for `Over::Replace`, and hard-linked for `Over::Refuse`, since a
 /// link never replaces an existing file.
 fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError> {
     let mut beside = path.as_os_str().to_owned();
@@ -380,9 +380,10 @@ fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError>
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         match over {
-            Over::Replace => fs::rename(&beside, path),
-            Over::Refuse => fs::hard_link(&beside, path).and_then(|()| fs::remove_file(&beside)),
+            Over::Replace => fs::rename(&beside, path)?,
+            Over::Refuse => fs::hard_link(&beside, path).and_then(|()| fs::remove_file(&beside))?,
         }
+        fs::File::open(Path::new(".").join(path).with_file_name("."))?.sync_all()
     })();
     written.map_err(|error| {
         let _ = fs::remove_file(&beside);

@@ -87,11 +87,11 @@ impl Core {
         })
     }
 
-    /// Queues a record and waits until it is durable.
-    pub(super) async fn write(&self, group: Option<GroupId>, record: Record) -> io::Result<()> {
+    /// Queues a record at once, and returns a future that resolves when it is durable. The caller may hold a lock.
+    pub(super) fn write(&self, group: Option<GroupId>, record: Record) -> impl Future<Output = io::Result<()>> + use<> {
         let (done, wait) = waiter();
         self.submit(Body::Record(group, record), done);
-        wait.await.unwrap_or_else(|_| Err(closed()))
+        async { wait.await.unwrap_or_else(|_| Err(closed())) }
     }
 }
 

@@ -227,13 +227,14 @@ impl WalRecycler {
 
 /// Returns whether a replica is faulty. If so, records that in the WAL, so that the next start knows it without the damaged file.
 async fn note_fault(core: &Core, shared: &Shared) -> io::Result<bool> {
-    let (fault, noted, gone) = {
+    let written = {
         let state = shared.state();
-        (state.fault.clone(), state.fault_noted, state.gone)
+        let Some(why) = state.fault.clone() else { return Ok(false) };
+        // Queued under the lock: behind the replica's removal, the record would mark its successor.
+        (!state.fault_noted && !state.gone).then(|| core.write(Some(shared.owner.group), Record::Faulty(why)))
     };
-    let Some(why) = fault else { return Ok(false) };
-    if !noted && !gone {
-        core.write(Some(shared.owner.group), Record::Faulty(why)).await?;
+    if let Some(written) = written {
+        written.await?;
         shared.state().fault_noted = true;
     }
     Ok(true)

@@ -100,10 +100,7 @@ struct Status {
 
 pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
     let Command::Status = command;
-    let client = context.client().await?;
-    let answer = super::answered(client.admin().cluster_status()).await.map_err(super::advise);
-    client.disconnect().await;
-    let answer = answer?;
+    let answer = context.ask(async |client| client.admin().cluster_status().await.map_err(super::advise)).await?;
     anyhow::ensure!(
         !answer.nodes.is_empty(),
         "the node that answered has not found its cluster yet (start the other nodes; if they run, read its log before you \

@@ -146,10 +146,7 @@ impl From<&Delivery> for Letter {
 }
 
 pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
-    let client = context.client().await?;
-    let done = super::answered(ask(&context, &client, command)).await;
-    client.disconnect().await;
-    done.map(|()| ExitCode::SUCCESS)
+    context.ask(async |client| ask(&context, client, command).await).await.map(|()| ExitCode::SUCCESS)
 }
 
 /// Returns the queue's dead-letter topic; `None` if that topic does not exist yet.

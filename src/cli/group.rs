@@ -15,7 +15,11 @@ use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
     process::ExitCode,
+    time::Duration,
 };
+
+/// Longest time that a command about a work queue waits for a consumer group's coordinator.
+const NAMESAKE_WAIT: Duration = Duration::from_secs(1);
 
 /// Subcommands of `highwater group`.
 #[derive(clap::Subcommand)]
@@ -91,19 +95,27 @@ fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
     names
 }
 
-/// Explains a refused reset or deletion. For a work queue the coordinator answers "unknown group", because queues are topic settings; that
-/// error is replaced by the commands that remove or restart the queue.
-async fn explained(admin: &Admin, group: &GroupName, error: AdminError) -> anyhow::Error {
-    if error.code() != Some(Code::UnknownGroup) {
-        return super::advise(error);
+/// Looks up the consumer group that has the name of a work queue. The two share nothing else, so the look-up is brief and may find nothing.
+pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<GroupDetails> {
+    tokio::time::timeout(NAMESAKE_WAIT, admin.describe_group(queue)).await.ok()?.ok()
+}
+
+/// Returns the result of a group's reset or deletion. Neither affects a work queue, which is a topic's setting: if a queue has that name,
+/// the user is told the commands that remove or restart it.
+async fn explained<T>(admin: &Admin, group: &GroupName, result: Result<T, AdminError>) -> anyhow::Result<T> {
+    if result.as_ref().is_err_and(|error| error.code() != Some(Code::UnknownGroup)) {
+        return result.map_err(super::advise);
     }
     let queues = admin.queues_of(group).await.unwrap_or_default();
-    let Some((topic, queue)) = queues.into_iter().next() else { return super::advise(error) };
+    let Some((topic, queue)) = queues.into_iter().next() else { return result.map_err(super::advise) };
     let anew = QueueSpec { id: 0, ..queue };
-    anyhow::anyhow!(
-        "{group} is a work queue of topic {topic}; `highwater topic alter {topic} --unset {QUEUE_SETTING}{group}` removes it, \
-         and after that `highwater topic alter {topic} --set {QUEUE_SETTING}{group}='{anew}'` starts it anew"
-    )
+    let said = format!(
+        "a work queue of topic {topic}; `highwater topic alter {topic} --unset {QUEUE_SETTING}{group}` removes it, and after that \
+         `highwater topic alter {topic} --set {QUEUE_SETTING}{group}='{anew}'` starts it anew"
+    );
+    let done = result.map_err(|_| anyhow::anyhow!("{group} is {said}"))?;
+    output::tell(format!("this changes the consumer group alone, and {group} is also {said}"));
+    Ok(done)
 }
 
 #[derive(Serialize)]
@@ -293,10 +305,7 @@ pub(super) fn said_of_removed(removed: &BTreeMap<(String, u32), u64>) -> Option<
 }
 
 pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
-    let client = context.client().await?;
-    let done = super::answered(ask(&context, client.admin(), command)).await;
-    client.disconnect().await;
-    done.map(|()| ExitCode::SUCCESS)
+    context.ask(async |client| ask(&context, client.admin(), command).await).await.map(|()| ExitCode::SUCCESS)
 }
 
 async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Result<()> {
@@ -333,7 +342,10 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
         Command::Describe { group } => {
             let queues = admin.queues_of(&group).await.map_err(super::advise)?;
             if !queues.is_empty() {
-                return describe_queue(context, &admin, &group, queues).await;
+                describe_queue(context, &admin, &group, queues).await?;
+                if context.output == Output::Json || namesake(&admin, &group).await.is_none() {
+                    return Ok(());
+                }
             }
             let mut details = admin.describe_group(&group).await.map_err(super::advise)?;
             let removed = removed(&admin, &mut details).await;
@@ -377,10 +389,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 true => admin.reset_group(&group, &topics, to).await,
                 false => admin.reset_partitions(&group, &places.collect::<Vec<_>>(), to).await,
             };
-            let moved = match moved {
-                Ok(moved) => moved,
-                Err(error) => return Err(explained(&admin, &group, error).await),
-            };
+            let moved = explained(&admin, &group, moved).await?;
             let rows: Vec<_> = moved
                 .into_iter()
                 .map(|(topic, partition, offset)| MovedRow { topic: topic.to_string(), partition, offset })
@@ -394,9 +403,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             }
         }
         Command::Delete { group } => {
-            if let Err(error) = admin.delete_group(&group).await {
-                return Err(explained(&admin, &group, error).await);
-            }
+            explained(&admin, &group, admin.delete_group(&group).await).await?;
             context
                 .output
                 .value(&serde_json::json!({ "deleted": group.as_str() }), || format!("group {group} is gone"))?;

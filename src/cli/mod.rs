@@ -136,6 +136,14 @@ impl Context {
         find(self.cluster.as_deref())
     }
 
+    /// Connects a client for the duration of `requests`, and tells the user if they take long.
+    async fn ask<T>(&self, requests: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let client = self.client().await?;
+        let answer = answered(requests(&client)).await;
+        client.disconnect().await;
+        answer
+    }
+
     /// Connects a client to the cluster.
     async fn client(&self) -> anyhow::Result<Client> {
         let cluster = self.cluster()?;

@@ -72,10 +72,7 @@ impl From<&Delivery> for Scheduled {
 }
 
 pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
-    let client = context.client().await?;
-    let done = super::answered(ask(&context, &client, command)).await;
-    client.disconnect().await;
-    done
+    context.ask(async |client| ask(&context, client, command).await).await
 }
 
 /// Returns the topic that holds this topic's scheduled records, if it exists; never creates it.

@@ -2,6 +2,7 @@
 
 use super::{
     Context,
+    group::namesake,
     output::{self, Row},
     time,
 };
@@ -173,10 +174,7 @@ fn offline(topic: &TopicMetadata) -> impl Iterator<Item = String> {
 }
 
 pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
-    let client = context.client().await?;
-    let done = super::answered(ask(&context, client.admin(), command)).await;
-    client.disconnect().await;
-    done.map(|()| ExitCode::SUCCESS)
+    context.ask(async |client| ask(&context, client.admin(), command).await).await.map(|()| ExitCode::SUCCESS)
 }
 
 async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Result<()> {
@@ -280,6 +278,16 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             let row = TopicRow::from(admin.describe_topic(&topic).await.map_err(super::advise)?);
             context.output.rows(&[row], "")?;
             say_times(context, &settings);
+            for (name, _) in settings.iter().filter(|(name, _)| queues.iter().all(|(known, _)| known != name)) {
+                let Some(Ok(group)) = name.strip_prefix(QUEUE_SETTING).map(str::parse) else { continue };
+                let mut read = namesake(&admin, &group).await.into_iter().flat_map(|group| group.partitions);
+                if read.any(|read| read.topic == topic.as_str()) {
+                    output::tell(format!(
+                        "consumer group {group} reads {topic}: its consumers cannot join any more, and the new queue ignores its \
+                         offsets; `highwater topic alter {topic} --unset {name}` undoes this"
+                    ));
+                }
+            }
         }
         Command::Delete { topic } => {
             let before = admin.topics().await.map_err(super::advise)?;

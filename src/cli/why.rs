@@ -63,10 +63,8 @@ impl Row for RecordHistory {
 }
 
 pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    let client = context.client().await?;
-    let lives = super::answered(lives(&client, &args.record)).await;
-    client.disconnect().await;
-    context.output.rows(&lives?, "no group reads this topic")?;
+    let lives = context.ask(async |client| lives(client, &args.record).await).await?;
+    context.output.rows(&lives, "no group reads this topic")?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -223,6 +223,24 @@ fn a_queue_is_altered_and_started_anew_as_a_setting_of_its_topic() {
 }
 
 #[test]
+fn a_queue_and_a_consumer_group_of_one_name_are_told_apart() {
+    let _turn = support::turn();
+    let cluster = Cluster::one("");
+    run(&cluster, "topic create jobs");
+    produce(&cluster, "jobs", "a:1\n");
+    run(&cluster, "consume jobs -g workers");
+    assert_eq!(ends(&cluster, "topic alter jobs --set queue.others=", 0).1, "");
+    says(&cluster, "topic alter jobs --set queue.workers=", 0, "its consumers cannot join any more");
+    let described = run(&cluster, "group describe workers");
+    assert!(described.contains("AT WORK") && described.contains("COMMITTED"), "{described}");
+    assert!(document(&cluster, "group describe workers").is_array());
+    for words in ["group reset workers --to earliest", "group delete workers"] {
+        says(&cluster, words, 0, "topic alter jobs --unset queue.workers");
+    }
+    assert!(!run(&cluster, "group describe workers").contains("COMMITTED"));
+}
+
+#[test]
 fn a_worker_copes_with_huge_keys_endless_lines_and_commands_that_ignore_signals() {
     let _turn = support::turn();
     let cluster = Cluster::one("");

@@ -362,13 +362,13 @@ enum Over {
     Refuse,
 }
 
-/// Writes a file atomically and durably through a temporary file. That file is renamed for `Over::Replace`, and hard-linked for `Over::Refuse`, since a
+/// Writes a file atomically through a temporary file. That file is renamed for `Over::Replace`, and hard-linked for `Over::Refuse`, since a
 /// link never replaces an existing file.
 fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");
     let beside = PathBuf::from(beside);
-    let written = (|| {
+    let written: io::Result<()> = (|| {
         let _ = fs::remove_file(&beside);
         let mut options = fs::OpenOptions::new();
         options.write(true).create_new(true);
@@ -383,7 +383,9 @@ fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError>
             Over::Replace => fs::rename(&beside, path)?,
             Over::Refuse => fs::hard_link(&beside, path).and_then(|()| fs::remove_file(&beside))?,
         }
-        fs::File::open(Path::new(".").join(path).with_file_name("."))?.sync_all()
+        // Makes the name durable. Some shared folders cannot sync a directory, and the file is there all the same.
+        let _ = fs::File::open(path.with_file_name(".")).and_then(|directory| directory.sync_all());
+        Ok(())
     })();
     written.map_err(|error| {
         let _ = fs::remove_file(&beside);

@@ -493,7 +493,7 @@ impl Admin {
         description.partitions.sort_by(|one, other| (&one.name, one.partition).cmp(&(&other.name, other.partition)));
     }
 
-    async fn group_description(&self, group: &GroupName) -> Result<GroupDescription, AdminError> {
+    pub(crate) async fn group_description(&self, group: &GroupName) -> Result<GroupDescription, AdminError> {
         let frame = self.ask_coordinator(group, DescribeGroup { group: group.clone() }).await?;
         match frame.message {
             Message::GroupDescription(description) => Ok(description),
@@ -610,7 +610,9 @@ impl Admin {
                         }
                         why = refused.message;
                     }
-                    Err(error @ (RequestError::Unreachable { .. } | RequestError::TimedOut { .. })) => {
+                    Err(error @ RequestError::Unreachable { .. }) => why = error.to_string(),
+                    // Only a dial times out this early. A request that timed out may have taken effect, and its error says so.
+                    Err(error @ RequestError::TimedOut { waited, .. }) if waited < self.inner.request_timeout => {
                         why = error.to_string();
                     }
                     Err(error) => return Err(error.into()),

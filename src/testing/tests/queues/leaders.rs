@@ -1,7 +1,10 @@
 //! Tests of each feature of a work queue in isolation, with the leader killed midway.
 
 use super::*;
-use crate::api::EXPIRY_HEADER;
+use crate::{
+    api::EXPIRY_HEADER,
+    client::{AdminError, RequestError},
+};
 
 fn numbers(jobs: &[Job]) -> Vec<u32> {
     jobs.iter().map(|job| number(&job.record)).collect()
@@ -164,6 +167,16 @@ fn a_purge_finds_the_next_leader_when_the_dial_to_the_last_is_never_answered() {
         cluster.kill(leader);
         cluster.part_clients(leader);
         assert_eq!(client.admin().purge_queue(&workers(), &jobs(), 0, vec![(0, 2)]).await, Ok(2));
+    });
+}
+
+#[test]
+fn a_purge_whose_answer_is_late_has_an_unknown_outcome() {
+    TestCluster::builder().seed(50).run(|cluster| async move {
+        let client = begin(&cluster, 1, "", 3).await;
+        cluster.lag_clients(cluster.leader(&jobs(), 0).await, BOUND);
+        let purged = client.admin().purge_queue(&workers(), &jobs(), 0, vec![(0, 2)]).await;
+        assert!(matches!(purged, Err(AdminError::Request(RequestError::TimedOut { .. }))), "{purged:?}");
     });
 }
 

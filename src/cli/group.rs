@@ -3,11 +3,12 @@
 use super::{
     Context,
     dlq::DLQ,
-    output::{self, Output, Row},
+    output::{self, Output, Row, or_dash},
     time,
     topic::queues_in,
 };
 use crate::{
+    api::GroupDescription,
     client::{Admin, AdminError, Code, GroupDetails, GroupKind, QueueState, TopicMetadata},
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
 };
@@ -17,9 +18,10 @@ use std::{
     process::ExitCode,
     time::Duration,
 };
+use tokio::time::timeout;
 
-/// Longest time that a command about a work queue waits for a consumer group's coordinator.
-const NAMESAKE_WAIT: Duration = Duration::from_secs(1);
+/// Longest time that a command spends on finding out whether a consumer group and a work queue share a name.
+const NAMESAKE_WAIT: Duration = Duration::from_secs(3);
 
 /// Subcommands of `highwater group`.
 #[derive(clap::Subcommand)]
@@ -73,8 +75,7 @@ struct GroupRow {
 impl Row for GroupRow {
     const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "MEMBERS", "GENERATION"];
     fn cells(&self) -> Vec<String> {
-        let or_dash = |n: Option<u64>| n.map_or_else(|| "-".into(), |n| n.to_string());
-        vec![self.group.clone(), self.kind.into(), or_dash(self.members.map(u64::from)), or_dash(self.generation)]
+        vec![self.group.clone(), self.kind.into(), or_dash(self.members), or_dash(self.generation)]
     }
 }
 
@@ -95,9 +96,9 @@ fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
     names
 }
 
-/// Looks up the consumer group that has the name of a work queue. The two share nothing else, so the look-up is brief and may find nothing.
-pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<GroupDetails> {
-    tokio::time::timeout(NAMESAKE_WAIT, admin.describe_group(queue)).await.ok()?.ok()
+/// Looks up the consumer group that has the name of a work queue; `None` also when its coordinator does not answer soon.
+pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<GroupDescription> {
+    timeout(NAMESAKE_WAIT, admin.group_description(queue)).await.ok()?.ok()
 }
 
 /// Returns the result of a group's reset or deletion. Neither affects a work queue, which is a topic's setting: if a queue has that name,
@@ -106,8 +107,8 @@ async fn explained<T>(admin: &Admin, group: &GroupName, result: Result<T, AdminE
     if result.as_ref().is_err_and(|error| error.code() != Some(Code::UnknownGroup)) {
         return result.map_err(super::advise);
     }
-    let queues = admin.queues_of(group).await.unwrap_or_default();
-    let Some((topic, queue)) = queues.into_iter().next() else { return result.map_err(super::advise) };
+    let queues = timeout(NAMESAKE_WAIT, admin.queues_of(group)).await.ok().and_then(Result::ok);
+    let Some((topic, queue)) = queues.into_iter().flatten().next() else { return result.map_err(super::advise) };
     let anew = QueueSpec { id: 0, ..queue };
     let said = format!(
         "a work queue of topic {topic}; `highwater topic alter {topic} --unset {QUEUE_SETTING}{group}` removes it, and after that \
@@ -133,14 +134,13 @@ struct LagRow {
 impl Row for LagRow {
     const COLUMNS: &'static [&'static str] = &["TOPIC", "PARTITION", "COMMITTED", "END", "LAG", "MEMBER"];
     fn cells(&self) -> Vec<String> {
-        let or_dash = |n: Option<u64>| n.map_or_else(|| "-".into(), |n| n.to_string());
         vec![
             self.topic.clone(),
             self.partition.to_string(),
             or_dash(self.committed),
             or_dash(self.high_watermark),
             or_dash(self.lag),
-            self.member.clone().unwrap_or_else(|| "-".into()),
+            or_dash(self.member.as_ref()),
         ]
     }
 }
@@ -185,12 +185,11 @@ impl Row for QueueRow {
         "PURGED",
     ];
     fn cells(&self) -> Vec<String> {
-        let oldest = self.oldest.map_or_else(|| "-".into(), |offset| offset.to_string());
         let (attempts, numbers) =
             (self.attempts.to_string(), [self.accepted, self.dead + self.dying, self.expired, self.purged]);
         let first =
             [self.partition.to_string(), self.unsettled.to_string(), self.leased.to_string(), self.failed.to_string()];
-        let cells = std::iter::once(self.topic.clone()).chain(first).chain([attempts, oldest]);
+        let cells = std::iter::once(self.topic.clone()).chain(first).chain([attempts, or_dash(self.oldest)]);
         cells.chain(numbers.map(|n| n.to_string())).collect()
     }
 }

@@ -3,7 +3,7 @@
 use super::{
     Context,
     group::namesake,
-    output::{self, Row},
+    output::{self, Row, or_dash},
     time,
 };
 use crate::{
@@ -142,10 +142,9 @@ struct PartitionRow {
 impl Row for PartitionRow {
     const COLUMNS: &'static [&'static str] = &["PARTITION", "LEADER", "EPOCH", "REPLICAS", "START", "END", "STATE"];
     fn cells(&self) -> Vec<String> {
-        let or_dash = |n: Option<u64>| n.map_or_else(|| "-".into(), |n| n.to_string());
         vec![
             self.partition.to_string(),
-            or_dash(self.leader.map(u64::from)),
+            or_dash(self.leader),
             self.leader_epoch.to_string(),
             self.replicas.iter().map(u32::to_string).collect::<Vec<_>>().join(" "),
             or_dash(self.log_start),
@@ -281,7 +280,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             for (name, _) in settings.iter().filter(|(name, _)| queues.iter().all(|(known, _)| known != name)) {
                 let Some(Ok(group)) = name.strip_prefix(QUEUE_SETTING).map(str::parse) else { continue };
                 let mut read = namesake(&admin, &group).await.into_iter().flat_map(|group| group.partitions);
-                if read.any(|read| read.topic == topic.as_str()) {
+                if read.any(|read| read.name == topic.as_str()) {
                     output::tell(format!(
                         "consumer group {group} reads {topic}: its consumers cannot join any more, and the new queue ignores its \
                          offsets; `highwater topic alter {topic} --unset {name}` undoes this"

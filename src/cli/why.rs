@@ -57,7 +57,7 @@ impl Row for RecordHistory {
     const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "STATE", "FAILED", "WHAT HAPPENED"];
     fn cells(&self) -> Vec<String> {
         let said = output::harmless(self.said.as_bytes());
-        let attempts = self.attempts.map_or_else(|| "-".into(), |attempts| attempts.to_string());
+        let attempts = super::output::or_dash(self.attempts);
         vec![self.group.clone(), self.kind.into(), self.state.into(), attempts, said]
     }
 }

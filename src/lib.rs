@@ -125,7 +125,7 @@ pub mod embed;
 mod released;
 #[cfg(feature = "node")]
 #[doc(hidden)]
-pub use released::group;
+pub use released::node::group;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

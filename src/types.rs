@@ -23,6 +23,18 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_s
     T::deserialize(&mut from)
 }
 
+/// Encodes a value as MessagePack with the names of its fields, so that a reader can skip those that it does not know.
+#[cfg(feature = "node")]
+pub(crate) fn encode(value: &(impl Serialize + ?Sized)) -> bytes::Bytes {
+    rmp_serde::to_vec_named(value).expect("plain values in memory always encode").into()
+}
+
+/// Whether a number is zero; for `skip_serializing_if`, so that a new field changes no encoding until it is used.
+#[cfg(feature = "node")]
+pub(crate) fn is_zero<T: From<u8> + PartialEq>(number: &T) -> bool {
+    *number == T::from(0)
+}
+
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*

@@ -14,7 +14,7 @@ use crate::{
     clock, limits,
     replica::{self, ActorAddress, Leader, Leaders, ReplicaHandle, ReplicaIdentity},
     runtime::{Env, PeerClient, ReplySlot, Service},
-    types::{NodeId, ProducerId, TopicId, TopicPartition, decode},
+    types::{NodeId, ProducerId, TopicId, TopicPartition, decode, encode},
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -217,7 +217,7 @@ impl Controller {
                 self.execute_here(Raw { kind, body: request }, ATTEMPT).await
             }
         };
-        rmp_serde::to_vec_named(&result).expect("plain values in memory always encode").into()
+        encode(&result)
     }
 
     /// Allocates a producer id that was never given out before.

@@ -13,3 +13,5 @@ mod replica_health;
 pub use answer::{Answer, ExecuteError, Executed};
 pub use handle::{Controller, GROUP};
 pub use replica_health::{ReplicaHealth, ReplicaTrouble};
+
+pub use crate::released::node::controller::*;

@@ -27,6 +27,8 @@ mod tests;
 
 pub use certificates::Certificates;
 
+pub use crate::released::node::gateway::*;
+
 use crate::{
     advice::{Advice, Reaction},
     auth::AdmissionError,

@@ -17,7 +17,7 @@ use crate::{
     config,
     controller::{Answer, ExecuteError, Executed, machine},
     runtime::{Env, PeerClient, Service},
-    types::{NodeId, decode},
+    types::{NodeId, decode, encode},
 };
 use bytes::Bytes;
 use highwater_raft::{
@@ -111,7 +111,7 @@ impl Seeds {
     /// Serves [`Service::Seed`]: answers with this node's config digest, the id of its data directory, and its cluster if it has one.
     pub(super) fn answer(&self, _: &Bytes) -> Bytes {
         let said = Seeding { digest: self.digest, directory: self.directory.id(), cluster: self.known() };
-        rmp_serde::to_vec_named(&said).expect("plain values in memory always encode").into()
+        encode(&said)
     }
 
     /// Finds or founds the cluster, and returns the replica of the controller group that this node is to open.
@@ -196,8 +196,7 @@ impl Seeds {
     }
 
     async fn note(&self, key: &str, founding: Founding) -> Result<(), NodeError> {
-        let bytes = rmp_serde::to_vec_named(&founding).expect("plain values in memory always encode");
-        self.directory.note(key, bytes.into()).await.map_err(NodeError::Storage)?;
+        self.directory.note(key, encode(&founding)).await.map_err(NodeError::Storage)?;
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if key == FOUNDING || known.is_none() {
             *known = Some(founding);

@@ -212,14 +212,14 @@ impl Builder {
             return Err(NodeError::Refused { why: format!("{refusal}; {}", refusal.advice()) });
         }
         let answer = seeds.clone();
-        host.serve(Arc::new(peer::PeerServer::new(
-            controller.clone(),
-            partitions.clone(),
-            Arc::new(move |asked| answer.answer(asked)),
-            segment_repair::serve(manager.clone()),
-            burials::serve(partitions.clone(), controller.clone()),
-            env.clone(),
-        )));
+        host.serve(Arc::new(peer::PeerServer {
+            controller: controller.clone(),
+            partitions: partitions.clone(),
+            seed: Arc::new(move |asked| answer.answer(asked)),
+            entries: segment_repair::serve(manager.clone()),
+            append: burials::serve(partitions.clone(), controller.clone()),
+            env: env.clone(),
+        }));
         let phases = Phases::default();
         let pools = Pools::new(&config.pools);
         let broker = Broker::new(

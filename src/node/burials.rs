@@ -27,7 +27,9 @@ use crate::{
     },
     runtime::{BytePermit, Env, PeerClient, ReplySlot, Service},
     sabotage::{self, Bug},
-    types::{AckLevel, GroupName, ProducerId, QueueMode, SCHEDULE_HEADER, TopicId, TopicName, TopicPartition, decode},
+    types::{
+        AckLevel, GroupName, ProducerId, QueueMode, SCHEDULE_HEADER, TopicId, TopicName, TopicPartition, decode, encode,
+    },
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::{
@@ -351,7 +353,7 @@ pub(super) fn serve(partitions: Partitions, controller: Controller) -> crate::pe
                 append_here(&partitions, &controller.metadata(), to, batch).await
             };
             let appended = Appended { refused: appended.await.err() };
-            rmp_serde::to_vec_named(&appended).expect("plain values in memory always encode").into()
+            encode(&appended)
         }
         .boxed()
     })

@@ -65,20 +65,7 @@ pub enum NodeError {
 
 impl Advice for NodeError {
     fn reaction(&self) -> Reaction {
-        match self {
-            Self::Log(error) => error.reaction(),
-            Self::Network(error) => error.reaction(),
-            // A running node retries a replica that does not open; a caller sees that error only when the node has ended.
-            Self::Replica(_)
-            | Self::Directory(_)
-            | Self::Storage(_)
-            | Self::Identity(_)
-            | Self::Listen { .. }
-            | Self::OtherConfig { .. }
-            | Self::OtherCluster { .. }
-            | Self::Refused { .. }
-            | Self::Threads(_) => Reaction::Stop,
-        }
+        Reaction::Stop
     }
 
     fn advice(&self) -> String {

@@ -14,7 +14,7 @@ use super::replicas::{FailedReplica, ReplicaManager};
 use crate::{
     controller::{Controller, ReplicaTrouble},
     runtime::{PeerClient, Service},
-    types::{NodeId, decode},
+    types::{NodeId, decode, encode},
 };
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
@@ -128,7 +128,7 @@ pub(super) fn serve(manager: ReplicaManager) -> crate::peer::ServiceHandler {
         let manager = manager.clone();
         async move {
             let page = page(&manager, &request).await.unwrap_or_default();
-            rmp_serde::to_vec_named(&page).expect("plain values in memory always encode").into()
+            encode(&page)
         }
         .boxed()
     })
@@ -247,8 +247,7 @@ async fn fetch(peer_client: &dyn PeerClient, peer: NodeId, group: GroupId, (firs
             return Fetched::All(entries);
         }
         let wanted = Wanted { group: group.0, from, to: end };
-        let request = rmp_serde::to_vec_named(&wanted).expect("plain values in memory always encode");
-        let page = match peer_client.ask(peer, Service::Entries, request.into(), ASK).await {
+        let page = match peer_client.ask(peer, Service::Entries, encode(&wanted), ASK).await {
             Ok(answer) => decode::<Page>(&answer).unwrap_or_default(),
             Err(_) => return Fetched::None,
         };

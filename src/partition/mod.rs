@@ -26,5 +26,7 @@ pub(crate) use queue::{Packed, time_in};
 pub use tail::{TailBudget, TailLog};
 pub use waiters::{Waiter, Waiters, WakeAt, WakeTarget, Wakeup, Why};
 
+pub use crate::released::node::partition::*;
+
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use serve::fuzz as fuzz_notes;

@@ -3,7 +3,7 @@
 use crate::{
     clock,
     runtime::{Env, PeerClient, PeerClientError, Service},
-    types::{NodeId, decode},
+    types::{NodeId, decode, encode},
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -22,7 +22,7 @@ pub(crate) struct Told {
 
 /// Serves [`Service::Clock`]: encodes this node's wall clock, `now_ms` (milliseconds since 1970), as the answer.
 pub fn tell(now_ms: u64) -> Bytes {
-    rmp_serde::to_vec_named(&Told { now_ms }).expect("plain values in memory always encode").into()
+    encode(&Told { now_ms })
 }
 
 /// The other nodes' clock readings.

@@ -5,7 +5,7 @@ use crate::{
     controller::{Controller, ReplicaTrouble, machine::Placement},
     limits,
     runtime::{Env, PeerClient, Service},
-    types::{NodeId, decode},
+    types::{NodeId, decode, encode},
 };
 use bytes::Bytes;
 use highwater_raft::GroupId;
@@ -34,10 +34,10 @@ pub(crate) struct Led {
     #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) full: bool,
     /// The number of replicas that the sender has memory for; 0 if not reported.
-    #[serde(rename = "m", default, skip_serializing_if = "is_zero")]
+    #[serde(rename = "m", default, skip_serializing_if = "crate::types::is_zero")]
     pub(crate) room: u32,
     /// The feature level of the sender's release: a number that says which commands and settings the release knows.
-    #[serde(rename = "l", default, skip_serializing_if = "is_zero")]
+    #[serde(rename = "l", default, skip_serializing_if = "crate::types::is_zero")]
     pub(crate) level: u32,
     /// The sender's addresses for Kafka clients.
     #[serde(rename = "k", default, skip_serializing_if = "Vec::is_empty")]
@@ -45,11 +45,6 @@ pub(crate) struct Led {
     /// Rack of the sender.
     #[serde(rename = "r", default, skip_serializing_if = "Option::is_none")]
     pub(crate) rack: Option<String>,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
-const fn is_zero(n: &u32) -> bool {
-    *n == 0
 }
 
 fn led(controller: &Controller) -> Bytes {
@@ -66,9 +61,7 @@ fn led(controller: &Controller) -> Bytes {
     let room = controller.replica_health().room_of(controller.node()).unwrap_or(0);
     let kafka = controller.replica_health().kafka_of(controller.node());
     let (level, rack) = (limits::FEATURE_LEVEL, controller.replica_health().rack_of(controller.node()));
-    rmp_serde::to_vec_named(&Led { groups, replica_health, ending, full, room, level, kafka, rack })
-        .expect("plain values in memory always encode")
-        .into()
+    encode(&Led { groups, replica_health, ending, full, room, level, kafka, rack })
 }
 
 fn note(controller: &Controller, from: NodeId, told: &Bytes) {

@@ -4,7 +4,7 @@ use crate::{
     controller::Controller,
     partition::Partitions,
     runtime::{PeerClient, Service},
-    types::{NodeId, TopicPartition, decode},
+    types::{NodeId, TopicPartition, decode, encode},
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -61,10 +61,6 @@ pub async fn find(
 fn local(partitions: &Partitions, at: TopicPartition) -> Option<Span> {
     let marks = partitions.find(at)?.marks();
     marks.ready.then_some(Span { log_start: marks.log_start, high_watermark: marks.high_watermark })
-}
-
-fn encode(list: &[impl Serialize]) -> Bytes {
-    rmp_serde::to_vec_named(list).expect("plain values in memory always encode").into()
 }
 
 #[cfg(test)]

@@ -25,8 +25,7 @@ use highwater_raft::{
 };
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
-#[doc(hidden)]
-pub use crate::released::peer::*;
+pub use crate::released::node::peer::*;
 
 /// The client side of broker-to-broker requests. Clones share the same connections.
 #[derive(Clone)]
@@ -72,26 +71,15 @@ pub type ServiceHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send 
 
 /// The server side of broker-to-broker requests.
 pub struct PeerServer {
-    controller: Controller,
-    partitions: Partitions,
-    seed: Arc<dyn Fn(&Bytes) -> Bytes + Send + Sync>,
-    entries: ServiceHandler,
-    append: ServiceHandler,
-    env: Env,
-}
-
-impl PeerServer {
-    /// Creates the server. `seed` handles [`Service::Seed`], `entries` handles [`Service::Entries`], `append` handles [`Service::Append`].
-    pub fn new(
-        controller: Controller,
-        partitions: Partitions,
-        seed: Arc<dyn Fn(&Bytes) -> Bytes + Send + Sync>,
-        entries: ServiceHandler,
-        append: ServiceHandler,
-        env: Env,
-    ) -> Self {
-        Self { controller, partitions, seed, entries, append, env }
-    }
+    pub(crate) controller: Controller,
+    pub(crate) partitions: Partitions,
+    /// Handler of [`Service::Seed`].
+    pub(crate) seed: Arc<dyn Fn(&Bytes) -> Bytes + Send + Sync>,
+    /// Handler of [`Service::Entries`].
+    pub(crate) entries: ServiceHandler,
+    /// Handler of [`Service::Append`].
+    pub(crate) append: ServiceHandler,
+    pub(crate) env: Env,
 }
 
 impl Server for PeerServer {

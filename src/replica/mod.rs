@@ -40,8 +40,7 @@ pub use leaders::{Leader, Leaders};
 pub use logic::{Entry, Noted, Outbox, Outcome, ReplicaLogic, Status};
 pub use sequence::ProposalSequence;
 
-#[doc(hidden)]
-pub use crate::released::replica::*;
+pub use crate::released::node::replica::*;
 
 use crate::runtime::{Env, Wake};
 use follower::FollowerActor;

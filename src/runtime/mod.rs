@@ -28,3 +28,5 @@ pub use permit::{BytePermit, BytePool, PoolFull};
 pub use phase::{Phase, Phases};
 pub use slot::{Lost, ReplySlot};
 pub use wake::{Turn, Wake};
+
+pub use crate::released::node::runtime::*;

@@ -23,3 +23,5 @@ mod tests;
 mod view;
 
 pub use actor::{Polled, Push, Session};
+
+pub use crate::released::node::session::*;

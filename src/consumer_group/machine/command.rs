@@ -1,10 +1,9 @@
 //! The commands in the Raft log of a consumer group coordinator. Their bodies are MessagePack maps with one-letter keys.
 
 use super::{Roster, spec::Kind};
-use crate::types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition};
-use bytes::Bytes;
+use crate::types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition, decode, encode};
 use highwater_raft::machine::Command as Raw;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 /// Number that identifies the [`Join`] command in the log.
 pub const JOIN: u8 = 1;
@@ -250,44 +249,37 @@ impl Command {
     /// Encodes the command for the log.
     pub fn encode(&self) -> Raw {
         let (kind, body) = match self {
-            Self::Join(command) => (JOIN, bytes(command)),
-            Self::Leave(command) => (LEAVE, bytes(command)),
-            Self::Expire(command) => (EXPIRE, bytes(command)),
-            Self::Reconciled(command) => (RECONCILED, bytes(command)),
-            Self::Commit(command) => (COMMIT, bytes(command)),
-            Self::Start(command) => (START, bytes(command)),
-            Self::Reset(command) => (RESET, bytes(command)),
-            Self::Delete(command) => (DELETE, bytes(command)),
-            Self::TopicsChanged(command) => (TOPICS_CHANGED, bytes(command)),
-            Self::DeleteOffsets(command) => (DELETE_OFFSETS, bytes(command)),
-            Self::StoreRoster(command) => (STORE_ROSTER, bytes(command)),
+            Self::Join(command) => (JOIN, encode(command)),
+            Self::Leave(command) => (LEAVE, encode(command)),
+            Self::Expire(command) => (EXPIRE, encode(command)),
+            Self::Reconciled(command) => (RECONCILED, encode(command)),
+            Self::Commit(command) => (COMMIT, encode(command)),
+            Self::Start(command) => (START, encode(command)),
+            Self::Reset(command) => (RESET, encode(command)),
+            Self::Delete(command) => (DELETE, encode(command)),
+            Self::TopicsChanged(command) => (TOPICS_CHANGED, encode(command)),
+            Self::DeleteOffsets(command) => (DELETE_OFFSETS, encode(command)),
+            Self::StoreRoster(command) => (STORE_ROSTER, encode(command)),
         };
         Raw { kind, body }
     }
 
     /// Decodes a command; `None` for a kind that this version does not know.
     pub fn decode(raw: &Raw) -> Option<Result<Self, String>> {
-        Some(match raw.kind {
-            JOIN => read(&raw.body).map(Self::Join),
-            LEAVE => read(&raw.body).map(Self::Leave),
-            EXPIRE => read(&raw.body).map(Self::Expire),
-            RECONCILED => read(&raw.body).map(Self::Reconciled),
-            COMMIT => read(&raw.body).map(Self::Commit),
-            START => read(&raw.body).map(Self::Start),
-            RESET => read(&raw.body).map(Self::Reset),
-            DELETE => read(&raw.body).map(Self::Delete),
-            TOPICS_CHANGED => read(&raw.body).map(Self::TopicsChanged),
-            DELETE_OFFSETS => read(&raw.body).map(Self::DeleteOffsets),
-            STORE_ROSTER => read(&raw.body).map(Self::StoreRoster),
+        let decoded = match raw.kind {
+            JOIN => decode(&raw.body).map(Self::Join),
+            LEAVE => decode(&raw.body).map(Self::Leave),
+            EXPIRE => decode(&raw.body).map(Self::Expire),
+            RECONCILED => decode(&raw.body).map(Self::Reconciled),
+            COMMIT => decode(&raw.body).map(Self::Commit),
+            START => decode(&raw.body).map(Self::Start),
+            RESET => decode(&raw.body).map(Self::Reset),
+            DELETE => decode(&raw.body).map(Self::Delete),
+            TOPICS_CHANGED => decode(&raw.body).map(Self::TopicsChanged),
+            DELETE_OFFSETS => decode(&raw.body).map(Self::DeleteOffsets),
+            STORE_ROSTER => decode(&raw.body).map(Self::StoreRoster),
             _ => return None,
-        })
+        };
+        Some(decoded.map_err(|error| error.to_string()))
     }
-}
-
-fn bytes(command: &impl Serialize) -> Bytes {
-    rmp_serde::to_vec_named(command).expect("plain values in memory always encode").into()
-}
-
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    crate::types::decode(body).map_err(|e| e.to_string())
 }

@@ -3,10 +3,9 @@
 //! A *seed* is a node that the config lists as a founder of the cluster; the seeds are the voters of the controller's Raft group.
 
 use super::metadata::Addresses;
-use crate::types::{NodeId, TopicId, TopicName};
-use bytes::Bytes;
+use crate::types::{NodeId, TopicId, TopicName, decode, encode};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId, machine::Command as Raw};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Number of the [`Bootstrap`] command in the log.
@@ -202,42 +201,35 @@ impl Command {
     /// Encodes the command for the log.
     pub fn encode(&self) -> Raw {
         let (kind, body) = match self {
-            Self::Bootstrap(command) => (BOOTSTRAP, bytes(command)),
-            Self::RegisterNode(command) => (REGISTER_NODE, bytes(command)),
-            Self::CreateTopic(command) => (CREATE_TOPIC, bytes(command)),
-            Self::AlterTopic(command) => (ALTER_TOPIC, bytes(command)),
-            Self::DeleteTopic(command) => (DELETE_TOPIC, bytes(command)),
-            Self::ReplicaFaulty(command) => (REPLICA_FAULTY, bytes(command)),
-            Self::ReplicaCaughtUp(command) => (REPLICA_CAUGHT_UP, bytes(command)),
-            Self::Swapped(command) => (SWAPPED, bytes(command)),
-            Self::TakeProducerBlock(command) => (TAKE_PRODUCER_BLOCK, bytes(command)),
-            Self::RaiseLevel(command) => (RAISE_LEVEL, bytes(command)),
+            Self::Bootstrap(command) => (BOOTSTRAP, encode(command)),
+            Self::RegisterNode(command) => (REGISTER_NODE, encode(command)),
+            Self::CreateTopic(command) => (CREATE_TOPIC, encode(command)),
+            Self::AlterTopic(command) => (ALTER_TOPIC, encode(command)),
+            Self::DeleteTopic(command) => (DELETE_TOPIC, encode(command)),
+            Self::ReplicaFaulty(command) => (REPLICA_FAULTY, encode(command)),
+            Self::ReplicaCaughtUp(command) => (REPLICA_CAUGHT_UP, encode(command)),
+            Self::Swapped(command) => (SWAPPED, encode(command)),
+            Self::TakeProducerBlock(command) => (TAKE_PRODUCER_BLOCK, encode(command)),
+            Self::RaiseLevel(command) => (RAISE_LEVEL, encode(command)),
         };
         Raw { kind, body }
     }
 
     /// Decodes a command; returns `None` if this release does not know the command's number (`kind`).
     pub fn decode(raw: &Raw) -> Option<Result<Self, String>> {
-        Some(match raw.kind {
-            BOOTSTRAP => read(&raw.body).map(Self::Bootstrap),
-            REGISTER_NODE => read(&raw.body).map(Self::RegisterNode),
-            CREATE_TOPIC => read(&raw.body).map(Self::CreateTopic),
-            ALTER_TOPIC => read(&raw.body).map(Self::AlterTopic),
-            DELETE_TOPIC => read(&raw.body).map(Self::DeleteTopic),
-            REPLICA_FAULTY => read(&raw.body).map(Self::ReplicaFaulty),
-            REPLICA_CAUGHT_UP => read(&raw.body).map(Self::ReplicaCaughtUp),
-            SWAPPED => read(&raw.body).map(Self::Swapped),
-            TAKE_PRODUCER_BLOCK => read(&raw.body).map(Self::TakeProducerBlock),
-            RAISE_LEVEL => read(&raw.body).map(Self::RaiseLevel),
+        let decoded = match raw.kind {
+            BOOTSTRAP => decode(&raw.body).map(Self::Bootstrap),
+            REGISTER_NODE => decode(&raw.body).map(Self::RegisterNode),
+            CREATE_TOPIC => decode(&raw.body).map(Self::CreateTopic),
+            ALTER_TOPIC => decode(&raw.body).map(Self::AlterTopic),
+            DELETE_TOPIC => decode(&raw.body).map(Self::DeleteTopic),
+            REPLICA_FAULTY => decode(&raw.body).map(Self::ReplicaFaulty),
+            REPLICA_CAUGHT_UP => decode(&raw.body).map(Self::ReplicaCaughtUp),
+            SWAPPED => decode(&raw.body).map(Self::Swapped),
+            TAKE_PRODUCER_BLOCK => decode(&raw.body).map(Self::TakeProducerBlock),
+            RAISE_LEVEL => decode(&raw.body).map(Self::RaiseLevel),
             _ => return None,
-        })
+        };
+        Some(decoded.map_err(|error| error.to_string()))
     }
-}
-
-fn bytes(command: &impl Serialize) -> Bytes {
-    rmp_serde::to_vec_named(command).expect("plain values in memory always encode").into()
-}
-
-fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    crate::types::decode(body).map_err(|e| e.to_string())
 }

@@ -209,7 +209,6 @@ impl Advice for Refusal {
     fn reaction(&self) -> Reaction {
         match self {
             Self::NotBootstrapped => Reaction::Retry { after_ms: 200 },
-            Self::BadSetting(error) => error.reaction(),
             _ => Reaction::Reject,
         }
     }

@@ -30,7 +30,7 @@ struct Stored {
     producers: BTreeMap<ProducerId, StoredProducer>,
     #[serde(rename = "q", default, skip_serializing_if = "BTreeMap::is_empty")]
     queues: BTreeMap<u64, Cursor>,
-    #[serde(rename = "v", default, skip_serializing_if = "super::command::is_zero")]
+    #[serde(rename = "v", default, skip_serializing_if = "crate::types::is_zero")]
     queues_version: u64,
 }
 

@@ -5,10 +5,10 @@
 //! rejection, is *dead*: it is delivered no more, and is copied to the queue's dead-letter topic.
 
 use super::cursor::Burial;
-use crate::types::{Position, QueueMode, QueueSpec};
+use crate::types::{Position, QueueMode, QueueSpec, encode};
 use bytes::Bytes;
 use highwater_raft::machine::Command;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 /// Number that identifies the [`produce`] command in the log.
 pub const PRODUCE: u8 = 1;
@@ -84,7 +84,7 @@ pub struct Attach {
     pub lease_ms: u64,
     /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of a later version was
     /// applied.
-    #[serde(rename = "v", default, skip_serializing_if = "is_zero")]
+    #[serde(rename = "v", default, skip_serializing_if = "crate::types::is_zero")]
     pub version: u64,
 }
 
@@ -116,7 +116,7 @@ pub struct Detach {
     pub queue: u64,
     /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of a later version was
     /// applied.
-    #[serde(rename = "v", default, skip_serializing_if = "is_zero")]
+    #[serde(rename = "v", default, skip_serializing_if = "crate::types::is_zero")]
     pub version: u64,
 }
 
@@ -225,16 +225,4 @@ impl BuryBy {
     pub fn command(&self) -> Command {
         Command { kind: BURY_BY, body: encode(self) }
     }
-}
-
-pub(super) fn is_zero(version: &u64) -> bool {
-    *version == 0
-}
-
-fn encode(command: &impl Serialize) -> Bytes {
-    rmp_serde::to_vec_named(command).expect("plain values in memory always encode").into()
-}
-
-pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    crate::types::decode(body).map_err(|e| e.to_string())
 }

@@ -40,6 +40,7 @@ use crate::{
     batch::{Batch, BatchError, Header, Producer},
     limits,
     sabotage::{self, Bug},
+    types::decode,
 };
 use bytes::Bytes;
 use epochs::Epochs;
@@ -225,27 +226,28 @@ impl PartitionMachine {
 
     fn step(&mut self, at: At, command: &Command, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
         self.stamp_ms = self.stamp_ms.max(at.stamp_ms);
-        let malformed = |why| Refusal::Malformed { kind: command.kind, why };
+        let malformed =
+            |error: rmp_serde::decode::Error| Refusal::Malformed { kind: command.kind, why: error.to_string() };
         match command.kind {
             PRODUCE | RESUME => self.append(at, command),
-            TRIM => self.trim(command::decode(&command.body).map_err(malformed)?, effects),
-            ATTACH => self.attach(&command::decode(&command.body).map_err(malformed)?),
+            TRIM => self.trim(decode(&command.body).map_err(malformed)?, effects),
+            ATTACH => self.attach(&decode(&command.body).map_err(malformed)?),
             DETACH => {
-                let Detach { queue, version } = command::decode(&command.body).map_err(malformed)?;
+                let Detach { queue, version } = decode(&command.body).map_err(malformed)?;
                 if version >= self.queues_version {
                     self.queues_version = version;
                     self.queues.remove(&queue);
                 }
                 Ok(Reply::Noted)
             }
-            STEPS => self.steps(&command::decode(&command.body).map_err(malformed)?, effects),
+            STEPS => self.steps(&decode(&command.body).map_err(malformed)?, effects),
             BURY_BY => {
-                let BuryBy { queue, burial } = command::decode(&command.body).map_err(malformed)?;
+                let BuryBy { queue, burial } = decode(&command.body).map_err(malformed)?;
                 self.queue(queue)?.bury_by(burial);
                 Ok(Reply::Noted)
             }
             EXPIRE_PRODUCERS => {
-                let ExpireProducers { before_ms } = command::decode(&command.body).map_err(malformed)?;
+                let ExpireProducers { before_ms } = decode(&command.body).map_err(malformed)?;
                 Ok(Reply::Expired { producers: self.producers.expire(before_ms) })
             }
             kind => Err(Refusal::UnknownCommand { kind }),

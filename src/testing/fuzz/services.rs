@@ -82,14 +82,14 @@ fn decoded<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) ->
 fn request(data: &[u8]) {
     let (seed, answer) = (|asked: &Bytes| asked.clone(), |asked: Bytes| std::future::ready(asked).boxed());
     let parts = (Arc::new(seed), Arc::new(answer), Arc::new(answer));
-    let server = PeerServer::new(
-        controller(Bytes::new()),
-        partition::Partitions::default(),
-        parts.0,
-        parts.1,
-        parts.2,
-        Env::real(),
-    );
+    let server = PeerServer {
+        controller: controller(Bytes::new()),
+        partitions: partition::Partitions::default(),
+        seed: parts.0,
+        entries: parts.1,
+        append: parts.2,
+        env: Env::real(),
+    };
     let answer = run(server.request(PEER.into(), Bytes::copy_from_slice(data).into())).contiguous();
     let Some((service, body)) = data.split_first() else { return assert!(answer.is_empty()) };
     match Service::from_u8(*service) {

@@ -8,7 +8,6 @@ use super::{
     topic::queues_in,
 };
 use crate::{
-    api::GroupDescription,
     client::{Admin, AdminError, Code, GroupDetails, GroupKind, QueueState, TopicMetadata},
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
 };
@@ -96,9 +95,10 @@ fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
     names
 }
 
-/// Looks up the consumer group that has the name of a work queue; `None` also when its coordinator does not answer soon.
-pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<GroupDescription> {
-    timeout(NAMESAKE_WAIT, admin.group_description(queue)).await.ok()?.ok()
+/// Returns the topics of the consumer group that has a work queue's name; `None` if there is none, or its coordinator does not answer soon.
+pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<BTreeSet<String>> {
+    let group = timeout(NAMESAKE_WAIT, admin.group_description(queue)).await.ok()?.ok()?;
+    Some(group.partitions.into_iter().map(|partition| partition.name).collect())
 }
 
 /// Returns the result of a group's reset or deletion. Neither affects a work queue, which is a topic's setting: if a queue has that name,

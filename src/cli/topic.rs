@@ -279,8 +279,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             say_times(context, &settings);
             for (name, _) in settings.iter().filter(|(name, _)| queues.iter().all(|(known, _)| known != name)) {
                 let Some(Ok(group)) = name.strip_prefix(QUEUE_SETTING).map(str::parse) else { continue };
-                let mut read = namesake(&admin, &group).await.into_iter().flat_map(|group| group.partitions);
-                if read.any(|read| read.name == topic.as_str()) {
+                if namesake(&admin, &group).await.is_some_and(|topics| topics.contains(topic.as_str())) {
                     output::tell(format!(
                         "consumer group {group} reads {topic}: its consumers cannot join any more, and the new queue ignores its \
                          offsets; `highwater topic alter {topic} --unset {name}` undoes this"

@@ -8,7 +8,7 @@ use super::{
     topic::queues_in,
 };
 use crate::{
-    client::{Admin, AdminError, Code, GroupDetails, GroupKind, QueueState, TopicMetadata},
+    client::{Admin, AdminError, Code, GroupDetails, GroupKind, GroupSummary, QueueState, TopicMetadata},
     types::{GroupName, Position, QUEUE_SETTING, QueueMode, QueueSpec, TopicName},
 };
 use serde::Serialize;
@@ -101,22 +101,48 @@ pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<BTreeSe
     Some(group.partitions.into_iter().map(|partition| partition.name).collect())
 }
 
-/// Returns the result of a group's reset or deletion. Neither affects a work queue, which is a topic's setting: if a queue has that name,
-/// the user is told the commands that remove or restart it.
-async fn explained<T>(admin: &Admin, group: &GroupName, result: Result<T, AdminError>) -> anyhow::Result<T> {
+/// Returns the result of a group's reset `to` a position, or of its deletion. Neither affects a work queue, which is a topic's setting: if
+/// a queue has that name, the user is told the commands that do the same to it.
+async fn explained<T>(
+    admin: &Admin,
+    group: &GroupName,
+    to: Option<Position>,
+    result: Result<T, AdminError>,
+) -> anyhow::Result<T> {
     if result.as_ref().is_err_and(|error| error.code() != Some(Code::UnknownGroup)) {
         return result.map_err(super::advise);
     }
     let queues = timeout(NAMESAKE_WAIT, admin.queues_of(group)).await.ok().and_then(Result::ok);
-    let Some((topic, queue)) = queues.into_iter().flatten().next() else { return result.map_err(super::advise) };
-    let anew = QueueSpec { id: 0, ..queue };
-    let said = format!(
-        "a work queue of topic {topic}; `highwater topic alter {topic} --unset {QUEUE_SETTING}{group}` removes it, and after that \
-         `highwater topic alter {topic} --set {QUEUE_SETTING}{group}='{anew}'` starts it anew"
-    );
+    let queue = queues.into_iter().flatten().find(|(_, queue)| queue.mode != QueueMode::Schedule);
+    let Some((topic, queue)) = queue else { return result.map_err(super::advise) };
+    let (alter, setting) = (format!("highwater topic alter {topic}"), format!("{QUEUE_SETTING}{group}"));
+    let then = match to {
+        None => String::new(),
+        Some(Position::Time(_)) => "; a new one can start at earliest, latest or an offset, not at a time".into(),
+        Some(start) => {
+            format!(", then `{alter} --set {setting}='{}'` starts it there", QueueSpec { id: 0, start, ..queue })
+        }
+    };
+    let said = format!("a work queue of topic {topic}: `{alter} --unset {setting}` removes that queue{then}");
     let done = result.map_err(|_| anyhow::anyhow!("{group} is {said}"))?;
-    output::tell(format!("this changes the consumer group alone, and {group} is also {said}"));
+    output::tell(format!("this changes the consumer group alone; {group} is also {said}"));
     Ok(done)
+}
+
+/// Lists the consumer groups, and tells the user if the list may be incomplete.
+pub(super) async fn listed(admin: &Admin) -> anyhow::Result<Vec<GroupSummary>> {
+    let found = admin.groups().await.map_err(super::advise)?;
+    for (node, why) in &found.missing {
+        output::tell(format!("groups may be missing, if node {node} still coordinates any: {why}"));
+    }
+    if !found.homes_missing.is_empty() {
+        let coordinators: Vec<_> = found.homes_missing.iter().map(u64::to_string).collect();
+        output::tell(format!(
+            "groups of these coordinators are missing, as no leader of them answers: {}; start the nodes that are down",
+            coordinators.join(", ")
+        ));
+    }
+    Ok(found.groups)
 }
 
 #[derive(Serialize)]
@@ -310,23 +336,12 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
 async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Result<()> {
     match command {
         Command::List => {
-            let found = admin.groups().await.map_err(super::advise)?;
-            for (node, why) in &found.missing {
-                output::tell(format!("groups that live on node {node} are missing: {why}"));
-            }
-            if !found.homes_missing.is_empty() {
-                let coordinators: Vec<_> = found.homes_missing.iter().map(u64::to_string).collect();
-                output::tell(format!(
-                    "groups of these coordinators are missing, as no leader of them answers: {}; start the nodes that are down",
-                    coordinators.join(", ")
-                ));
-            }
+            let groups = listed(&admin).await?;
             // Work queues are settings of their topics.
             let topics = admin.topics().await.map_err(super::advise)?;
             let queue =
                 |group: String| GroupRow { group, kind: kind(GroupKind::Lease), members: None, generation: None };
-            let rows: Vec<_> = found
-                .groups
+            let rows: Vec<_> = groups
                 .into_iter()
                 .map(|group| GroupRow {
                     group: group.group.to_string(),
@@ -342,7 +357,11 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             let queues = admin.queues_of(&group).await.map_err(super::advise)?;
             if !queues.is_empty() {
                 describe_queue(context, &admin, &group, queues).await?;
-                if context.output == Output::Json || namesake(&admin, &group).await.is_none() {
+                if namesake(&admin, &group).await.is_none() {
+                    return Ok(());
+                }
+                if context.output == Output::Json {
+                    output::tell(format!("{group} is also a consumer group, which is shown only without `-o json`"));
                     return Ok(());
                 }
             }
@@ -388,7 +407,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 true => admin.reset_group(&group, &topics, to).await,
                 false => admin.reset_partitions(&group, &places.collect::<Vec<_>>(), to).await,
             };
-            let moved = explained(&admin, &group, moved).await?;
+            let moved = explained(&admin, &group, Some(to), moved).await?;
             let rows: Vec<_> = moved
                 .into_iter()
                 .map(|(topic, partition, offset)| MovedRow { topic: topic.to_string(), partition, offset })
@@ -402,7 +421,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             }
         }
         Command::Delete { group } => {
-            explained(&admin, &group, admin.delete_group(&group).await).await?;
+            explained(&admin, &group, None, admin.delete_group(&group).await).await?;
             context
                 .output
                 .value(&serde_json::json!({ "deleted": group.as_str() }), || format!("group {group} is gone"))?;

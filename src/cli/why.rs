@@ -7,7 +7,7 @@ use super::{
     output::{self, Row},
 };
 use crate::{
-    client::{Client, Delivery, GroupKind, QueuePartition, RecordState, Stage},
+    client::{Client, Code, Delivery, GroupKind, QueuePartition, RecordState, Stage},
     types::{GroupName, Position, TopicName},
 };
 use jiff::{SignedDuration, Timestamp};
@@ -83,15 +83,19 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<RecordHist
         let queue = state_of(client, record, &group).await?;
         lives.push(in_queue(client, record, group, queue).await?);
     }
-    for group in admin.groups().await.map_err(super::advise)?.groups {
-        let committed = admin.committed(&group.group, topic).await.unwrap_or_default();
-        if let Some(next) = committed.get(partition).filter(|_| group.kind == GroupKind::Offset) {
-            let (state, said) = match next > offset {
-                true => ("read", format!("the group is at {next}")),
-                false => ("to be read", format!("the group is at {next}, {} before it", offset - next)),
-            };
-            lives.push(RecordHistory { group: group.group.to_string(), kind: "offset", state, attempts: None, said });
-        }
+    for group in super::group::listed(&admin).await?.into_iter().filter(|group| group.kind == GroupKind::Offset) {
+        let (state, said) = match admin.committed(&group.group, topic).await {
+            Err(error) if error.code() == Some(Code::UnknownGroup) => continue,
+            Err(error) => ("unknown", error.to_string()),
+            Ok(committed) => match committed.get(partition) {
+                Some(next) => {
+                    (if next > offset { "read" } else { "to be read" }, format!("the group goes on at offset {next}"))
+                }
+                None if committed.is_empty() => continue,
+                None => ("to be read", "the group has committed nothing in this partition".into()),
+            },
+        };
+        lives.push(RecordHistory { group: group.group.to_string(), kind: "offset", state, attempts: None, said });
     }
     Ok(lives)
 }

@@ -99,7 +99,7 @@ impl Advice for TlsError {
                     .into()
             }
             Self::OtherAuthority { .. } => {
-                "give the cluster's name as in [cluster] of its config, and the directory of its own CA".into()
+                "give the cluster's name as in [cluster] of its config (--cluster-name), and the directory of its own CA".into()
             }
             Self::Name { what, .. } => format!(
                 "choose a {what} name of 1 to {} of a-z, 0-9 and '-' (not at its ends)",

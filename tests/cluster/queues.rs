@@ -202,6 +202,7 @@ fn a_job_has_its_headers_and_comes_neither_before_its_time_nor_after_its_end() {
     assert_eq!(read(&cluster, "ran"), "text fresh\n");
     assert_eq!(document(&cluster, "group describe workers")[0]["expired"], 1);
     assert_eq!(document(&cluster, "schedule list jobs")[0]["id"], "0:0");
+    says(&cluster, "group delete schedule", 1, "does not exist");
 }
 
 #[test]
@@ -223,6 +224,18 @@ fn a_queue_is_altered_and_started_anew_as_a_setting_of_its_topic() {
 }
 
 #[test]
+fn why_names_a_group_that_has_committed_in_other_partitions_only() {
+    let _turn = support::turn();
+    let cluster = Cluster::one("");
+    run(&cluster, "topic create t --partitions 2");
+    produce(&cluster, "t --partition 0", "a:1\n");
+    run(&cluster, "consume t -g readers");
+    produce(&cluster, "t --partition 1", "a:2\n");
+    let state = |record: &str| document(&cluster, &format!("why {record}"))[0]["state"].clone();
+    assert_eq!([state("t/0:0"), state("t/1:0")], ["read", "to be read"]);
+}
+
+#[test]
 fn a_queue_and_a_consumer_group_of_one_name_are_told_apart() {
     let _turn = support::turn();
     let cluster = Cluster::one("");
@@ -234,6 +247,8 @@ fn a_queue_and_a_consumer_group_of_one_name_are_told_apart() {
     let described = run(&cluster, "group describe workers");
     assert!(described.contains("AT WORK") && described.contains("COMMITTED"), "{described}");
     assert!(document(&cluster, "group describe workers").is_array());
+    says(&cluster, "-o json group describe workers", 0, "also a consumer group");
+    says(&cluster, "group reset workers --to latest", 0, "start=latest");
     for words in ["group reset workers --to earliest", "group delete workers"] {
         says(&cluster, words, 0, "topic alter jobs --unset queue.workers");
     }

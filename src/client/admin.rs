@@ -602,7 +602,10 @@ impl Admin {
         let (begun, mut why) = (clock::now(), String::from("no leader is known"));
         loop {
             if let Some(route) = self.inner.cluster.route(at) {
-                match self.inner.cluster.call(route.node, request.clone(), self.inner.request_timeout).await {
+                let live = self.inner.cluster.connection(route.node).await;
+                // A request that timed out may have taken effect, and its error says so; a dial that timed out is tried again.
+                let is_sent = live.is_ok();
+                match async { live?.call(request.clone(), self.inner.request_timeout).await }.await {
                     Ok(frame) => return Ok(frame),
                     Err(RequestError::Refused { refused }) if refused.code.is_retriable() => {
                         if refused.code == Code::NotLeader {
@@ -611,10 +614,7 @@ impl Admin {
                         why = refused.message;
                     }
                     Err(error @ RequestError::Unreachable { .. }) => why = error.to_string(),
-                    // Only a dial times out this early. A request that timed out may have taken effect, and its error says so.
-                    Err(error @ RequestError::TimedOut { waited, .. }) if waited < self.inner.request_timeout => {
-                        why = error.to_string();
-                    }
+                    Err(error @ RequestError::TimedOut { .. }) if !is_sent => why = error.to_string(),
                     Err(error) => return Err(error.into()),
                 }
             }

@@ -384,8 +384,11 @@ fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError>
             Over::Refuse => fs::hard_link(&beside, path).and_then(|()| fs::remove_file(&beside))?,
         }
         // Makes the name durable. Some shared folders cannot sync a directory, and the file is there all the same.
-        let _ = fs::File::open(path.with_file_name(".")).and_then(|directory| directory.sync_all());
-        Ok(())
+        use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+        match fs::File::open(path.with_file_name(".")).and_then(|directory| directory.sync_all()) {
+            Err(error) if matches!(error.kind(), Unsupported | InvalidInput | PermissionDenied) => Ok(()),
+            synced => synced,
+        }
     })();
     written.map_err(|error| {
         let _ = fs::remove_file(&beside);

@@ -102,18 +102,24 @@ pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<BTreeSe
 }
 
 /// Returns the result of a group's reset `to` a position, or of its deletion. Neither affects a work queue, which is a topic's setting: if
-/// a queue has that name, the user is told the commands that do the same to it.
+/// a queue has that name (in one of the topics of `only`, unless that is empty), the user is told the commands that do the same to it.
 async fn explained<T>(
     admin: &Admin,
     group: &GroupName,
     to: Option<Position>,
+    only: &[TopicName],
     result: Result<T, AdminError>,
 ) -> anyhow::Result<T> {
     if result.as_ref().is_err_and(|error| error.code() != Some(Code::UnknownGroup)) {
         return result.map_err(super::advise);
     }
-    let queues = timeout(NAMESAKE_WAIT, admin.queues_of(group)).await.ok().and_then(Result::ok);
-    let queue = queues.into_iter().flatten().find(|(_, queue)| queue.mode != QueueMode::Schedule);
+    // A success is not kept waiting for a notice; an error is worth the client's whole patience.
+    let wait = if result.is_ok() { NAMESAKE_WAIT } else { Duration::MAX };
+    let mut topics = timeout(wait, admin.topics()).await.ok().and_then(Result::ok).unwrap_or_default();
+    let is_listed = work_queues(&topics).contains(group.as_str());
+    topics.retain(|topic| is_listed && (only.is_empty() || only.contains(&topic.name)));
+    let queue =
+        topics.iter().find_map(|topic| Some((&topic.name, queues_in(topic).find(|(name, _)| name == group)?.1)));
     let Some((topic, queue)) = queue else { return result.map_err(super::advise) };
     let (alter, setting) = (format!("highwater topic alter {topic}"), format!("{QUEUE_SETTING}{group}"));
     let then = match to {
@@ -407,7 +413,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 true => admin.reset_group(&group, &topics, to).await,
                 false => admin.reset_partitions(&group, &places.collect::<Vec<_>>(), to).await,
             };
-            let moved = explained(&admin, &group, Some(to), moved).await?;
+            let moved = explained(&admin, &group, Some(to), &topics, moved).await?;
             let rows: Vec<_> = moved
                 .into_iter()
                 .map(|(topic, partition, offset)| MovedRow { topic: topic.to_string(), partition, offset })
@@ -421,7 +427,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             }
         }
         Command::Delete { group } => {
-            explained(&admin, &group, None, admin.delete_group(&group).await).await?;
+            explained(&admin, &group, None, &[], admin.delete_group(&group).await).await?;
             context
                 .output
                 .value(&serde_json::json!({ "deleted": group.as_str() }), || format!("group {group} is gone"))?;

@@ -92,7 +92,7 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<RecordHist
                     (if next > offset { "read" } else { "to be read" }, format!("the group goes on at offset {next}"))
                 }
                 None if committed.is_empty() => continue,
-                None => ("to be read", "the group has committed nothing in this partition".into()),
+                None => ("unknown", "the group has committed nothing in this partition".into()),
             },
         };
         lives.push(RecordHistory { group: group.group.to_string(), kind: "offset", state, attempts: None, said });

@@ -131,6 +131,8 @@ fn dead_records_are_listed_shown_replayed_and_purged_by_their_queue() {
     says(&cluster, "dlq replay a 0", 0, "every group that reads a");
     says(&cluster, "dlq replay a 0", 1, "not on the list: 0");
     says(&cluster, "why a/0:0", 0, "replayed or purged");
+    says(&cluster, "group delete dlq", 1, "does not exist");
+    says(&cluster, "group reset workers --topic b --to latest", 1, "topic alter b --unset");
     assert_eq!(document(&cluster, "why a/0:3")[0]["state"], "waiting");
     drain(&cluster, "a", "echo $HIGHWATER_KEY $(cat) >> again");
     assert_eq!(read(&cluster, "again"), "x one\n");
@@ -229,10 +231,11 @@ fn why_names_a_group_that_has_committed_in_other_partitions_only() {
     let cluster = Cluster::one("");
     run(&cluster, "topic create t --partitions 2");
     produce(&cluster, "t --partition 0", "a:1\n");
-    run(&cluster, "consume t -g readers");
     produce(&cluster, "t --partition 1", "a:2\n");
-    let state = |record: &str| document(&cluster, &format!("why {record}"))[0]["state"].clone();
-    assert_eq!([state("t/0:0"), state("t/1:0")], ["read", "to be read"]);
+    run(&cluster, "consume t -g readers --count 1");
+    for record in ["t/0:0", "t/1:0"] {
+        assert_eq!(document(&cluster, &format!("why {record}"))[0]["group"], "readers", "{record}");
+    }
 }
 
 #[test]

@@ -165,7 +165,7 @@ async fn write(client: &Client, topic: &TopicName, args: &Args) -> anyhow::Resul
     let producer = client.producer().linger(Duration::from_millis(2)).batch_bytes(256 << 10).build();
     let value = Bytes::from(vec![b'x'; args.bed.size]);
     let mut open = VecDeque::new();
-    for n in 0..args.megabytes * 1_000_000 / args.bed.size.max(1) as u64 {
+    for n in 0..(args.megabytes * 1_000_000).div_ceil(args.bed.size.max(1) as u64) {
         let record = Record::new(topic.clone(), value.clone()).key(Bytes::copy_from_slice(&n.to_be_bytes()));
         open.push_back(producer.send(record).await.map_err(advise)?);
         if open.len() > OPEN_MAX

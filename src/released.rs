@@ -1,7 +1,7 @@
 //! Aliases of renamed items, for programs written against earlier releases.
 //!
 //! Promised is what clients, embedded nodes and the test kit are used with. The parts that a node is built from (actors, handles of
-//! replicas, gateways) are hidden from the documentation: their types keep their paths, while their fields and methods change freely.
+//! replicas, gateways) are hidden from the documentation: renamed types keep their old paths, and all else changes freely.
 
 impl crate::api::Code {
     #[doc(hidden)]

@@ -8,6 +8,7 @@
 //! topics, or pairs of group and topic, are named ([`Metrics::topic`]).
 
 use crate::{limits, types::NodeId};
+use parking_lot::RwLock;
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
     metrics::{
@@ -21,7 +22,7 @@ use prometheus_client::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, PoisonError, RwLock},
+    sync::Arc,
 };
 
 /// The media type of [`Metrics::encode`].
@@ -190,9 +191,9 @@ impl Metrics {
     /// Returns a topic's label: its name for the first `NAMED_IN_METRICS_MAX` topics, `OTHERS` for the rest.
     pub fn topic(&self, name: &str) -> OfTopic {
         let topics = &self.0.topics;
-        let is_known = topics.read().unwrap_or_else(PoisonError::into_inner).contains(name);
+        let is_known = topics.read().contains(name);
         let is_named = is_known || {
-            let mut topics = topics.write().unwrap_or_else(PoisonError::into_inner);
+            let mut topics = topics.write();
             topics.len() < limits::NAMED_IN_METRICS_MAX && (topics.insert(name.to_owned()) || topics.contains(name))
         };
         OfTopic { topic: if is_named { name } else { OTHERS }.to_owned() }
@@ -200,7 +201,7 @@ impl Metrics {
 
     /// Drops the series of deleted topics, which frees their labels for other topics.
     pub fn keep_topics(&self, exists: impl Fn(&str) -> bool) {
-        let mut topics = self.0.topics.write().unwrap_or_else(PoisonError::into_inner);
+        let mut topics = self.0.topics.write();
         let gone: Vec<_> = topics.iter().filter(|topic| !exists(topic)).cloned().collect();
         for topic in gone {
             topics.remove(&topic);

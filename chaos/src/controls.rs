@@ -13,15 +13,13 @@ use anyhow::Context as _;
 #[cfg(feature = "sabotage")]
 use highwater_raft::sabotage;
 use highwater_raft::sabotage::Bug;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
     io::{self, BufRead as _, BufReader},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus},
-    sync::{
-        Mutex,
-        mpsc::{self, RecvTimeoutError},
-    },
+    sync::mpsc::{self, RecvTimeoutError},
     time::Duration,
 };
 

@@ -3,6 +3,7 @@
 use crate::history::Fact;
 use anyhow::Context as _;
 use highwater_raft::{env::TaskSet, observe::TARGET};
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use std::{
     cell::RefCell,
@@ -11,7 +12,6 @@ use std::{
     io::Write as _,
     path::Path,
     rc::Rc,
-    sync::{Mutex, PoisonError},
 };
 use tracing::{
     Event, Metadata, Subscriber,
@@ -138,7 +138,7 @@ impl<S: Subscriber> Layer<S> for Recorder {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut fields = Written(String::with_capacity(160));
         event.record(&mut fields);
-        let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.0.lock();
         let (file, line) = &mut *shared;
         line.clear();
         // The clock is read under the lock, so that lines are in time order.

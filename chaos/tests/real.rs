@@ -12,6 +12,7 @@ use highwater::{
     client::Client,
     tls::{self, Roots},
 };
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::{
@@ -20,14 +21,13 @@ use std::{
     net::UdpSocket,
     path::Path,
     process::{Child, Command, Output, Stdio},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 /// Lock that runs clusters one at a time: together they would be slow enough to fail.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn alone() -> MutexGuard<'static, ()> {
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+    ALONE.lock()
 }
 
 fn chaos(words: &[&str], dir: &Path) -> Command {

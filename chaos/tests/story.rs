@@ -10,12 +10,13 @@
 mod common;
 
 use common::{free_ports, wait};
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     io::{BufRead as _, BufReader, Write as _},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    sync::{Arc, Mutex},
+    sync::Arc,
     thread::sleep,
     time::Duration,
 };
@@ -87,7 +88,7 @@ impl Terminal {
             for line in BufReader::new(stdout).lines() {
                 let said: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
                 let at = (said["partition"].as_u64().unwrap(), said["offset"].as_u64().unwrap());
-                let mut seen = seen.lock().unwrap();
+                let mut seen = seen.lock();
                 if seen.values.insert(at, said["value"].as_str().unwrap().to_owned()).is_some() {
                     seen.again += 1;
                     seen.unsaid += usize::from(!said["redelivered"].as_bool().unwrap());
@@ -136,21 +137,21 @@ fn groups_see_everything_over_kills_and_a_restart_of_all() {
     assert!(kills >= 3, "{told}");
     assert!(told["failovers"].as_u64().unwrap() > 0 && told["acked"].as_u64() == told["read"].as_u64(), "{told}");
     assert!(terminal.dir.path().join("highwater-chaos.html").exists());
-    let has = |seen: &Mutex<Seen>, count| (seen.lock().unwrap().values.len() >= count).then_some(());
+    let has = |seen: &Mutex<Seen>, count| (seen.lock().values.len() >= count).then_some(());
     for seen in [&a, &b] {
         wait("the group has everything", || has(seen, 5 * LINES));
     }
     members.into_iter().for_each(Running::interrupt);
 
     // Everything stops, and starts: each group goes on from where it was, and is given nothing twice.
-    let again = [&a, &b].map(|seen| seen.lock().unwrap().again);
+    let again = [&a, &b].map(|seen| seen.lock().again);
     dev.interrupt();
     let dev = terminal.dev();
     terminal.produce(5 * LINES..6 * LINES);
     let members = [terminal.member("a", &a), terminal.member("a", &a), terminal.member("b", &b)];
     for ((name, seen), again) in [("a", &a), ("b", &b)].into_iter().zip(again) {
         wait("the group has the rest", || has(seen, 6 * LINES));
-        let seen = seen.lock().unwrap();
+        let seen = seen.lock();
         let mut found: Vec<&String> = seen.values.values().collect();
         found.sort_unstable();
         let sent: Vec<String> = (0..6 * LINES).map(|n| format!("line {n:06}")).collect();

@@ -13,12 +13,13 @@ pub use quic::{AnyId, Datagrams, Socket};
 pub(crate) use seldom::Seldom;
 
 use futures_util::FutureExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     cell::RefCell,
     future::Future,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll, Waker},
@@ -101,7 +102,7 @@ impl Env {
     /// A random number (splitmix64 over the seed; not for secrets).
     pub fn random_u64(&self) -> u64 {
         let (Kind::Real(rng) | Kind::Simulated { rng, .. }) = &*self.0;
-        splitmix(&mut rng.lock().unwrap_or_else(PoisonError::into_inner))
+        splitmix(&mut rng.lock())
     }
 
     /// A random number below `limit` (0 when `limit` is 0).
@@ -281,7 +282,7 @@ impl TaskSet {
     }
 
     fn tasks(&self) -> MutexGuard<'_, Tasks> {
-        self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.tasks.lock()
     }
 
     /// Suspends all tasks of the set, as in a stopped process: their input queues up, and virtual time goes on.
@@ -303,7 +304,7 @@ impl TaskSet {
     }
 
     fn late(&self) -> MutexGuard<'_, Option<Late>> {
-        self.0.late.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.late.lock()
     }
 
     /// Draws the delay of the next poll, if any.

@@ -19,9 +19,10 @@ use futures_util::{
     future::join_all,
     stream::{FuturesUnordered, StreamExt},
 };
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -42,20 +43,20 @@ struct Holds {
 
 impl Leaseholder {
     fn deal_with(&self, handle: &Handle) {
-        let mut partitions = self.0.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut partitions = self.0.partitions.lock();
         partitions.insert(handle.partition(), handle.clone());
     }
 
     /// Releases all leases of the connection, which has ended.
     pub fn end(&self) {
-        let partitions = std::mem::take(&mut *self.0.partitions.lock().unwrap_or_else(PoisonError::into_inner));
+        let partitions = std::mem::take(&mut *self.0.partitions.lock());
         partitions.values().for_each(|handle| handle.forsake(self.0.owner));
     }
 }
 
 impl Drop for Holds {
     fn drop(&mut self) {
-        let partitions = self.partitions.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let partitions = self.partitions.get_mut();
         partitions.values().for_each(|handle| handle.forsake(self.owner));
     }
 }

@@ -451,10 +451,8 @@ pub(super) fn progress(total: Option<u64>, target: ProgressDrawTarget) -> Progre
 mod tests {
     use super::*;
     use indicatif::TermLike;
-    use std::{
-        io,
-        sync::{Arc, Mutex},
-    };
+    use parking_lot::Mutex;
+    use std::{io, sync::Arc};
 
     /// Fake terminal with a single line, which keeps the text that is drawn on it.
     #[derive(Clone, Debug, Default)]
@@ -462,7 +460,7 @@ mod tests {
 
     impl Screen {
         fn text(&self) -> String {
-            self.0.lock().unwrap().clone()
+            self.0.lock().clone()
         }
     }
 
@@ -486,11 +484,11 @@ mod tests {
             self.write_str(text)
         }
         fn write_str(&self, text: &str) -> io::Result<()> {
-            self.0.lock().unwrap().push_str(text);
+            self.0.lock().push_str(text);
             Ok(())
         }
         fn clear_line(&self) -> io::Result<()> {
-            self.0.lock().unwrap().clear();
+            self.0.lock().clear();
             Ok(())
         }
         fn flush(&self) -> io::Result<()> {

@@ -2,10 +2,8 @@
 //! same seed gives the same run.
 
 use futures_util::future::BoxFuture;
-use std::{
-    hash::{BuildHasher, Hasher},
-    sync::{Mutex, PoisonError},
-};
+use parking_lot::Mutex;
+use std::hash::{BuildHasher, Hasher};
 
 /// Source of a client's wall clock, randomness and tasks.
 pub trait Host: Send + Sync + 'static {
@@ -43,7 +41,7 @@ impl Host for TokioHost {
     }
 
     fn random_u64(&self) -> u64 {
-        let mut state = self.random.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.random.lock();
         splitmix(&mut state)
     }
 

@@ -13,10 +13,11 @@ use crate::{
     wire::{Connection, Frame, Link, LinkClosed, LinkReceiver, LinkSender},
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,

@@ -19,10 +19,11 @@ use crate::{
     types::NodeId,
     wire::{Connection, Frame, Link, LinkClosed},
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -48,7 +49,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const SILENT_MAX: u32 = 2;
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 /// Connections to all nodes.

@@ -4,9 +4,10 @@
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 /// A fault of a replica that the metadata still assigns to its node.
@@ -45,7 +46,7 @@ struct Said {
 
 impl ReplicaHealth {
     fn said(&self) -> MutexGuard<'_, Said> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records a node's report on all of its replicas. Returns whether the report differs from the node's previous one.

@@ -25,12 +25,9 @@ use highwater_raft::{
     log::{Directory, Health},
     machine::Command as Raw,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 const FOUNDING: &str = "founding";
 /// Key of the note with the cluster's id, which every node, founders included, stores once it has joined the cluster.
@@ -87,7 +84,7 @@ impl Seeds {
 
     /// Returns the founding record of the cluster that this node belongs to, if it knows one yet.
     pub(super) fn known(&self) -> Option<Founding> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.known.lock().clone()
     }
 
     /// Returns the founding node that owns this data directory, if that is another node.
@@ -197,7 +194,7 @@ impl Seeds {
 
     async fn note(&self, key: &str, founding: Founding) -> Result<(), NodeError> {
         self.directory.note(key, encode(&founding)).await.map_err(NodeError::Storage)?;
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if key == FOUNDING || known.is_none() {
             *known = Some(founding);
         }

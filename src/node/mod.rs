@@ -54,13 +54,10 @@ use crate::{
     wire::MemoryConnection,
 };
 use highwater_raft::{group::RaftHost, log::Directory, transport::quic::QuicNetwork};
+use parking_lot::Mutex;
 use replicas::ReplicaManager;
 use status::NodeHealth;
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a temporary disk stall.
@@ -102,7 +99,7 @@ impl Default for Failure {
 
 impl Failure {
     fn note(&self, error: NodeError) {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+        self.0.0.lock().get_or_insert(error);
     }
 
     fn set(&self, error: NodeError) {
@@ -119,7 +116,7 @@ impl Failure {
     }
 
     fn take(&self) -> Option<NodeError> {
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.0.lock().take()
     }
 }
 

@@ -29,10 +29,11 @@ use highwater_raft::{
     log::{self, Directory, Health},
     transport::detector::Life,
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -90,7 +91,7 @@ struct Shared {
 
 impl Shared {
     fn restarts(&self) -> MutexGuard<'_, Restarts> {
-        self.restarts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.restarts.lock()
     }
 }
 
@@ -141,7 +142,7 @@ impl ReplicaManager {
 
     /// Returns the replicas that are running here.
     pub(super) fn all(&self) -> BTreeMap<GroupId, Hosted> {
-        self.0.hosted.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.hosted.lock().clone()
     }
 
     fn restarts(&self) -> MutexGuard<'_, Restarts> {
@@ -149,7 +150,7 @@ impl ReplicaManager {
     }
 
     fn opening(&self) -> MutexGuard<'_, BTreeMap<GroupId, Option<FailedReplica>>> {
-        self.0.opening.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.opening.lock()
     }
 
     /// The groups whose local replica failed more than once and stays closed for now.
@@ -238,14 +239,14 @@ impl ReplicaManager {
         let opened = opened.map_err(|e| NodeError::Threads(e.to_string()))?;
         let hosted = opened.map_err(NodeError::Replica)?;
         let raft = hosted.raft.clone();
-        self.0.hosted.lock().unwrap_or_else(PoisonError::into_inner).insert(group, hosted);
+        self.0.hosted.lock().insert(group, hosted);
         failed_replica.into_iter().for_each(|failed_replica| self.has_failed(failed_replica));
         Ok(raft)
     }
 
     /// Stops the replica's actor and its Raft instance; the data stay on disk.
     pub(super) async fn close(&self, group: GroupId) {
-        let hosted = self.0.hosted.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        let hosted = self.0.hosted.lock().remove(&group);
         let Some(hosted) = hosted else { return };
         match (hosted.purpose, &hosted.handle) {
             (Purpose::Partition(partition), _) => self.0.partitions.remove(partition),

@@ -153,7 +153,7 @@ mod tests {
         let test = async {
             let (node, _disk) = one_node().await;
             let of = &node.0.health;
-            let turned = std::sync::Arc::new(std::sync::Mutex::new(Duration::ZERO));
+            let turned = std::sync::Arc::new(parking_lot::Mutex::new(Duration::ZERO));
             let age = turned.clone();
             let health = NodeHealth {
                 controller: of.controller.clone(),
@@ -161,7 +161,7 @@ mod tests {
                 host: of.host.clone(),
                 manager: of.manager.clone(),
                 quic: None,
-                ages: std::sync::Arc::new(move || vec![Duration::ZERO, *age.lock().unwrap()]),
+                ages: std::sync::Arc::new(move || vec![Duration::ZERO, *age.lock()]),
                 arbiter_age_max: of.arbiter_age_max,
                 gateway: of.gateway.clone(),
                 tails: of.tails.clone(),
@@ -169,9 +169,9 @@ mod tests {
                 phases: of.phases.clone(),
                 metrics: of.metrics.clone(),
             };
-            *turned.lock().unwrap() = health.arbiter_age_max;
+            *turned.lock() = health.arbiter_age_max;
             assert_eq!((health.live(), health.ready()), (Ok(()), Ok(())));
-            *turned.lock().unwrap() = health.arbiter_age_max + Duration::from_millis(1);
+            *turned.lock() = health.arbiter_age_max + Duration::from_millis(1);
             let why = health.live().unwrap_err();
             assert!(why.starts_with("arbiter 1 has not turned for 2001 ms"), "{why}");
             assert_eq!(health.ready(), Err(why));

@@ -15,10 +15,11 @@
 
 use super::handle::Served;
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
@@ -57,7 +58,7 @@ impl TailBudget {
     }
 
     fn order(&self) -> MutexGuard<'_, VecDeque<(Weak<Tail>, Weak<Chunk>)>> {
-        self.0.order.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.order.lock()
     }
 
     fn remember(&self, tail: &Arc<Tail>, chunk: &Arc<Chunk>) {
@@ -123,7 +124,7 @@ impl Chunk {
 
 impl Tail {
     fn writing(&self) -> MutexGuard<'_, ()> {
-        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.writing.lock()
     }
 
     /// Appends a batch; returns the new chunk if the batch started one.

@@ -219,14 +219,15 @@ impl Wakeups {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use parking_lot::Mutex;
     use proptest::prelude::*;
-    use std::{collections::BTreeSet, sync::Mutex};
+    use std::collections::BTreeSet;
 
     #[derive(Default)]
     struct SessionWake(Mutex<Vec<Wakeup>>);
     impl WakeTarget for SessionWake {
         fn wake(&self, wakeups: Vec<Wakeup>) {
-            self.0.lock().unwrap().extend(wakeups);
+            self.0.lock().extend(wakeups);
         }
     }
 
@@ -241,7 +242,7 @@ mod tests {
         }
         parked.advance(0, 1);
         parked.wake(|_| ());
-        assert!(wake_targets.iter().all(|wake_target| wake_target.0.lock().unwrap().len() == 1));
+        assert!(wake_targets.iter().all(|wake_target| wake_target.0.lock().len() == 1));
     }
 
     #[derive(Clone, Debug)]
@@ -292,14 +293,14 @@ mod tests {
                     Step::FireAll => parked.fire_all(Why::Moved),
                 }
                 parked.wake(|_| ());
-                for woken in wake_target.0.lock().unwrap().drain(..) {
+                for woken in wake_target.0.lock().drain(..) {
                     prop_assert!(waiting.remove(&woken.token), "{woken:?} woken twice or after it was forgotten");
                 }
                 prop_assert!(!parked.is_satisfiable(bytes, offset));
                 prop_assert_eq!(parked.len(), waiting.len());
             }
             drop(parked);
-            for woken in wake_target.0.lock().unwrap().drain(..) {
+            for woken in wake_target.0.lock().drain(..) {
                 prop_assert_eq!(woken.why, Why::Gone);
                 prop_assert!(waiting.remove(&woken.token));
             }

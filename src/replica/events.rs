@@ -7,10 +7,8 @@
 
 use crate::runtime::Wake;
 use highwater_raft::group::{BarrierError, Event, Owner};
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::VecDeque;
 
 /// The queue of a replica's events: those from Raft, and those from the node and the replica's own tasks.
 pub struct EventQueue {
@@ -41,7 +39,7 @@ impl EventQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Notes>> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.notes.lock()
     }
 
     pub(super) fn push(&self, note: Note) {

@@ -4,10 +4,8 @@
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use parking_lot::{Mutex, MutexGuard};
+use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::watch;
 
 /// The leader of a Raft group in one epoch.
@@ -55,7 +53,7 @@ impl Default for Leaders {
 
 impl Leaders {
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.known.lock()
     }
 
     /// Records a reported leader if its epoch is newer than the known one, or if it names the node of the known epoch for the first time.

@@ -8,10 +8,10 @@ use highwater_raft::{
     group::{AppliedAnswer, Committed, Event, Member, Owner, Refusal, Role},
     machine::{At, Command, Damaged, Machine},
 };
+use parking_lot::Mutex;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    sync::Mutex,
 };
 use tokio::{sync::oneshot, task::LocalSet, time::Instant};
 
@@ -116,11 +116,11 @@ struct Planted {
 
 impl Consensus for Planted {
     fn propose(&self, proposal: u64, term: u64, payload: Payload) {
-        self.proposed.lock().unwrap().push((proposal, term, payload));
+        self.proposed.lock().push((proposal, term, payload));
     }
     fn barrier(&self) -> Pin<Box<dyn Future<Output = Result<u64, BarrierError>> + Send>> {
         let (sender, receiver) = oneshot::channel();
-        self.barriers.lock().unwrap().push(sender);
+        self.barriers.lock().push(sender);
         Box::pin(async move { receiver.await.unwrap() })
     }
 }
@@ -179,7 +179,7 @@ impl World {
         self.settle().await;
     }
     fn proposed(&self) -> Vec<(u64, u64, Payload)> {
-        std::mem::take(&mut *self.raft.proposed.lock().unwrap())
+        std::mem::take(&mut *self.raft.proposed.lock())
     }
     async fn hand_over(&mut self, proposal: u64) -> u64 {
         let index = self.next_index;
@@ -268,7 +268,7 @@ async fn a_run_refused_in_the_middle_is_proposed_again_in_order() {
                 world.event(Event::Refused { proposal: id, why: Refusal::NotNow });
                 world.settle().await;
                 // Nothing is proposed again, and no barrier begins, while the earlier proposal is still in flight.
-                assert!(world.raft.barriers.lock().unwrap().is_empty(), "the outcome of a is open");
+                assert!(world.raft.barriers.lock().is_empty(), "the outcome of a is open");
                 continue_after_refusal(&mut world, &payloads).await;
                 break;
             }
@@ -290,7 +290,7 @@ async fn proposals_without_a_majority_fail_at_a_pace() {
             let (proposal, ..) = world.proposed().remove(0);
             world.event(Event::Refused { proposal, why: Refusal::NotNow });
             world.settle().await;
-            let barrier = world.raft.barriers.lock().unwrap().pop().unwrap();
+            let barrier = world.raft.barriers.lock().pop().unwrap();
             barrier.send(Err(BarrierError::NoQuorum { after: std::time::Duration::ZERO })).unwrap();
             world.settle().await;
         }
@@ -305,7 +305,7 @@ async fn continue_after_refusal(world: &mut World, payloads: &[(u64, Payload)]) 
     world.ask(&["d"]).await;
     assert!(world.proposed().is_empty());
     world.commit(3, payloads[0].0, payloads[0].1.clone()).await.unwrap();
-    let barrier = world.raft.barriers.lock().unwrap().pop().expect("all outcomes are known");
+    let barrier = world.raft.barriers.lock().pop().expect("all outcomes are known");
     barrier.send(Ok(1)).unwrap();
     world.settle().await;
     let (id, _, again) = world.proposed().remove(0);
@@ -327,7 +327,7 @@ async fn an_entry_behind_a_refused_one_is_skipped_and_takes_no_offset() {
         world.event(Event::Refused { proposal: a, why: Refusal::NotNow });
         let skipped = world.commit(3, index, second).await.unwrap();
         assert_eq!((skipped.stamps[0].offset, skipped.stamps[0].offset_end), (0, 0));
-        world.raft.barriers.lock().unwrap().pop().unwrap().send(Ok(1)).unwrap();
+        world.raft.barriers.lock().pop().unwrap().send(Ok(1)).unwrap();
         world.settle().await;
         let (id, _, again) = world.proposed().remove(0);
         let index = world.hand_over(id).await;
@@ -372,7 +372,7 @@ async fn without_a_quorum_nothing_is_proposed_again() {
         world.event(Event::Refused { proposal: id, why: Refusal::NotNow });
         world.settle().await;
         let after = std::time::Duration::from_secs(1);
-        world.raft.barriers.lock().unwrap().pop().unwrap().send(Err(BarrierError::NoQuorum { after })).unwrap();
+        world.raft.barriers.lock().pop().unwrap().send(Err(BarrierError::NoQuorum { after })).unwrap();
         world.settle().await;
         assert_eq!(world.said(), ["leads 3", "a: NoQuorum", "b: NoQuorum"]);
         world.ask(&["c"]).await;
@@ -388,12 +388,12 @@ async fn a_barrier_that_began_before_the_question_does_not_answer_it() {
         world.lead(3, true).await;
         world.ask(&["barrier 1", "barrier 2"]).await;
         world.ask(&["barrier 3"]).await;
-        let first = world.raft.barriers.lock().unwrap().pop().unwrap();
-        assert!(world.raft.barriers.lock().unwrap().is_empty(), "one round at a time");
+        let first = world.raft.barriers.lock().pop().unwrap();
+        assert!(world.raft.barriers.lock().is_empty(), "one round at a time");
         first.send(Ok(0)).unwrap();
         world.settle().await;
         assert_eq!(world.said(), ["leads 3", "barrier 1: Shown", "barrier 2: Shown"]);
-        world.raft.barriers.lock().unwrap().pop().unwrap().send(Ok(0)).unwrap();
+        world.raft.barriers.lock().pop().unwrap().send(Ok(0)).unwrap();
         world.settle().await;
         assert_eq!(world.said(), ["barrier 3: Shown"]);
         world.replica_handle.close();
@@ -443,7 +443,7 @@ async fn a_round_of_a_former_term_answers_nobody_in_the_next() {
         world.lead(4, false).await;
         world.lead(5, true).await;
         world.ask(&["barrier 2"]).await;
-        let mut rounds = std::mem::take(&mut *world.raft.barriers.lock().unwrap());
+        let mut rounds = std::mem::take(&mut *world.raft.barriers.lock());
         let second = rounds.pop().unwrap();
         rounds.pop().expect("that of term 3").send(Ok(0)).unwrap();
         world.settle().await;

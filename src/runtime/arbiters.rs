@@ -8,11 +8,12 @@ use crate::{
 };
 use actix::{Actor, Addr, AsyncContext, Context};
 use highwater_raft::env::Env;
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     future::Future,
     io,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -211,7 +212,7 @@ impl Arbiter {
     }
 
     fn queue(&self) -> MutexGuard<'_, Option<mpsc::UnboundedSender<Begin>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Queues a closure for the thread. Returns `false` if the thread has stopped.

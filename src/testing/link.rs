@@ -7,13 +7,14 @@ use crate::{
     wire::{Connection, Frame, Gate, Link, LinkClosed, LinkReceiver, LinkSender, MemoryConnection},
 };
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet, VecDeque},
     num::NonZeroU64,
     ops::Range,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -70,7 +71,7 @@ impl Direction {
         let Some(rate) = self.rate else { return now };
         let bytes: usize =
             frames.iter().map(|frame| HEAD + frame.body.iter().map(bytes::Bytes::len).sum::<usize>()).sum();
-        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free_at = self.free_at.lock();
         let time = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
         let at = free_at.map_or(now, |free| free.max(now)) + time;
         *free_at = Some(at);
@@ -114,33 +115,33 @@ impl SimDialer {
 
     /// Breaks all connections to a node, and makes no new ones until the node is [joined](Self::join).
     pub fn part(&self, node: u32) {
-        self.parted.lock().unwrap_or_else(PoisonError::into_inner).insert(node);
+        self.parted.lock().insert(node);
         self.cut(node);
     }
 
     /// Makes the node reachable again.
     pub fn join(&self, node: u32) {
-        self.parted.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
+        self.parted.lock().remove(&node);
     }
 
     /// Cuts the client off from all nodes for the duration `time`. Frames in flight to the client are lost.
     pub fn deafen(&self, time: Duration) {
-        *self.deaf_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + time);
-        let open = std::mem::take(&mut *self.open.lock().unwrap_or_else(PoisonError::into_inner));
+        *self.deaf_until.lock() = Some(Instant::now() + time);
+        let open = std::mem::take(&mut *self.open.lock());
         open.iter().for_each(|(_, connection)| connection.cut("cut off"));
     }
 
     /// Delays a node's frames on the open connections until `time` has passed; none is lost.
     pub fn lag(&self, node: u32, time: Duration) {
-        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = self.open.lock();
         for (_, connection) in open.iter().filter(|(to, _)| *to == node) {
-            *connection.lags_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + time);
+            *connection.lags_until.lock() = Some(Instant::now() + time);
         }
     }
 
     /// Breaks all connections to a node. Frames in flight from the node are lost.
     pub fn cut(&self, node: u32) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = self.open.lock();
         open.retain(|(to, connection)| {
             if *to == node {
                 connection.cut("cut");
@@ -158,11 +159,11 @@ impl Dialer for SimDialer {
             let to = to.ok_or_else(|| LinkClosed("no such node".into()))?;
             let delay = this.line.delay_to(to);
             tokio::time::sleep(delay).await;
-            let deaf_until = *this.deaf_until.lock().unwrap_or_else(PoisonError::into_inner);
+            let deaf_until = *this.deaf_until.lock();
             if deaf_until.is_some_and(|until| Instant::now() < until) {
                 return Err(LinkClosed("cut off".into()));
             }
-            if this.parted.lock().unwrap_or_else(PoisonError::into_inner).contains(&to) {
+            if this.parted.lock().contains(&to) {
                 // The dial gets no answer and times out.
                 tokio::time::sleep(SILENCE).await;
                 return Err(LinkClosed("cut off".into()));
@@ -178,7 +179,7 @@ impl Dialer for SimDialer {
                 cut: Arc::default(),
                 lags_until: Arc::default(),
             });
-            this.open.lock().unwrap_or_else(PoisonError::into_inner).push((to, connection.clone()));
+            this.open.lock().push((to, connection.clone()));
             Ok(connection as Arc<dyn Connection>)
         })
     }
@@ -280,7 +281,7 @@ impl LateReceiver {
                     Ok(frame) => {
                         let begins = Instant::now() + self.delay;
                         let ends = self.direction.pass(std::slice::from_ref(&frame)) + self.delay;
-                        let lags_until = self.lags_until.lock().unwrap_or_else(PoisonError::into_inner).unwrap_or(begins);
+                        let lags_until = self.lags_until.lock().unwrap_or(begins);
                         self.under_way.push_back((begins.max(lags_until)..ends.max(lags_until), frame));
                     }
                     Err(ended) => self.ended = Some(ended),

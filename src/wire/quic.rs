@@ -662,15 +662,15 @@ mod tests {
         let sent = vec![large, small.clone()];
         tokio::join!(async { here.sender.send(sent).await.unwrap() }, async {
             let mut there = pair.server.accept().await.unwrap();
-            let asked = Arc::new(std::sync::Mutex::new(Vec::new()));
+            let asked = Arc::new(parking_lot::Mutex::new(Vec::new()));
             let noted = asked.clone();
             there.receiver.set_gate(Box::new(move |_, bytes| {
-                noted.lock().unwrap().push(bytes.clone());
+                noted.lock().push(bytes.clone());
                 bytes.end < 300_000
             }));
             assert_eq!(there.receiver.receive().await.unwrap(), Frame::new(1, Done {}));
             assert_eq!(there.receiver.receive().await.unwrap(), small);
-            let asked = asked.lock().unwrap();
+            let asked = asked.lock();
             let (of_large, of_small) = asked.split_at(asked.len() - 1);
             assert_eq!((of_large[0].clone(), of_small[0].start), (0..FIRST_BUFFER, 0));
             assert!(of_large.windows(2).all(|two| two[0].end == two[1].start), "each byte once: {of_large:?}");

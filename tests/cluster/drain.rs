@@ -5,11 +5,12 @@ use highwater::{
     client::{Client, Delivery, Record, consumer::OutOfRange},
     types::{Position, TopicName},
 };
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -33,14 +34,14 @@ async fn write(client: Client, name: TopicName, partitions: u32, acked: Arc<Mute
             for (value, receipt) in open.drain(..) {
                 let at = receipt.await.unwrap();
                 let place = (at.partition, at.offset.unwrap());
-                assert_eq!(acked.lock().unwrap().insert(place, value), None, "{place:?} was given out twice");
+                assert_eq!(acked.lock().insert(place, value), None, "{place:?} was given out twice");
             }
         }
     }
     producer.close().await.unwrap();
     for (value, receipt) in open {
         let at = receipt.await.unwrap();
-        acked.lock().unwrap().insert((at.partition, at.offset.unwrap()), value);
+        acked.lock().insert((at.partition, at.offset.unwrap()), value);
     }
 }
 
@@ -51,7 +52,7 @@ async fn follow(client: Client, name: TopicName, partitions: u32, seen: Seen, ov
     while !over.load(Relaxed) {
         let records = consumer.poll(Duration::from_millis(100)).await.expect("never out of range");
         for record in records {
-            let is_new = seen.lock().unwrap().insert((record.partition, record.offset));
+            let is_new = seen.lock().insert((record.partition, record.offset));
             assert!(is_new, "{}/{} twice", record.partition, record.offset);
         }
     }
@@ -91,19 +92,19 @@ fn what_was_acknowledged_survives_the_kill_of_all_nodes() {
     let reading = runtime.spawn(follow(reader, name.clone(), PARTITIONS, seen.clone(), read.clone()));
     let watching = runtime.spawn(watch(runtime.block_on(cluster.client()), name.clone(), read.clone()));
     for round in 1..=2 {
-        let before = acked.lock().unwrap().len();
+        let before = acked.lock().len();
         support::wait("records are acknowledged", || {
             assert!(!writing.is_finished(), "the writer has failed: its panic says why");
-            (acked.lock().unwrap().len() >= before + 1_000).then_some(())
+            (acked.lock().len() >= before + 1_000).then_some(())
         });
         cluster.kill_all();
-        let (at, acknowledged) = (Instant::now(), acked.lock().unwrap().len());
+        let (at, acknowledged) = (Instant::now(), acked.lock().len());
         (1..=3).for_each(|id| cluster.start(id));
         cluster.ready();
         let ready = at.elapsed();
         support::wait("acknowledged again", || {
             assert!(!writing.is_finished(), "the writer has failed: its panic says why");
-            (acked.lock().unwrap().len() > acknowledged).then_some(())
+            (acked.lock().len() > acknowledged).then_some(())
         });
         eprintln!(
             "all killed, round {round}: {acknowledged} acknowledged before; ready after {}, first acknowledgement after {}",
@@ -115,18 +116,18 @@ fn what_was_acknowledged_survives_the_kill_of_all_nodes() {
     runtime.block_on(writing).unwrap();
     let ends = runtime.block_on(client.admin().list_offsets(&name, Position::Latest)).unwrap();
     let records = runtime.block_on(read_all(&client, &name, &ends));
-    let acked = acked.lock().unwrap();
+    let acked = acked.lock();
     let lost: Vec<_> = acked.iter().filter(|(place, value)| records.get(place) != Some(*value)).take(10).collect();
     assert!(lost.is_empty(), "acknowledged and not there: {lost:?}");
     assert_eq!(records.len(), acked.len(), "nothing is there twice");
     // Both go on to the end before they are told to stop.
     support::wait("the consumer at the end has all", || {
-        (reading.is_finished() || seen.lock().unwrap().len() >= records.len()).then_some(())
+        (reading.is_finished() || seen.lock().len() >= records.len()).then_some(())
     });
     std::thread::sleep(Duration::from_secs(1));
     read.store(true, Relaxed);
     runtime.block_on(reading).unwrap();
-    let seen = seen.lock().unwrap().clone();
+    let seen = seen.lock().clone();
     assert_eq!(
         support::missing(&records.keys().copied().collect(), &seen),
         [],
@@ -166,7 +167,7 @@ fn a_node_that_is_told_to_stop_hands_over_first() {
     let leaver = led[&0];
     let (acked, over) = (Arc::<Mutex<Acked>>::default(), Arc::<AtomicBool>::default());
     let writing = runtime.spawn(write(client.clone(), name.clone(), PARTITIONS, acked.clone(), over.clone()));
-    support::wait("records are acknowledged", || (acked.lock().unwrap().len() >= 500).then_some(()));
+    support::wait("records are acknowledged", || (acked.lock().len() >= 500).then_some(()));
     let at = Instant::now();
     let status = cluster.stop(leaver, Signal::TERM);
     let ended = at.elapsed();
@@ -176,8 +177,8 @@ fn a_node_that_is_told_to_stop_hands_over_first() {
         let leaders: Option<Vec<u32>> = topic.partitions.iter().map(|p| p.leader.map(|node| node.0)).collect();
         leaders.filter(|leaders| !leaders.contains(&leaver))
     }));
-    let before = acked.lock().unwrap().len();
-    support::wait("acknowledged by the others", || (acked.lock().unwrap().len() >= before + 500).then_some(()));
+    let before = acked.lock().len();
+    support::wait("acknowledged by the others", || (acked.lock().len() >= before + 500).then_some(()));
     eprintln!(
         "SIGTERM to node {leaver}, which led {} of {PARTITIONS}: exit after {}, leaders now {now:?}",
         led.values().filter(|node| **node == leaver).count(),
@@ -190,7 +191,7 @@ fn a_node_that_is_told_to_stop_hands_over_first() {
     over.store(true, Relaxed);
     runtime.block_on(writing).unwrap();
     let ends = runtime.block_on(client.admin().list_offsets(&name, Position::Latest)).unwrap();
-    assert_eq!(runtime.block_on(read_all(&client, &name, &ends)), *acked.lock().unwrap());
+    assert_eq!(runtime.block_on(read_all(&client, &name, &ends)), *acked.lock());
     // SIGINT stops at once, and cleanly.
     let at = Instant::now();
     let status = cluster.stop(leaver, Signal::INT);

@@ -8,6 +8,7 @@ use highwater::{
     client::{Client, Record},
     types::TopicName,
 };
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     fs,
@@ -15,7 +16,7 @@ use std::{
     os::unix::fs::FileExt as _,
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread::sleep,
@@ -39,21 +40,21 @@ pub(crate) async fn write(client: Client, name: TopicName, partition: u32, acks:
     while !over.load(Relaxed) {
         let record = Record::new(name.clone(), Bytes::from_static(&[b'x'; RECORD_BYTES])).partition(partition);
         producer.send(record).await.unwrap().await.unwrap();
-        acks.lock().unwrap().push(Instant::now());
+        acks.lock().push(Instant::now());
         tokio::time::sleep(PACE).await;
     }
 }
 
 /// The longest time between two acknowledgements of which the second came in this time, or the first.
 pub(crate) fn gap(acks: &Mutex<Vec<Instant>>, (from, to): (Instant, Instant)) -> Duration {
-    let acks = acks.lock().unwrap();
+    let acks = acks.lock();
     let pairs = acks.windows(2).filter(|pair| pair[1] > from && pair[0] < to);
     pairs.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
 /// When it ended.
 fn gap_ends(acks: &Mutex<Vec<Instant>>, (from, to): (Instant, Instant)) -> Instant {
-    let acks = acks.lock().unwrap();
+    let acks = acks.lock();
     let pairs = acks.windows(2).filter(|pair| pair[1] > from && pair[0] < to);
     pairs.max_by_key(|pair| pair[1] - pair[0]).map_or(to, |pair| pair[1])
 }
@@ -127,7 +128,7 @@ fn the_kill_of_a_leader_holds_up_its_writers_for_a_moment() {
         })
         .collect();
     for acks in &acks {
-        support::wait("each partition takes records", || (acks.lock().unwrap().len() > 10).then_some(()));
+        support::wait("each partition takes records", || (acks.lock().len() > 10).then_some(()));
     }
     let (mut at_kill, mut at_return) = (Vec::new(), Vec::new());
     for kill in 0..kills {
@@ -149,7 +150,7 @@ fn the_kill_of_a_leader_holds_up_its_writers_for_a_moment() {
         let ready = started.elapsed();
         for partition in &of_victim {
             let acks = &acks[*partition as usize];
-            support::wait("acknowledged again", || acks.lock().unwrap().last().filter(|at| **at > killed).copied());
+            support::wait("acknowledged again", || acks.lock().last().filter(|at| **at > killed).copied());
         }
         runtime.block_on(support::settled(&client));
         let returned = runtime.block_on(balanced(&client, &name));
@@ -157,7 +158,7 @@ fn the_kill_of_a_leader_holds_up_its_writers_for_a_moment() {
         let gaps: Vec<Duration> = of_victim.iter().map(|p| gap(&acks[*p as usize], (killed, killed))).collect();
         // Behind the gap of the kill: the first acknowledgement after it, and all that follow.
         let after = |p: &u32| {
-            let acks = acks[*p as usize].lock().unwrap();
+            let acks = acks[*p as usize].lock();
             acks.iter().find(|at| **at > mid).copied().map(|first| (first, end))
         };
         let second = (0..PARTITIONS).filter_map(|p| Some((gap(&acks[p as usize], after(&p)?), p))).max();

@@ -11,13 +11,14 @@ use highwater::{
     types::{GroupName, Position, TopicName},
     wire::Frame,
 };
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{BufRead as _, BufReader, Read as _, Write as _},
     process::Stdio,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     thread::sleep,
@@ -198,7 +199,7 @@ async fn watch(client: Client, groups: [GroupName; 2], looks: Arc<Mutex<[Vec<Loo
         for (n, group) in groups.iter().enumerate() {
             let asked = Instant::now();
             if let Ok(details) = client.admin().describe_group(group).await {
-                looks.lock().unwrap()[n].push((asked, details.generation.0));
+                looks.lock()[n].push((asked, details.generation.0));
             }
         }
         if last {
@@ -229,18 +230,18 @@ impl Probe {
             let receipt = producer.send(record).await.unwrap();
             self.sent.fetch_add(1, Relaxed);
             receipt.await.unwrap();
-            self.acks.lock().unwrap().push(Instant::now());
+            self.acks.lock().push(Instant::now());
             tokio::time::sleep(PACE).await;
         }
     }
 
     fn last_ack(&self) -> Option<Instant> {
-        self.acks.lock().unwrap().last().copied()
+        self.acks.lock().last().copied()
     }
 
     /// Whether a record is under way, and none was acknowledged since.
     fn waits_since(&self, at: Instant) -> bool {
-        let acks = self.acks.lock().unwrap();
+        let acks = self.acks.lock();
         self.sent.load(Relaxed) > acks.len() as u64 && acks.last().is_some_and(|last| *last < at)
     }
 }
@@ -275,7 +276,7 @@ fn collect(stdout: std::process::ChildStdout, into: &Mutex<Vec<Given>>) {
             redelivered: said["redelivered"].as_bool().unwrap(),
             at: Instant::now(),
         };
-        into.lock().unwrap().push(given);
+        into.lock().push(given);
     }
 }
 
@@ -296,7 +297,7 @@ async fn read(mut consumer: Consumer, member: u32, into: Arc<Mutex<Vec<Given>>>,
     while !over.load(Relaxed) {
         let records = consumer.poll(Duration::from_millis(200)).await.unwrap();
         let records: Vec<Given> = records.iter().map(|record| given(member, record)).collect();
-        into.lock().unwrap().extend(records);
+        into.lock().extend(records);
     }
     consumer.close().await.unwrap();
 }
@@ -353,7 +354,7 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
     let looks: Arc<Mutex<[Vec<Look>; 2]>> = Arc::default();
     let (ended, watched) = (Arc::<AtomicBool>::default(), looks.clone());
     let watching = runtime.spawn(watch(client.clone(), groups, watched, ended.clone()));
-    wait("both groups are looked at", || looks.lock().unwrap().iter().all(|looks| !looks.is_empty()).then_some(()));
+    wait("both groups are looked at", || looks.lock().iter().all(|looks| !looks.is_empty()).then_some(()));
 
     let probing: Vec<Arc<Probe>> = (0..PARTITIONS).map(|_| Arc::default()).collect();
     let writers: Vec<_> = (0..PARTITIONS)
@@ -369,7 +370,7 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
         (producing.0.stdin.take().unwrap(), Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let (counted, all_killed) = (fed.clone(), killed.clone());
     let feeding = std::thread::spawn(move || feed(pipe, lines, &counted, &all_killed));
-    wait("lines flow", || (alone.lock().unwrap().len() > 1_000).then_some(()));
+    wait("lines flow", || (alone.lock().len() > 1_000).then_some(()));
 
     let mut kills = Vec::new();
     for victim in 1..=3 {
@@ -433,7 +434,7 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
     assert_eq!(verdict, Verdict::default());
 
     let has_all = |given: &Mutex<Vec<Given>>| {
-        let given = given.lock().unwrap();
+        let given = given.lock();
         let different = || given.iter().map(|one| (one.partition, one.offset)).collect::<BTreeSet<_>>().len();
         (given.len() as u64 >= lines && different() as u64 >= lines).then_some(())
     };
@@ -451,10 +452,10 @@ fn each_line_is_there_once_and_in_order_while_each_node_is_killed() {
     consuming.signal(Signal::INT);
     assert!(consuming.ended("the member of the group of one ends").success());
     reading.join().unwrap();
-    let (pair, alone) = (pair.lock().unwrap(), alone.lock().unwrap());
+    let (pair, alone) = (pair.lock(), alone.lock());
     let shares = [0, 1].map(|member| pair.iter().filter(|one| one.member == member).count());
     assert!(shares.iter().all(|share| *share > 0), "both members get something: {shares:?}");
-    let looks = looks.lock().unwrap();
+    let looks = looks.lock();
     for (name, given, looks) in [("two", &pair, &looks[0]), ("one", &alone, &looks[1])] {
         let changes = changes(looks);
         let Share { again, said, faults } = judge_group(given, &logs, &changes);

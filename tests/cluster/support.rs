@@ -7,6 +7,7 @@ use highwater::{
     types::{Position, TopicName},
     wire::{Connection, Frame, Link},
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -14,7 +15,7 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Output, Stdio},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     thread::sleep,
     time::{Duration, Instant},
 };
@@ -32,7 +33,7 @@ pub(crate) fn number(variable: &str, default: u64) -> u64 {
 /// Tests of real nodes take turns: two cores are not enough for two clusters under load.
 pub(crate) fn turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
+    TURN.lock()
 }
 
 pub(crate) fn runtime() -> tokio::runtime::Runtime {

@@ -5,10 +5,10 @@
 
 use super::{Options, Outcome, Sums, run, table};
 use highwater_raft::observe::digest;
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
-        Mutex, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
         mpsc,
     },
@@ -111,7 +111,7 @@ struct Queue {
 impl Queue {
     /// Takes the next seed. The clock is read under the lock, so that the started seeds have no gaps.
     fn take(&self) -> Option<u64> {
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next.lock();
         let seed = (self.length.left(*next, 1) > 0).then_some(*next);
         *next += u64::from(seed.is_some());
         seed
@@ -119,7 +119,7 @@ impl Queue {
 
     /// Returns the first seed that was not started.
     fn end(&self) -> u64 {
-        *self.next.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.next.lock()
     }
 }
 

@@ -1,11 +1,9 @@
 //! Rate limiting of log lines for events that outsiders or an outage may cause a thousand times a second.
 
 use crate::clock;
+use parking_lot::Mutex;
 use std::{
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -25,7 +23,7 @@ impl Seldom {
     pub(crate) fn note(&self) -> Option<u64> {
         let count = self.count.fetch_add(1, Relaxed) + 1;
         let now = clock::now();
-        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut said = self.said.lock();
         let before = match *said {
             Some((at, _)) if now - at < PAUSE => return None,
             Some((_, before)) => before,

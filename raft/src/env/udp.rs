@@ -5,6 +5,7 @@
 //! **Invariant:** only persistent receive errors reach QUIC, which treats any error as the end of the socket.
 
 use super::Seldom;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit, UdpSocketState},
@@ -15,7 +16,7 @@ use std::{
     net::SocketAddr,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
@@ -99,7 +100,7 @@ impl Socket {
     }
 
     fn pause(&self) -> MutexGuard<'_, Option<Pin<Box<Sleep>>>> {
-        self.pause.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pause.lock()
     }
 
     fn poll_pause(&self, cx: &mut Context<'_>) -> Poll<()> {

@@ -16,14 +16,8 @@ use crate::{
     },
 };
 use futures_util::future::BoxFuture;
-use std::{
-    collections::BTreeMap,
-    future::Future,
-    io,
-    pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, future::Future, io, pin::Pin, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// A callback that returns, for each arbiter, the time since it last made progress. Runs on the failure detector's thread; must not block.
@@ -208,21 +202,21 @@ impl RaftHost {
 
     /// Registers the handler of [`RaftHost::request`]s from other nodes and from this one; called once.
     pub fn serve(&self, server: Arc<dyn Server>) {
-        self.server.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| server.clone());
+        self.server.lock().get_or_insert_with(|| server.clone());
         self.node.net.rpc.serve(BROKER, Arc::new(Requests { server, env: self.node.env.clone() }));
     }
 
     /// Drops the registered `Server` and stops serving. The server may hold this host, so a node that ended without a shutdown would
     /// otherwise leak both.
     pub fn let_go(&self) {
-        self.server.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.server.lock().take();
         self.node.net.rpc.close();
     }
 
     /// Sends a request to a node's [`Server`] and waits for the answer; a request to this node bypasses the network.
     pub async fn request(&self, to: NodeId, body: Payload, deadline: Duration) -> Result<Payload, RequestError> {
         if to == self.node.net.node {
-            let server = self.server.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let server = self.server.lock().clone();
             let Some(server) = server else {
                 return Err(RequestError::Lost { node: to, why: "nobody serves requests yet".into() });
             };

@@ -8,11 +8,12 @@ use super::{
     walfiles::{LiveFiles, Spares},
 };
 use crate::{DirectoryId, GroupId, clock, disk::Disk, env::Env};
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
     io,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -100,7 +101,7 @@ impl Common {
     }
 
     pub(super) fn groups(&self) -> MutexGuard<'_, BTreeMap<GroupId, Arc<Shared>>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.groups.lock()
     }
 
     /// Stops the directory for good. Only the first storage error is kept.
@@ -200,7 +201,7 @@ impl Gauges {
         if let Some(observer) = self.observer.get() {
             observer(Duration::from_micros(took));
         }
-        let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut times = self.times.lock();
         if times.ring.len() < TIMES {
             times.ring.push(took);
         } else {
@@ -215,7 +216,7 @@ impl Gauges {
     }
 
     fn p99(&self) -> u64 {
-        let mut sorted = self.times.lock().unwrap_or_else(PoisonError::into_inner).ring.clone();
+        let mut sorted = self.times.lock().ring.clone();
         sorted.sort_unstable();
         sorted.get((sorted.len() * 99) / 100).or(sorted.last()).copied().unwrap_or(0)
     }

@@ -13,12 +13,8 @@ use super::{
 use crate::{DirectoryId, GroupId, ReplicaId, disk::Disk, env::Env};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 
 /// Health of a group's data in this directory; only a healthy group can be opened.
@@ -202,11 +198,11 @@ impl Directory {
         let _ = self.inner.core.jobs.send(job);
     }
 
-    fn faulty(&self) -> std::sync::MutexGuard<'_, BTreeMap<GroupId, (ReplicaId, String)>> {
-        self.inner.faulty.lock().unwrap_or_else(PoisonError::into_inner)
+    fn faulty(&self) -> parking_lot::MutexGuard<'_, BTreeMap<GroupId, (ReplicaId, String)>> {
+        self.inner.faulty.lock()
     }
 
-    fn notes(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Bytes>> {
-        self.inner.notes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn notes(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Bytes>> {
+        self.inner.notes.lock()
     }
 }

@@ -21,10 +21,8 @@ use super::{
 };
 use crate::{Payload, observe};
 use bytes::Bytes;
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use parking_lot::{Mutex, MutexGuard};
+use std::{collections::VecDeque, sync::Arc};
 use tokio::{sync::Notify, time::Instant};
 
 /// State of a group that is shared by its handle, the WAL thread, the recycler and the readers.
@@ -41,7 +39,7 @@ impl Shared {
     }
     /// Locks the state. The lock must be held only briefly, and never across an await.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
     /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason is kept.
     pub(super) fn mark_faulty(&self, why: String) {

@@ -15,10 +15,11 @@ use crate::{
     disk::{BLOCK, Disk, File},
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 pub(super) const FOLDER: &str = "wal";
@@ -55,7 +56,7 @@ pub(super) struct Live {
 
 impl LiveFiles {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Live>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
     pub(super) fn insert(&self, sequence: u64, file: Arc<dyn File>, end: u64) {
         self.lock().insert(sequence, Live { file, end });
@@ -88,7 +89,7 @@ pub(super) struct Spares(Mutex<BTreeSet<String>>);
 
 impl Spares {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
     pub(super) fn add(&self, path: String) {
         self.lock().insert(path);

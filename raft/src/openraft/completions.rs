@@ -4,10 +4,10 @@
 //! waiting task.
 
 use crate::{env::Env, log::Done};
+use parking_lot::Mutex;
 use std::{
     collections::HashMap,
     io,
-    sync::{Mutex, PoisonError},
     thread::{self, ThreadId},
 };
 use tokio::sync::mpsc;
@@ -28,7 +28,7 @@ pub(super) struct CompletionSender(mpsc::UnboundedSender<Completed>);
 impl Completions {
     /// Returns the channel to the current runtime, which is single-threaded.
     pub(super) fn here(&self, env: &Env) -> CompletionSender {
-        let mut ways = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ways = self.0.lock();
         let way = ways.entry(thread::current().id());
         if let std::collections::hash_map::Entry::Occupied(way) = &way
             && let Some(sender) = way.get().upgrade()
@@ -81,8 +81,7 @@ mod tests {
         for n in 0..3 * AT_ONCE {
             let taken = taken.clone();
             let way = if n % 2 == 0 { &way } else { &other };
-            waiting
-                .push(way.back(move |result| taken.lock().unwrap().push((thread::current().id(), n, result.is_ok()))));
+            waiting.push(way.back(move |result| taken.lock().push((thread::current().id(), n, result.is_ok()))));
         }
         waiting.push(way.back(move |_| all.send(()).unwrap()));
         let complete = move || {
@@ -93,7 +92,7 @@ mod tests {
         Env::real().spawn_thread("test-log", move || Box::pin(async move { complete() })).unwrap();
         done.await.unwrap();
         let expected: Vec<_> = (0..3 * AT_ONCE).map(|n| (here, n, n % 5 != 0)).collect();
-        assert!(*taken.lock().unwrap() == expected);
+        assert!(*taken.lock() == expected);
     }
 
     #[tokio::test]

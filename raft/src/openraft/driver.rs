@@ -33,7 +33,7 @@ use futures_util::future::OptionFuture;
 use openraft_rt::{Instant as _, WatchReceiver};
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 use tokio::{sync::mpsc, time::Instant};
@@ -252,7 +252,7 @@ impl Driver {
     fn silence(&mut self, now: Instant, role: &Role) -> Option<Instant> {
         let lease = self.timing().election_max;
         let patience = self.patience.stretch(lease);
-        let mut silent = self.replica.silent_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut silent = self.replica.silent_until.lock();
         if let Some(until) = silent.filter(|until| now < *until) {
             return Some(until);
         }

@@ -21,11 +21,12 @@ use crate::{
         rpc::{self, Rpc},
     },
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -149,7 +150,7 @@ impl Node {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Slot>> {
-        self.replicas.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replicas.lock()
     }
 
     /// Marks the group as being opened. The returned guard ends that state however the opening ends, also when a future is dropped.
@@ -228,7 +229,7 @@ impl Node {
     }
 
     fn left(&self) -> MutexGuard<'_, BTreeSet<GroupId>> {
-        self.left.lock().unwrap_or_else(PoisonError::into_inner)
+        self.left.lock()
     }
 
     pub(crate) fn replica(&self, group: GroupId) -> Option<Arc<Replica>> {

@@ -1,12 +1,10 @@
 //! Rate limiting of catch-up traffic to followers, which leaves room for normal appends and heartbeats.
 
 use crate::clock;
+use parking_lot::Mutex;
 #[cfg(test)]
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The rate limiter shared by all of a node's bulk connections, which carry the catch-up traffic.
@@ -34,7 +32,7 @@ impl Pace {
         #[cfg(test)]
         self.taken.fetch_add(bytes, Relaxed);
         let now = clock::now();
-        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free_at = self.free_at.lock();
         let from = (*free_at).max(now);
         *free_at = from + Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_s);
         from - now

@@ -29,12 +29,13 @@ use ::openraft::{
     raft::{StreamAppendError, StreamAppendResult},
 };
 use openraft_rt::WatchReceiver;
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     future::Future,
     io,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -74,14 +75,14 @@ pub(super) struct Contact {
 impl Shared {
     /// Records a message from a leader as the last contact, unless a leader of a later term was heard before.
     pub(super) fn heard(&self, contact: Contact) {
-        let mut last = self.contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.contact.lock();
         if last.is_none_or(|last| last.term <= contact.term) {
             *last = Some(contact);
         }
     }
 
     pub(super) fn contact(&self) -> Option<Contact> {
-        *self.contact.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.contact.lock()
     }
 }
 
@@ -89,7 +90,7 @@ impl Shared {
     /// Records a follower's answer to an append that this replica sent in `term`. Returns false if the follower now lacks entries that it
     /// acknowledged before, which never happens to a healthy replica.
     pub(super) fn plausible(&self, follower: ReplicaId, term: u64, answer: &StreamAppendResult<Types>) -> bool {
-        let mut acked = self.acked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut acked = self.acked.lock();
         let before = acked.get(&follower).filter(|(of, _)| *of == term).map(|(_, index)| *index);
         match answer {
             Ok(Some(matching)) => {
@@ -226,13 +227,13 @@ impl Replica {
 
     /// Whether this replica leads without a quorum and has paused its heartbeats, so that the others can elect a leader.
     pub(super) fn is_silent(&self) -> bool {
-        let until = self.silent_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = self.silent_until.lock();
         until.is_some_and(|until| clock::now() < until)
     }
 
     /// Ends the pause in heartbeats, once the term in which this replica led without a quorum is over.
     pub(super) fn end_silence(&self) {
-        *self.silent_until.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.silent_until.lock() = None;
     }
 
     fn refuse(&self, proposed: &Proposed) {

@@ -23,11 +23,8 @@ use ::openraft::{
     raft::{AppendEntriesRequest, StreamAppendResult},
 };
 use futures_util::{Stream, StreamExt};
-use std::{
-    collections::BTreeMap,
-    pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use parking_lot::{Mutex, MutexGuard};
+use std::{collections::BTreeMap, pin::pin, sync::Arc};
 use tokio::sync::mpsc;
 
 /// The router of incoming messages to the replicas hosted here.
@@ -48,7 +45,7 @@ pub(super) struct Inbound {
 
 impl Demux {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<GroupId, Hosted>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn add(&self, group: GroupId, replica: ReplicaId) -> mpsc::UnboundedReceiver<Inbound> {

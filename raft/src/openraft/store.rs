@@ -20,12 +20,13 @@ use ::openraft::{
     LogState, OptionalSend, RaftLogReader,
     storage::{IOFlushed, RaftLogStorage},
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
     fmt::Debug,
     io,
     ops::{Bound, Range, RangeBounds, RangeInclusive},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 use tokio::sync::oneshot;
@@ -45,7 +46,7 @@ pub(super) struct Tail(Mutex<BTreeMap<u64, Content>>);
 
 impl Tail {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Content>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Drops the entries up to `index`, which are applied.

@@ -18,12 +18,13 @@ use openraft_rt::{
     OptionalSend, OptionalSync, RecvError,
     watch::{SendError, Watch as Watches, WatchReceiver, WatchSender},
 };
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use smallvec::SmallVec;
 use std::{
     future::poll_fn,
     mem,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard,
+        Arc,
         atomic::{
             AtomicU64, AtomicUsize,
             Ordering::{Relaxed, SeqCst},
@@ -107,7 +108,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
     where
         F: FnOnce(&mut T) -> bool,
     {
-        let mut value = self.0.value.write().unwrap_or_else(PoisonError::into_inner);
+        let mut value = self.0.value.write();
         if !modify(&mut value) {
             return false;
         }
@@ -200,13 +201,13 @@ impl<T> Drop for Receiver<T> {
 
 impl<T> Shared<T> {
     fn read(&self) -> RwLockReadGuard<'_, T> {
-        self.value.read().unwrap_or_else(PoisonError::into_inner)
+        self.value.read()
     }
 }
 
 impl Waiting {
     fn lock(&self) -> MutexGuard<'_, List> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+        self.list.lock()
     }
 
     /// Registers a receiver's waker in place of its previous one. `waiter` is the receiver's key, and is assigned on the first call.

@@ -12,12 +12,13 @@
 mod socket;
 
 use crate::env::{Datagrams, Env, TaskSet};
+use parking_lot::{Mutex, MutexGuard};
 use quinn::{AsyncUdpSocket, udp::EcnCodepoint};
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::Waker,
     time::Duration,
 };
@@ -128,7 +129,7 @@ impl Wire {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Attaches a new boot of a host and cuts the previous one. Each socket of the new boot works until it is dropped or the host is cut.

@@ -20,12 +20,13 @@ use super::{Inbox, Lane, Network, SendError};
 use crate::{BootId, NodeId, Payload, clock, env::Env};
 use arc_swap::ArcSwap;
 use bytes::{BufMut, Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     future::Future,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -280,7 +281,7 @@ impl Drop for Pending {
 
 impl Shared {
     fn pending(&self) -> MutexGuard<'_, BTreeMap<(NodeId, Lane), BTreeMap<u64, Outcome>>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock()
     }
 
     fn fail(&self, node: NodeId, lane: Lane) {
@@ -299,7 +300,7 @@ impl Shared {
     }
 
     fn owed(&self) -> MutexGuard<'_, BTreeMap<(NodeId, Lane), VecDeque<Header>>> {
-        self.owed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.owed.lock()
     }
 
     /// Tells the caller that the answer to `header` was lost, now or when the lane is back.

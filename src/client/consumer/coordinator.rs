@@ -12,7 +12,8 @@ use crate::{
     types::{GroupName, NodeId},
     wire::Frame,
 };
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// Time-out of one attempt at a request that the coordinator answers at once; the next attempt may find another coordinator.

@@ -37,10 +37,11 @@ use crate::{
     types::{Generation, GroupName, MemberId, Position, TopicName, TopicPartition},
 };
 use futures_util::future::FutureExt as _;
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,

@@ -31,13 +31,14 @@ use credit::Ledger;
 use cursors::{Cursors, Upto};
 use futures_util::{Stream, task::AtomicWaker};
 use member::Membership;
+use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt::{Debug, Formatter},
     future::poll_fn,
     pin::Pin,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     task::{Context, Poll},

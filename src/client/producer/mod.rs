@@ -19,12 +19,13 @@ use crate::{
     clock, limits,
     types::{AckLevel, TopicId, TopicPartition},
 };
+use parking_lot::Mutex;
 use receipt::{Place, Untold};
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,

@@ -6,13 +6,14 @@ use crate::{
     client::{Acked, ProduceError, Topic, pool::lock},
 };
 use futures_util::future::Shared;
+use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
     fmt,
     future::Future,
     pin::Pin,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll},

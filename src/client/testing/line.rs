@@ -6,10 +6,8 @@ use crate::{
     wire::{Connection, Frame, Gate, Link, LinkClosed, LinkReceiver, LinkSender},
 };
 use futures_util::future::BoxFuture;
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
 /// Bandwidth limit for one direction of a connection.

@@ -23,10 +23,8 @@ use crate::{
 };
 use futures_util::future::BoxFuture;
 use line::{Line, Slow};
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, time::Instant};
 
 /// Handle of the fake cluster; clones share its state.

@@ -10,10 +10,8 @@ use crate::{
     types::{NodeId, Position},
 };
 use futures_util::{StreamExt as _, future::BoxFuture};
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
 use tokio::{task::AbortHandle, time::timeout};
 
 const SOON: Duration = Duration::from_secs(1);

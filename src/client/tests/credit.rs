@@ -6,10 +6,8 @@ use crate::{
     types::Position,
 };
 use futures_util::future::BoxFuture;
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
 
 type Seen = Arc<Mutex<Vec<u64>>>;
 
@@ -20,7 +18,7 @@ fn record(seen: &Seen, takes: Duration) -> impl FnMut(Delivery) -> BoxFuture<'st
         let seen = seen.clone();
         Box::pin(async move {
             tokio::time::sleep(takes).await;
-            seen.lock().unwrap().push(delivery.offset);
+            seen.lock().push(delivery.offset);
         })
     }
 }
@@ -40,7 +38,7 @@ async fn a_large_batch_behind_a_small_one_comes_within_the_smallest_credit() {
     let credit = Credit { records: 1_000, bytes: 1 << 20 };
     let listening = consumer.listen(credit, record(&seen, Duration::from_millis(10)));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(*seen.lock().unwrap(), [0, 1, 2, 3]);
+    assert_eq!(*seen.lock(), [0, 1, 2, 3]);
     listening.stop().await.unwrap();
 }
 
@@ -65,7 +63,7 @@ async fn a_listener_takes_over_from_polls_and_keeps_to_its_credit() {
     }
     assert!((1..=10).contains(&held_max), "{held_max}");
     assert!(world.with(|state| state.credit_out_max) <= 10);
-    assert_eq!(*seen.lock().unwrap(), (3..100).collect::<Vec<_>>());
+    assert_eq!(*seen.lock(), (3..100).collect::<Vec<_>>());
     assert_eq!(client.stats().subscriptions, 1);
     listening.stop().await.unwrap();
 }
@@ -89,10 +87,10 @@ async fn a_connection_that_breaks_gives_no_credit_for_what_is_still_in_hand() {
         if tick % 45 == 20 {
             world.cut(1);
         }
-        let handled = seen.lock().unwrap().len() as u64;
+        let handled = seen.lock().len() as u64;
         out_max = out_max.max(world.with(|state| state.pushed).saturating_sub(handled));
     }
-    assert_eq!(*seen.lock().unwrap(), (0..60).collect::<Vec<_>>());
+    assert_eq!(*seen.lock(), (0..60).collect::<Vec<_>>());
     assert!((5..=10).contains(&out_max), "{out_max} were sent and not handled");
     listening.stop().await.unwrap();
 }

@@ -9,10 +9,8 @@ use crate::{
     },
     types::Position,
 };
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{sync::Arc, time::Duration};
 
 type Seen = Arc<Mutex<Vec<(u32, u64)>>>;
 
@@ -25,7 +23,7 @@ fn record(
         let seen = seen.clone();
         Box::pin(async move {
             tokio::time::sleep(takes).await;
-            seen.lock().unwrap().push((delivery.partition, delivery.offset));
+            seen.lock().push((delivery.partition, delivery.offset));
         })
     }
 }
@@ -50,7 +48,7 @@ async fn a_slow_listener_holds_its_credit_and_no_more() {
     }
     assert!((1..=10).contains(&held_max), "{held_max}");
     assert!(world.with(|state| state.credit_out_max) <= 10);
-    let seen = seen.lock().unwrap().clone();
+    let seen = seen.lock().clone();
     assert_eq!(seen.len(), 600);
     for partition in 0..12 {
         let offsets: Vec<_> = seen.iter().filter(|(p, _)| *p == partition).map(|(_, o)| *o).collect();
@@ -80,7 +78,7 @@ async fn a_listener_follows_leaders() {
         world.with(|state| state.append(&topic, 0, &["x"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    assert_eq!(*seen.lock().unwrap(), [(0, 0), (0, 1), (0, 2), (0, 3)]);
+    assert_eq!(*seen.lock(), [(0, 0), (0, 1), (0, 2), (0, 3)]);
     let stats = client.stats();
     assert!(stats.fetch_refused_not_leader > 0, "{stats:?}");
     assert_eq!((stats.refused_twice, stats.sent_after_refusal), (0, 0), "{stats:?}");
@@ -104,7 +102,7 @@ async fn a_listener_leaves_a_node_that_says_nothing_any_more() {
         state.append(&topic, 0, &["b"]);
     });
     tokio::time::sleep(Duration::from_secs(4)).await;
-    assert_eq!(*seen.lock().unwrap(), [(0, 0), (0, 1)]);
+    assert_eq!(*seen.lock(), [(0, 0), (0, 1)]);
     drop(listening);
 }
 
@@ -126,7 +124,7 @@ async fn partitions_that_move_one_by_one_share_subscriptions() {
     }
     let subscribed = world.with(|state| state.subscribed);
     assert!((1..=4).contains(&subscribed), "{subscribed}");
-    let mut seen = std::mem::take(&mut *seen.lock().unwrap());
+    let mut seen = std::mem::take(&mut *seen.lock());
     seen.sort_unstable();
     assert!(seen.into_iter().eq((0..40).flat_map(|p| (0..20).map(move |offset| (p, offset)))), "each once");
     listening.stop().await.unwrap();
@@ -152,7 +150,7 @@ async fn in_a_group(end: impl AsyncFnOnce(Listening)) {
     let listening = consumer.listen(Credit::default(), record(&seen, Duration::from_secs(1)));
     tokio::time::sleep(Duration::from_millis(1_900)).await;
     end(listening).await;
-    assert_eq!(seen.lock().unwrap().len(), 2, "the one in hand is finished");
+    assert_eq!(seen.lock().len(), 2, "the one in hand is finished");
     world.with(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [2]);
@@ -219,10 +217,10 @@ async fn a_listener_outlives_a_partition_that_is_offline() {
         tokio::time::sleep(Duration::from_secs(60)).await;
         world.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["x"])));
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!(seen.lock().unwrap().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0], "{code:?}");
+        assert_eq!(seen.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0], "{code:?}");
         refuse(&world, &topic, 1, None);
         tokio::time::sleep(Duration::from_secs(3)).await;
-        assert_eq!(seen.lock().unwrap().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0, 1], "{code:?}");
+        assert_eq!(seen.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0, 1], "{code:?}");
         let told = listening.failed().await;
         assert!(told.goes_on() && matches!(&told, ConsumeError::Refused { partition: 1, .. }), "{told:?}");
         let more = tokio::time::timeout(Duration::from_secs(60), listening.failed()).await;
@@ -250,7 +248,7 @@ async fn a_listener_that_fails_leaves_its_group() {
     let seen = Seen::default();
     let mut listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(seen.lock().unwrap().len(), 2);
+    assert_eq!(seen.lock().len(), 2);
     refuse(&world, &topic, 1, Some(Code::Denied));
     world.cut(1);
     let failed = tokio::time::timeout(Duration::from_secs(20), listening.failed()).await.unwrap();

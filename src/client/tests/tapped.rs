@@ -12,11 +12,8 @@ use crate::{
     wire::{Connection, Frame, Gate, Link, LinkClosed, LinkReceiver, LinkSender},
 };
 use futures_util::future::BoxFuture;
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 
 /// Interceptor that logs requests, refuses fetches at nodes marked as shutting down, and confirms new topics without creating them. Clones
@@ -36,21 +33,21 @@ impl Tap {
     }
 
     fn close(&self, node: u32) {
-        self.closing.lock().unwrap().insert(NodeId(node));
+        self.closing.lock().insert(NodeId(node));
     }
 
     fn count(&self, kind: Kind) -> usize {
-        self.sent.lock().unwrap().iter().filter(|(_, sent)| *sent == kind).count()
+        self.sent.lock().iter().filter(|(_, sent)| *sent == kind).count()
     }
 
     /// Logs a request, and returns the tap's own answer to it; `None` lets the request go on to the node.
     fn answer(&self, node: NodeId, frame: &Frame) -> Option<Message> {
-        self.sent.lock().unwrap().push((node, frame.message.kind()));
+        self.sent.lock().push((node, frame.message.kind()));
         match frame.message {
-            _ if *self.denied.lock().unwrap() == Some(frame.message.kind()) => {
+            _ if *self.denied.lock() == Some(frame.message.kind()) => {
                 Some(Refused::new(Code::Denied, "the tap denies it").into())
             }
-            Message::Fetch(_) if self.closing.lock().unwrap().contains(&node) => {
+            Message::Fetch(_) if self.closing.lock().contains(&node) => {
                 Some(Refused::new(Code::ShuttingDown, "this node shuts down").into())
             }
             Message::CreateTopic(_) => {
@@ -183,7 +180,7 @@ async fn a_member_whose_heartbeats_are_denied_tells_its_program() {
     let tap = Tap::default();
     let client = tap.client(&world).await;
     let mut consumer = member(&world, &client, &topic).await;
-    *tap.denied.lock().unwrap() = Some(Kind::Heartbeat);
+    *tap.denied.lock() = Some(Kind::Heartbeat);
     let error = consumer.poll(Duration::from_secs(5)).await.unwrap_err();
     assert!(error.to_string().contains("the tap denies it"), "{error}");
 }

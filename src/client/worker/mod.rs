@@ -29,13 +29,8 @@ use acquirer::Acquirer;
 use credit::{Credit, Room};
 use futures_util::future::FutureExt;
 use job::Hold;
-use std::{
-    collections::BTreeMap,
-    fmt,
-    panic::AssertUnwindSafe,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::Instant,

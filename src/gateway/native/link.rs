@@ -9,11 +9,8 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::{FutureExt, future::LocalBoxFuture};
-use std::{
-    collections::VecDeque,
-    future::Future,
-    sync::{Arc, Mutex, PoisonError},
-};
+use parking_lot::Mutex;
+use std::{collections::VecDeque, future::Future, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 /// Maximum unanswered requests of a link; at the limit the link is not read.
@@ -56,12 +53,12 @@ pub(super) struct Judged(Arc<Mutex<VecDeque<Result<BytePermit, Refused>>>>);
 
 impl Judged {
     pub(super) fn push(&self, judged: Result<BytePermit, Refused>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(judged);
+        self.0.lock().push_back(judged);
     }
 
     /// Adds the admission result for more bytes of the last frame; a refusal applies to the whole frame.
     pub(super) fn grow(&self, more: Result<BytePermit, Refused>) {
-        let mut judged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut judged = self.0.lock();
         let last = judged.back_mut().expect("the gate was asked about the frame's first bytes");
         match (last, more) {
             (Ok(permit), Ok(more)) => permit.merge(more),
@@ -71,7 +68,7 @@ impl Judged {
     }
 
     pub(super) fn next(&self) -> Result<BytePermit, Refused> {
-        let judged = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+        let judged = self.0.lock().pop_front();
         judged.expect("the gate was asked about every frame that arrived")
     }
 }

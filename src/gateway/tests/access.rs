@@ -2,10 +2,8 @@
 
 use super::*;
 use crate::{api, wire::quic::QuicConnection};
-use std::{
-    io::Write,
-    sync::{Mutex, MutexGuard},
-};
+use parking_lot::{Mutex, MutexGuard};
+use std::io::Write;
 
 /// QUIC client endpoint that connects to one native listener of the test cluster.
 struct Dial {
@@ -48,7 +46,7 @@ struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Log {
     fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 }
 

@@ -8,11 +8,11 @@ use crate::{
     wire::{Connection, LinkClosed},
 };
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
-    sync::Mutex,
 };
 
 thread_local! {
@@ -29,7 +29,7 @@ pub(super) struct Dialer(Arc<Mutex<Vec<Dialled>>>);
 impl Dialer {
     /// Closes all connections to a node, as its death would.
     pub(super) fn cut(&self, node: u32) {
-        self.0.lock().unwrap().retain(|(to, connection)| {
+        self.0.lock().retain(|(to, connection)| {
             if *to == node {
                 connection.close("the node died");
             }
@@ -46,7 +46,7 @@ impl client::Dialer for Dialer {
             tokio::time::sleep(Duration::from_millis(1)).await;
             let door = DOORS.with_borrow(|doors| doors.get(&to).map(Node::local));
             let connection = Arc::new(door.ok_or_else(|| LinkClosed(format!("node {to} is down")))?);
-            this.0.lock().unwrap().push((to, connection.clone()));
+            this.0.lock().push((to, connection.clone()));
             Ok(connection as Arc<dyn Connection>)
         })
     }
@@ -60,7 +60,7 @@ impl client::Host for SeededHost {
     }
 
     fn random_u64(&self) -> u64 {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         *state
     }

@@ -15,10 +15,11 @@ use crate::{
     types::TopicPartition,
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, VecDeque},
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 
 /// Maximum size of one read from the partition's log, in bytes.
@@ -130,13 +131,13 @@ impl Tables {
     }
 
     fn find(&self, partition: TopicPartition, offset: u64) -> Option<Arc<Table>> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock();
         let (_, table) = kept.tables.range((partition, 0)..=(partition, offset)).next_back()?;
         (offset < table.end).then(|| table.clone())
     }
 
     fn keep(&self, partition: TopicPartition, table: Arc<Table>) {
-        let (mut kept, place) = (self.kept.lock().unwrap_or_else(PoisonError::into_inner), (partition, table.first));
+        let (mut kept, place) = (self.kept.lock(), (partition, table.first));
         if kept.tables.contains_key(&place) {
             return;
         }

@@ -14,11 +14,8 @@ use crate::{
     types::{GroupName, Position, TopicId, TopicName},
     wire::{Connection as _, Frame, Link},
 };
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
 fn jobs() -> TopicName {
@@ -112,7 +109,7 @@ fn every_record_is_done_though_some_fail_and_leaders_die() {
             async move {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 let n = number(&record);
-                seen.lock().unwrap().entry(n).or_default().push(record.attempt);
+                seen.lock().entry(n).or_default().push(record.attempt);
                 if n.is_multiple_of(10) && record.attempt == 1 {
                     Err("not the first time")?
                 }
@@ -120,7 +117,7 @@ fn every_record_is_done_though_some_fail_and_leaders_die() {
             }
         };
         let worker = client.worker(workers()).concurrency(8).run(work);
-        let count = |of: fn(&[u32]) -> bool| done.lock().unwrap().values().filter(|attempts| of(attempts)).count();
+        let count = |of: fn(&[u32]) -> bool| done.lock().values().filter(|attempts| of(attempts)).count();
         let until = async |good: &dyn Fn() -> bool| {
             while !good() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -136,7 +133,7 @@ fn every_record_is_done_though_some_fail_and_leaders_die() {
         };
         tokio::select! {
             ended = worker => panic!("{ended:?}"),
-            all = timeout(BOUND, all) => all.unwrap_or_else(|_| panic!("{:?}", done.lock().unwrap())),
+            all = timeout(BOUND, all) => all.unwrap_or_else(|_| panic!("{:?}", done.lock())),
         }
     });
 }
@@ -255,9 +252,9 @@ async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures
         let diary = written.clone();
         async move {
             let n = number(&record);
-            diary.lock().unwrap().push((n % 7, n, false));
+            diary.lock().push((n % 7, n, false));
             tokio::time::sleep(Duration::from_millis(15)).await;
-            diary.lock().unwrap().push((n % 7, n, true));
+            diary.lock().push((n % 7, n, true));
             if n.is_multiple_of(failures) && record.attempt == 1 {
                 Err("not the first time")?
             }
@@ -284,9 +281,9 @@ async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures
     tokio::select! {
         ended = first => panic!("{ended:?}"),
         ended = second => panic!("{ended:?}"),
-        settled = timeout(2 * BOUND, settled) => settled.unwrap_or_else(|_| panic!("{:?}", diary.lock().unwrap())),
+        settled = timeout(2 * BOUND, settled) => settled.unwrap_or_else(|_| panic!("{:?}", diary.lock())),
     }
-    Arc::try_unwrap(diary).map_or_else(|diary| diary.lock().unwrap().clone(), |diary| diary.into_inner().unwrap())
+    Arc::try_unwrap(diary).map_or_else(|diary| diary.lock().clone(), |diary| diary.into_inner().unwrap())
 }
 
 /// Asserts that records are processed one at a time and in order.
@@ -499,7 +496,7 @@ fn long_work_is_done_once_though_its_leader_dies() {
         let begun: Arc<Mutex<Vec<u32>>> = Arc::default();
         let seen = begun.clone();
         let work = move |record: Delivery| {
-            seen.lock().unwrap().push(record.attempt);
+            seen.lock().push(record.attempt);
             async {
                 tokio::time::sleep(Duration::from_secs(15)).await;
                 Ok(())
@@ -518,9 +515,9 @@ fn long_work_is_done_once_though_its_leader_dies() {
         };
         tokio::select! {
             ended = worker => panic!("{ended:?}"),
-            settled = timeout(BOUND, settled) => settled.unwrap_or_else(|_| panic!("{:?}", begun.lock().unwrap())),
+            settled = timeout(BOUND, settled) => settled.unwrap_or_else(|_| panic!("{:?}", begun.lock())),
         }
-        assert_eq!(*begun.lock().unwrap(), [1]);
+        assert_eq!(*begun.lock(), [1]);
     });
 }
 

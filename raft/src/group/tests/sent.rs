@@ -8,10 +8,8 @@ use crate::{
     },
 };
 use bytes::Buf;
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc};
 
 /// Request counts by sender, receiver and service. Clones share the counts.
 #[derive(Clone, Default)]
@@ -33,12 +31,12 @@ pub(super) struct Count {
 
 impl Sent {
     pub(super) fn count(&self, from: u32, to: u32, service: u8) -> Count {
-        self.0.lock().unwrap().get(&(NodeId(from), NodeId(to), service)).cloned().unwrap_or_default()
+        self.0.lock().get(&(NodeId(from), NodeId(to), service)).cloned().unwrap_or_default()
     }
 
     /// Returns the number of a service's messages between all nodes.
     pub(super) fn messages(&self, service: u8) -> u64 {
-        self.0.lock().unwrap().iter().filter(|((.., of), _)| *of == service).map(|(_, count)| count.messages).sum()
+        self.0.lock().iter().filter(|((.., of), _)| *of == service).map(|(_, count)| count.messages).sum()
     }
 
     fn note(&self, from: NodeId, to: NodeId, message: &Payload) {
@@ -48,7 +46,7 @@ impl Sent {
         if !matches!(head[0], CALL | TELL) {
             return;
         }
-        let mut sent = self.0.lock().unwrap();
+        let mut sent = self.0.lock();
         let count = sent.entry((from, to, head[1])).or_default();
         count.messages += 1;
         count.bytes += message.len();

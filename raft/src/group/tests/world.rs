@@ -14,12 +14,13 @@ use crate::{
     transport::Peer,
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
     future::Future,
     ops::Range,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -310,7 +311,7 @@ pub(super) enum Outcome {
 
 impl TestOwner {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     pub(super) fn role(&self) -> Role {

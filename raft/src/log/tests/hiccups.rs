@@ -73,8 +73,8 @@ async fn an_owner_that_gives_no_checkpoint_holds_up_one_file_not_all() {
         let node = Node::new(32);
         let directory = node.open().await;
         let (g, h) = (create(&directory, G).await, create(&directory, H).await);
-        let kept = std::sync::Mutex::new(Vec::new());
-        h.set_checkpointer(Box::new(move |reply| kept.lock().unwrap().push(reply)));
+        let kept = parking_lot::Mutex::new(Vec::new());
+        h.set_checkpointer(Box::new(move |reply| kept.lock().push(reply)));
         for index in 0..20 {
             fill(&g, 14).await;
             g.note_applied((index * 14..index * 14 + 14).map(stamp).collect());

@@ -2,8 +2,8 @@
 //! Everything about an entry is a function of its index and term.
 
 use super::*;
+use parking_lot::Mutex;
 use proptest::prelude::*;
-use std::sync::Mutex;
 
 /// Distance between segment boundaries, in entries.
 const BOUNDARY: u64 = 24;
@@ -152,7 +152,7 @@ impl World {
     fn serve_checkpoints(&mut self) {
         let newest = self.newest.clone();
         self.group().set_checkpointer(Box::new(move |reply| {
-            if let Some(checkpoint) = newest.lock().unwrap().clone() {
+            if let Some(checkpoint) = newest.lock().clone() {
                 let _ = reply.send(checkpoint);
             }
         }));
@@ -166,7 +166,7 @@ impl World {
             if index % BOUNDARY == BOUNDARY - 1 {
                 self.group().seal(at.clone());
             }
-            *self.newest.lock().unwrap() = Some(at);
+            *self.newest.lock() = Some(at);
         }
         self.model.applied = self.model.applied.max(upto);
     }
@@ -236,7 +236,7 @@ impl World {
         let (done, wait) = waiter();
         self.group.as_ref().unwrap().install(checkpoint(last), done);
         wait.await.unwrap().unwrap();
-        *self.newest.lock().unwrap() = Some(checkpoint(last));
+        *self.newest.lock() = Some(checkpoint(last));
         let follows = last.index < model.next() && model.id(last.index) == last;
         let gone = if follows { usize::try_from(last.index + 1 - model.start).unwrap() } else { model.terms.len() };
         model.terms.drain(..gone);
@@ -349,7 +349,7 @@ impl World {
         let upto = model.applied.min(next);
         assert!(group.applied().map_or(0, |a| a.index + 1) <= upto, "what moved was applied");
         model.applied = from;
-        *self.newest.lock().unwrap() = None;
+        *self.newest.lock() = None;
         self.apply(upto);
         // A trim is an entry: it may be lost with those that were not flushed.
         self.model.log_start = self.model.log_start.min(offset_at(upto));

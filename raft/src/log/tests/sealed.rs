@@ -3,7 +3,7 @@
 use super::*;
 use crate::disk::{Disk, File};
 use futures_util::future::BoxFuture;
-use std::sync::Mutex;
+use parking_lot::Mutex;
 
 /// A disk that counts the opens, reads and bytes read of files in the folder `groups`.
 struct Counting {
@@ -28,7 +28,7 @@ impl Disk for Counting {
         Box::pin(async move {
             let file = self.disk.open(path, create).await?;
             let count = path.starts_with("groups/").then(|| self.count.clone());
-            count.iter().for_each(|count| count.lock().unwrap().opened += 1);
+            count.iter().for_each(|count| count.lock().opened += 1);
             Ok(Arc::new(CountingFile { file, count }) as Arc<dyn File>)
         })
     }
@@ -60,7 +60,7 @@ impl File for CountingFile {
         Box::pin(async move {
             let bytes = self.file.read_at(position, len).await?;
             if let Some(count) = &self.count {
-                let mut count = count.lock().unwrap();
+                let mut count = count.lock();
                 count.reads += 1;
                 count.bytes += bytes.len() as u64;
             }
@@ -113,7 +113,7 @@ async fn start_with(segments: u64) -> (Count, u64) {
     let count = Arc::new(Mutex::new(Count::default()));
     let disk = Arc::new(Counting { disk: node.disk.clone(), count: count.clone() });
     let directory = Directory::open(disk, options, node.env.clone()).await.unwrap();
-    let opened = *count.lock().unwrap();
+    let opened = *count.lock();
     let group = directory.group(G).unwrap();
     assert_eq!(group.applied(), Some(LogId { term: 1, index: end - 1 }), "all is in segments");
     let of_group = node.disk.files().into_iter().filter(|(path, _)| path.starts_with("groups/"));
@@ -121,7 +121,7 @@ async fn start_with(segments: u64) -> (Count, u64) {
     assert_eq!(files.iter().filter(|path| path.ends_with(".seg")).count() as u64, segments + 1);
     // All entries are there.
     assert_eq!(group.read(3, 4, 1).await.unwrap(), vec![entry(3, 1, 7_500)]);
-    assert!(count.lock().unwrap().bytes > opened.bytes, "reads of segments count");
+    assert!(count.lock().bytes > opened.bytes, "reads of segments count");
     (opened, bytes.iter().sum())
 }
 

@@ -294,8 +294,8 @@ impl Outside {
     fn note(&self) {
         let shared = &self.sender.0;
         let value = shared.value.try_write().is_ok_and(|value| u64::from(*value) == shared.version.load(SeqCst));
-        let free = value && shared.waiting.list.try_lock().is_ok();
-        self.free.lock().unwrap().push(free);
+        let free = value && shared.waiting.list.try_lock().is_some();
+        self.free.lock().push(free);
     }
 }
 
@@ -316,7 +316,7 @@ fn wakers_are_called_and_dropped_outside_of_all_locks() {
     let (sender, mut receiver) = Watch::channel(0);
     let free = Arc::new(Mutex::new(Vec::new()));
     let waker = || Waker::from(Arc::new(Outside { sender: sender.clone(), free: free.clone() }));
-    let noted = || mem::take(&mut *free.lock().unwrap());
+    let noted = || mem::take(&mut *free.lock());
     let _ = poll_once(&mut receiver, &waker());
     let _ = poll_once(&mut receiver, &waker());
     assert_eq!(noted(), [true], "one was replaced");

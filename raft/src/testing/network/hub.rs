@@ -9,7 +9,8 @@ use crate::{
     env::Env,
     transport::{Inbox, Lane, Network, Peer, SendError},
 };
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::{sync::Notify, time::Instant};
 
 /// The network between all nodes of a simulation. Clones share state.
@@ -23,7 +24,7 @@ impl Hub {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Attaches a new boot of a node and detaches the previous one, as `cut` does. Dropping the result detaches the new boot too.

@@ -5,7 +5,8 @@ use crate::{
     transport::{Inbox, Lane, Network, Peer, SendError},
 };
 use bytes::Bytes;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// An inbox that records each message and connection event as a line of text.
 #[derive(Default)]
@@ -13,20 +14,20 @@ struct Diary(Mutex<Vec<String>>);
 
 impl Diary {
     fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock().unwrap())
+        std::mem::take(&mut self.0.lock())
     }
 }
 
 impl Inbox for Diary {
     fn message(&self, from: NodeId, _: BootId, lane: Lane, message: Payload) {
         let text = String::from_utf8_lossy(&message.contiguous()).into_owned();
-        self.0.lock().unwrap().push(format!("{from} {lane} {text}"));
+        self.0.lock().push(format!("{from} {lane} {text}"));
     }
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane) {
-        self.0.lock().unwrap().push(format!("up {peer} {boot} {lane}"));
+        self.0.lock().push(format!("up {peer} {boot} {lane}"));
     }
     fn down(&self, peer: NodeId, lane: Lane) {
-        self.0.lock().unwrap().push(format!("down {peer} {lane}"));
+        self.0.lock().push(format!("down {peer} {lane}"));
     }
 }
 

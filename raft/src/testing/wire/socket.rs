@@ -1,6 +1,7 @@
 //! Simulated sockets for quinn: they send at once and receive at each datagram's arrival time.
 
 use super::{LifeNumber, Wire};
+use parking_lot::Mutex;
 use quinn::{
     AsyncUdpSocket, UdpPoller,
     udp::{RecvMeta, Transmit},
@@ -10,7 +11,7 @@ use std::{
     io::{self, IoSliceMut},
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll},
 };
 use tokio::time::{Instant, Sleep};
@@ -95,7 +96,7 @@ impl AsyncUdpSocket for SimSocket {
             }
             drop(state);
             let Some(next) = next else { return Poll::Pending };
-            let mut sleep = self.sleep.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sleep = self.sleep.lock();
             sleep.as_mut().reset(next);
             if sleep.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;

@@ -26,11 +26,11 @@ struct Ear {
 impl Inbox for Ear {
     fn message(&self, _: NodeId, _: BootId, lane: Lane, message: Payload) {
         let number = u32::from_le_bytes(message.contiguous()[..4].try_into().unwrap());
-        self.came.lock().unwrap().entry(lane).or_default().push(number);
+        self.came.lock().entry(lane).or_default().push(number);
     }
     fn up(&self, _: NodeId, _: BootId, _: Lane) {}
     fn down(&self, _: NodeId, _: Lane) {
-        *self.downs.lock().unwrap() += 1;
+        *self.downs.lock() += 1;
     }
 }
 
@@ -130,14 +130,14 @@ async fn rainy_day(identities: &[NodeIdentity; 2]) -> (u64, Counts, Instant) {
     }
     until(|| {
         nodes.iter().all(|node| {
-            let came = node.ear.came.lock().unwrap();
+            let came = node.ear.came.lock();
             Lane::ALL.iter().all(|lane| came.get(lane).is_some_and(|came| came.len() == 200))
         })
     })
     .await;
     for node in &nodes {
-        assert!(node.ear.came.lock().unwrap().values().all(|came| came.iter().copied().eq(0..200)), "in order");
-        assert_eq!(*node.ear.downs.lock().unwrap(), 0, "QUIC mends all of it");
+        assert!(node.ear.came.lock().values().all(|came| came.iter().copied().eq(0..200)), "in order");
+        assert_eq!(*node.ear.downs.lock(), 0, "QUIC mends all of it");
         node.tasks.crash();
     }
     (wire.fingerprint(), wire.counts(), Instant::now())
@@ -159,28 +159,28 @@ fn one_way_is_silent_and_a_host_that_was_cut_says_nothing_more() {
         let wire = Wire::new(7, LinkQuality::CALM);
         let (a, b) = (start(&wire, &identities[0], 1).await, start(&wire, &identities[1], 2).await);
         send(&a, Lane::Data, 0).await;
-        until(|| b.ear.came.lock().unwrap().contains_key(&Lane::Data)).await;
+        until(|| b.ear.came.lock().contains_key(&Lane::Data)).await;
         wire.block(host(1), host(2));
         send(&a, Lane::Data, 1).await;
         tokio::time::sleep(Duration::from_secs(3)).await;
-        assert_eq!(b.ear.came.lock().unwrap()[&Lane::Data], [0]);
+        assert_eq!(b.ear.came.lock()[&Lane::Data], [0]);
         assert!(wire.counts().blocked > 0);
         wire.heal();
-        until(|| b.ear.came.lock().unwrap()[&Lane::Data] == [0, 1]).await;
+        until(|| b.ear.came.lock()[&Lane::Data] == [0, 1]).await;
 
         let before = wire.counts();
         wire.cut(host(1));
         // The node's tasks keep running between the cut and their abort, but nothing that they send arrives.
         let _ = a.network.send(NodeId(2), Lane::Data, 0, message(2));
         tokio::time::sleep(Duration::from_secs(10)).await;
-        assert_eq!(b.ear.came.lock().unwrap()[&Lane::Data], [0, 1]);
-        assert!(*b.ear.downs.lock().unwrap() > 0, "the other finds out");
+        assert_eq!(b.ear.came.lock()[&Lane::Data], [0, 1]);
+        assert!(*b.ear.downs.lock() > 0, "the other finds out");
         a.tasks.crash();
         assert!(wire.counts().delivered - before.delivered < 10, "what was under way, at most");
 
         let again = start(&wire, &identities[0], 3).await;
         send(&again, Lane::Data, 3).await;
-        until(|| b.ear.came.lock().unwrap()[&Lane::Data] == [0, 1, 3]).await;
+        until(|| b.ear.came.lock()[&Lane::Data] == [0, 1, 3]).await;
     });
 }
 
@@ -239,10 +239,10 @@ fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
         send(&a, Lane::Data, 0).await;
         let (mut loaded, large) = (0, Bytes::from(vec![7; 256 << 10]));
         let (began, mut asked) = (Instant::now(), None);
-        let came = |number: u32| b.ear.came.lock().unwrap().get(&Lane::Data).is_some_and(|came| came.contains(&number));
+        let came = |number: u32| b.ear.came.lock().get(&Lane::Data).is_some_and(|came| came.contains(&number));
         loop {
             // Keeps about 4 MiB queued at all times.
-            while loaded < 16 + b.ear.came.lock().unwrap().get(&Lane::Data).map_or(0, Vec::len) {
+            while loaded < 16 + b.ear.came.lock().get(&Lane::Data).map_or(0, Vec::len) {
                 a.network.send(NodeId(2), Lane::Data, 0, Payload::from(large.clone())).unwrap();
                 loaded += 1;
             }
@@ -317,7 +317,7 @@ fn a_second_process_with_a_nodes_id_is_refused_while_the_first_one_lives() {
         let wire = Wire::new(7, LinkQuality::CALM);
         let (one, other) = (start(&wire, &identities[0], 1).await, start(&wire, &identities[1], 2).await);
         let beats = |number| _ = one.network.send(NodeId(2), Lane::Control, 0, message(number));
-        let heard = || other.ear.came.lock().unwrap().get(&Lane::Control).map_or(0, Vec::len);
+        let heard = || other.ear.came.lock().get(&Lane::Control).map_or(0, Vec::len);
         until(|| one.network.send(NodeId(2), Lane::Control, 0, message(0)).is_ok()).await;
         until(|| heard() > 0).await;
         let copy = start_at(&wire, &identities[0], 3, host(9)).await;
@@ -353,7 +353,7 @@ fn handshakes_that_nobody_finishes_keep_no_peer_out() {
         let two = start(&wire, &identities[1], 2).await;
         let began = Instant::now();
         send(&two, Lane::Control, 0).await;
-        until(|| one.ear.came.lock().unwrap().contains_key(&Lane::Control)).await;
+        until(|| one.ear.came.lock().contains_key(&Lane::Control)).await;
         assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
         assert!(one.network.refused() < 200, "{} of 600 cost a handshake", one.network.refused());
         tasks.crash();
@@ -379,7 +379,7 @@ fn certificates_are_replaced_while_the_node_runs() {
         until(sent).await;
         let back = || two.network.send(NodeId(1), Lane::Data, 0, message(2)).is_ok();
         until(back).await;
-        until(|| one.ear.came.lock().unwrap().contains_key(&Lane::Data)).await;
+        until(|| one.ear.came.lock().contains_key(&Lane::Data)).await;
     });
 }
 

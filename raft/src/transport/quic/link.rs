@@ -16,11 +16,12 @@ use crate::{
     transport::{Inbox, Lane, Peer},
 };
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::Connection;
 use std::{
     net::IpAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
@@ -77,7 +78,7 @@ struct LaneStatus {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl Link {

@@ -46,13 +46,14 @@ use config::Profile;
 use futures_util::FutureExt as _;
 use hello::Close;
 use link::Link;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::{Endpoint, ServerConfig, VarInt};
 use std::{
     collections::BTreeMap,
     io,
     net::SocketAddr,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
     time::Duration,
 };
 use tokio::{
@@ -325,7 +326,7 @@ impl QuicNetwork {
     /// time.
     pub async fn changed_starts(&self) -> PeerStarts {
         self.shared.starts_changed.notified().await;
-        self.shared.peer_starts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.peer_starts.lock().clone()
     }
 
     /// Returns the known starts of other nodes' data directories. Each change of them wakes [`changed_starts`](Self::changed_starts).
@@ -347,7 +348,7 @@ impl QuicNetwork {
     /// Closes the connections to all peers and waits, two seconds at most, until both endpoints are closed.
     pub async fn shutdown(&self) {
         self.stop.send_replace(true);
-        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let running = self.running.lock().take();
         if let Some(mut running) = running {
             let _ = timeout(Duration::from_secs(2), running.recv()).await;
         }
@@ -413,7 +414,7 @@ impl Shared {
     }
 
     fn lineages(&self) -> MutexGuard<'_, Lineages> {
-        self.lineages.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lineages.lock()
     }
 
     /// Refuses a peer whose data directory is an older copy, or whose lineages conflict with those known here; otherwise records the peer's
@@ -430,7 +431,7 @@ impl Shared {
             return Ok(());
         }
         let said = (boot, directory, start);
-        let mut newest = self.peer_starts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.peer_starts.lock();
         if let Some(&known) = newest.get(&node)
             && starts::is_older_copy(known, said, &boots)
         {
@@ -448,7 +449,7 @@ impl Shared {
     }
 
     fn set_peers(&self, peers: &[Peer]) {
-        let endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
+        let endpoints = self.endpoints.lock();
         let before = self.links.load_full();
         let mut links: BTreeMap<_, _> =
             before.iter().filter(|(_, link)| link.guest.load(Relaxed)).map(|(n, l)| (*n, l.clone())).collect();
@@ -471,7 +472,7 @@ impl Shared {
     /// Returns the link to a peer that sent HELLO. A peer that is not listed gets a new guest link, which lasts while that peer is
     /// connected.
     fn link_of_visitor(&self, peer: Peer) -> Arc<Link> {
-        let endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
+        let endpoints = self.endpoints.lock();
         let before = self.links.load_full();
         if let Some(link) = before.get(&peer.node) {
             return link.clone();
@@ -486,7 +487,7 @@ impl Shared {
 
     /// Removes the link to an unlisted peer once it has disconnected, so that it is no longer dialled.
     fn forget_guest(&self, link: &Arc<Link>) {
-        let _endpoints = self.endpoints.lock().unwrap_or_else(PoisonError::into_inner);
+        let _endpoints = self.endpoints.lock();
         if !link.guest.load(Relaxed) || link.is_visited() {
             return;
         }

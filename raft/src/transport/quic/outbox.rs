@@ -5,10 +5,8 @@
 
 use crate::{NodeId, Payload, transport::SendError};
 use bytes::{BufMut, Bytes, BytesMut};
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::VecDeque;
 use tokio::sync::Notify;
 
 /// Maximum bytes of messages in one write; a larger message is written alone.
@@ -59,7 +57,7 @@ impl Outbox {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(super) fn push(&self, key: u64, message: Payload) -> Result<(), SendError> {

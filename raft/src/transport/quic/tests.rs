@@ -416,7 +416,7 @@ async fn an_unlisted_node_that_is_refused_is_not_dialled() {
     let ca = Ca::new();
     let (node, stranger) = (node(ca.identity("prod", 1), 1).await, ca.identity("prod", 2));
     let directory = crate::DirectoryId(Default::default());
-    node.network.shared.peer_starts.lock().unwrap().insert(NodeId(2), (BootId(9), directory, 9));
+    node.network.shared.peer_starts.lock().insert(NodeId(2), (BootId(9), directory, 9));
     let (_, why) = told(&node, &stranger, |hello| hello.directory = Some((directory, 1)), &[]).await;
     assert!(why.contains("older"), "{why}");
     assert!(!node.network.shared.links.load().contains_key(&NodeId(2)));

@@ -23,7 +23,7 @@ impl Service for Echo {
 struct Hold(Mutex<Vec<(Payload, ReplySender)>>);
 impl Service for Hold {
     fn call(&self, _from: NodeId, body: Payload, answer: ReplySender) {
-        self.0.lock().unwrap().push((body, answer));
+        self.0.lock().push((body, answer));
     }
 }
 
@@ -93,7 +93,7 @@ async fn calls_leave_in_the_order_of_calling_not_of_polling() {
     let (a, b) = two(&hub).await;
     let calls: Vec<_> = (0..50).map(|n| ask(&a, HOLD, n)).collect();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let held = std::mem::take(&mut *b.held.0.lock().unwrap());
+    let held = std::mem::take(&mut *b.held.0.lock());
     let order: Vec<u8> = held.iter().map(|(body, _)| body.contiguous()[0]).collect();
     assert_eq!(order, (0..50).collect::<Vec<u8>>());
     for (body, answer) in held.into_iter().rev() {
@@ -114,7 +114,7 @@ async fn a_broken_lane_fails_what_waits_on_it_and_nothing_else() {
     assert_eq!(a.rpc.stats().pending, 2);
     hub.break_connection(NodeId(2), NodeId(1), Lane::Data);
     assert_eq!(data.await, Err(CallError::Down { node: NodeId(2), lane: Lane::Data }));
-    b.held.0.lock().unwrap().drain(..).for_each(|(body, answer)| answer.send(body));
+    b.held.0.lock().drain(..).for_each(|(body, answer)| answer.send(body));
     assert!(control.await.is_ok());
     let forgotten = ask(&a, HOLD, 1);
     drop(forgotten);
@@ -152,7 +152,7 @@ impl Network for Rising {
             self.inbox.get().unwrap().up(to, BootId(1), lane);
             return Err(SendError::NotConnected { node: to });
         }
-        self.sent.lock().unwrap().push(message);
+        self.sent.lock().push(message);
         Ok(())
     }
     fn set_peers(&self, _peers: Vec<Peer>) {}
@@ -170,7 +170,7 @@ fn a_way_back_that_comes_while_an_answer_is_refused_is_used() {
     let call = Header { kind: Kind::Call, service: ECHO, id: 5, key: 1 };
     let asked = call.before(&Bytes::from_static(b"body").into());
     network.inbox.get().unwrap().message(NodeId(2), BootId(1), Lane::Data, asked);
-    let sent = std::mem::take(&mut *network.sent.lock().unwrap());
+    let sent = std::mem::take(&mut *network.sent.lock());
     let heads: Vec<_> = sent.iter().map(|message| Header::split(message).unwrap().0).collect();
     assert_eq!(heads, [Header { kind: Kind::Dropped, ..call }]);
 }
@@ -209,12 +209,12 @@ async fn over_breaking_connections_order_holds_and_every_call_ends() {
         calls.push(ask(&a, HOLD, n));
         tokio::time::sleep(Duration::from_millis(1)).await;
         if n % 2 == 0 {
-            b.held.0.lock().unwrap().iter_mut().for_each(|(body, answer)| {
+            b.held.0.lock().iter_mut().for_each(|(body, answer)| {
                 std::mem::replace(answer, ReplySender::nowhere()).send(body.clone());
             });
         }
     }
-    let held = std::mem::take(&mut *b.held.0.lock().unwrap());
+    let held = std::mem::take(&mut *b.held.0.lock());
     let seen: Vec<u8> = held.iter().map(|(body, _)| body.contiguous()[0]).collect();
     assert!(seen.is_sorted_by(|a, b| a < b), "{seen:?}");
     drop(held);

@@ -2,7 +2,8 @@
 
 use super::super::*;
 use crate::testing::disk::Step;
-use std::{cell::RefCell, collections::BTreeMap, sync::Mutex};
+use parking_lot::Mutex;
+use std::{cell::RefCell, collections::BTreeMap};
 
 /// Distance between segment boundaries, in entries.
 const BOUNDARY: u64 = 8;
@@ -120,7 +121,7 @@ pub(super) async fn live() -> Life {
         acked: Arc::default(),
     };
     run.script().await;
-    let acked = run.acked.lock().unwrap().clone();
+    let acked = run.acked.lock().clone();
     Life { steps: run.node.disk.journal(), seen: run.seen, asked: run.asked, acked }
 }
 
@@ -183,7 +184,7 @@ impl Run {
         let (tx, rx) = tokio::sync::oneshot::channel();
         let done = move |result: io::Result<()>| {
             result.unwrap();
-            acked.lock().unwrap().push((disk.journal_len(), n));
+            acked.lock().push((disk.journal_len(), n));
             let _ = tx.send(());
         };
         (Box::new(done), Wait(rx))
@@ -202,7 +203,7 @@ impl Run {
         let newest: Arc<Mutex<Option<Checkpoint>>> = Arc::default();
         self.newest.insert(group, newest.clone());
         made.set_checkpointer(Box::new(move |reply| {
-            if let Some(checkpoint) = newest.lock().unwrap().clone() {
+            if let Some(checkpoint) = newest.lock().clone() {
                 let _ = reply.send(checkpoint);
             }
         }));
@@ -257,7 +258,7 @@ impl Run {
             if id.index % BOUNDARY == BOUNDARY - 1 {
                 handle.seal(checkpoint(*id));
             }
-            *self.newest[&group].lock().unwrap() = Some(checkpoint(*id));
+            *self.newest[&group].lock() = Some(checkpoint(*id));
         }
     }
 
@@ -280,7 +281,7 @@ impl Run {
             logical.purged = Some(last);
             logical.entries.clear();
         });
-        *self.newest[&group].lock().unwrap() = Some(checkpoint(last));
+        *self.newest[&group].lock() = Some(checkpoint(last));
         self.groups[&group].install(checkpoint(last), done);
         wait.await;
     }

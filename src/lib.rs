@@ -65,15 +65,6 @@ pub mod api;
 #[doc(hidden)]
 pub mod wire;
 
-// One list of planted bugs, in the lowest crate that has some.
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub use highwater_raft::sabotage;
-#[cfg(not(feature = "node"))]
-#[path = "../raft/src/sabotage.rs"]
-#[doc(hidden)]
-pub mod sabotage;
-
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub mod runtime;
@@ -125,7 +116,7 @@ pub mod embed;
 mod released;
 #[cfg(feature = "node")]
 #[doc(hidden)]
-pub use released::node::group;
+pub use {highwater_raft::sabotage, released::node::group};
 
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

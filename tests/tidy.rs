@@ -53,18 +53,8 @@ const CLI_WITH_NODE: &[&str] = &["serve", "dev", "cert", "config"];
 const USE_RAFT: &[&str] =
     &["advice", "replica", "controller", "partition", "consumer_group", "peer", "node", "testing"];
 /// Its parts for every layer: the seams and the ids.
-const RAFT_SEAMS: &[&str] = &[
-    "clock",
-    "env",
-    "observe",
-    "sabotage",
-    "signatures_by_inner",
-    "NodeId",
-    "GroupId",
-    "ReplicaId",
-    "BootId",
-    "DirectoryId",
-];
+const RAFT_SEAMS: &[&str] =
+    &["clock", "env", "observe", "signatures_by_inner", "NodeId", "GroupId", "ReplicaId", "BootId", "DirectoryId"];
 /// Its parts for machines.
 const RAFT_FOR_MACHINES: &[&str] = &["machine", "NodeId", "GroupId", "ReplicaId", "DirectoryId", "Payload"];
 /// Modules whose machines are replicated: even the word `now` is wrong there.
@@ -139,7 +129,7 @@ fn purity(file: &str, path: &[&str]) -> Option<&'static str> {
     let is_pure = match *path {
         _ if path.iter().any(|name| has(IMPURE, name) || (replicated && has("now Instant", name))) => false,
         ["crate", used, part, ..] if replicated && used == own => !has("actor leader follower observe", part),
-        ["crate", used, ..] if replicated => used == own || has("types limits batch advice sabotage", used),
+        ["crate", used, ..] if replicated => used == own || has("types limits batch advice", used),
         ["highwater_raft", used, ..] => RAFT_FOR_MACHINES.contains(&used),
         ["tokio", "time", "Instant" | "Duration", ..] => !replicated,
         ["tokio", ..] | ["std", "fs" | "net" | "thread", ..] => false,

@@ -10,9 +10,7 @@
 
 use crate::sim::{self, LIVELOCK, Options, Script};
 use anyhow::Context as _;
-#[cfg(feature = "sabotage")]
-use highwater_raft::sabotage;
-use highwater_raft::sabotage::Bug;
+use highwater_util::Bug;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -140,12 +138,12 @@ pub fn plant(name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[cfg(feature = "sabotage")]
+#[cfg(feature = "injected-bugs")]
 fn switch(bug: Bug, on: bool) {
-    if on { sabotage::plant(bug) } else { sabotage::remove(bug) }
+    bug.set_injected(on);
 }
 
-#[cfg(not(feature = "sabotage"))]
+#[cfg(not(feature = "injected-bugs"))]
 fn switch(bug: Bug, _: bool) {
     unreachable!("this build has no switch for {}", bug.name());
 }
@@ -220,7 +218,7 @@ fn optimised(debug_assertions: bool) -> anyhow::Result<()> {
     anyhow::ensure!(
         !debug_assertions,
         "this build has debug assertions, which stop planted bugs before a history shows them: run without debug \
-         assertions (cargo run --release -p highwater-chaos --features sabotage -- controls)"
+         assertions (cargo run --release -p highwater-chaos --features injected-bugs -- controls)"
     );
     Ok(())
 }

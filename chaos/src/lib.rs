@@ -11,8 +11,8 @@
 #![deny(unsafe_code)]
 
 pub mod checker;
-// The tests of `controls` need no planted bug, so they also run without the `sabotage` feature.
-#[cfg(any(test, feature = "sabotage"))]
+// The tests of `controls` need no planted bug, so they also run without the `injected-bugs` feature.
+#[cfg(any(test, feature = "injected-bugs"))]
 pub mod controls;
 pub mod history;
 mod jobs;

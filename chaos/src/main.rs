@@ -4,7 +4,7 @@
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
-#[cfg(feature = "sabotage")]
+#[cfg(feature = "injected-bugs")]
 use highwater_chaos::controls;
 use highwater_chaos::{
     checker,
@@ -57,10 +57,10 @@ enum Command {
         history: PathBuf,
     },
     /// Switch on each deliberate bug in turn, and verify that the checker finds it
-    #[cfg(feature = "sabotage")]
+    #[cfg(feature = "injected-bugs")]
     Controls(controls::Args),
     /// Test one deliberate bug, in this process
-    #[cfg(feature = "sabotage")]
+    #[cfg(feature = "injected-bugs")]
     #[command(hide = true)]
     Control(controls::One),
 }
@@ -85,7 +85,7 @@ struct Sim {
     #[arg(long, value_name = "MODE")]
     queue: Option<highwater::types::QueueMode>,
     /// Switch on a deliberate bug, by its name in `controls`
-    #[cfg(feature = "sabotage")]
+    #[cfg(feature = "injected-bugs")]
     #[arg(long, value_name = "BUG")]
     plant: Option<String>,
     /// Stop at the first seed whose history shows an anomaly, and fail if none does
@@ -125,9 +125,9 @@ fn main() -> ExitCode {
         Command::Soak(args) => soak::run(&args, say),
         Command::Check { history } => check(&history),
         Command::Replay { scripts } => replay(&scripts),
-        #[cfg(feature = "sabotage")]
+        #[cfg(feature = "injected-bugs")]
         Command::Controls(args) => controls::all(&args, say),
-        #[cfg(feature = "sabotage")]
+        #[cfg(feature = "injected-bugs")]
         Command::Control(args) => controls::one(&args, say),
     };
     match result {
@@ -170,7 +170,7 @@ fn run(args: real::Args) -> anyhow::Result<Result<bool, real::Stopped>> {
 }
 
 fn simulate(args: &Sim) -> anyhow::Result<bool> {
-    #[cfg(feature = "sabotage")]
+    #[cfg(feature = "injected-bugs")]
     if let Some(bug) = &args.plant {
         controls::plant(bug)?;
     }

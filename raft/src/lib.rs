@@ -34,10 +34,11 @@ pub mod observe;
 mod openraft;
 mod payload;
 mod released;
-pub mod sabotage;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod transport;
 
 pub use ids::{BootId, DirectoryId, GroupId, NodeId, ReplicaId};
 pub use payload::{Payload, Reader};
+#[doc(hidden)]
+pub use released::sabotage;

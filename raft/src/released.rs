@@ -8,6 +8,28 @@ impl crate::log::Group {
     }
 }
 
+/// The released interface to injected bugs.
+pub mod sabotage {
+    pub use highwater_util::Bug;
+
+    /// Whether a bug is enabled.
+    pub fn on(bug: Bug) -> bool {
+        bug.is_injected()
+    }
+
+    /// Enables a bug for the whole process.
+    #[cfg(feature = "sabotage")]
+    pub fn plant(bug: Bug) {
+        bug.set_injected(true);
+    }
+
+    /// Disables a bug.
+    #[cfg(feature = "sabotage")]
+    pub fn remove(bug: Bug) {
+        bug.set_injected(false);
+    }
+}
+
 pub(crate) mod group {
     pub use crate::group::RaftHost as Host;
 }

@@ -18,11 +18,11 @@ use super::{
 use crate::{
     api::{Code, Message, Metadata, MetadataAnswer, Refused},
     clock,
-    sabotage::{self, Bug},
     types::{NodeId, TopicId, TopicName, TopicPartition},
     wire::Frame,
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use highwater_util::Bug;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -121,7 +121,7 @@ impl Known {
             return;
         }
         // A node that shuts down does not lead again.
-        let is_sure = code == Code::ShuttingDown || sabotage::on(Bug::FencedTooLong);
+        let is_sure = code == Code::ShuttingDown || Bug::FencedTooLong.is_injected();
         let lasts = match before {
             _ if is_sure => BAN_MAX,
             Some(ban) => (ban.lasts * 2).min(BAN_MAX),

@@ -15,10 +15,10 @@ use super::{dial::Dialer, error::RequestError, host::Host, pipeline::Pipeline, s
 use crate::{
     api::{Hello, Message, Welcome},
     clock,
-    sabotage::{self, Bug},
     types::NodeId,
     wire::{Connection, Frame, Link, LinkClosed},
 };
+use highwater_util::Bug;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
@@ -341,7 +341,7 @@ impl Live {
     async fn answer(&self, mut link: Link, until: Instant) -> Result<Option<Frame>, LinkClosed> {
         let answer = match timeout_at(until, link.receiver.receive()).await {
             Ok(answer) => answer?,
-            Err(_) if link.receiver.is_arriving() && !sabotage::on(Bug::FetchCutShort) => {
+            Err(_) if link.receiver.is_arriving() && !Bug::FetchCutShort.is_injected() => {
                 link.receiver.receive().await?
             }
             Err(_) => return Ok(None),

@@ -26,7 +26,6 @@ use crate::{
         machine::{Burial, BuryBy, Change, Dying, Step, Steps},
     },
     runtime::{BytePermit, Env, PeerClient, ReplySlot, Service},
-    sabotage::{self, Bug},
     types::{
         AckLevel, GroupName, ProducerId, QueueMode, SCHEDULE_HEADER, TopicId, TopicName, TopicPartition, decode, encode,
     },
@@ -36,6 +35,7 @@ use futures_util::{
     future::{BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},
 };
+use highwater_util::Bug;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -252,12 +252,12 @@ impl Undertaker {
         let n = dying.n.wrapping_sub(burial.first);
         let producer = Producer { id: burial.producer, epoch: 0, sequence: u32::try_from(n % (1 << 31)).unwrap_or(0) };
         let bug = if is_scheduled { Bug::ReleaseNotIdempotent } else { Bug::BurialNotIdempotent };
-        let producer = (!sabotage::on(bug)).then_some(producer);
+        let producer = (!bug.is_injected()).then_some(producer);
         let about = (!is_scheduled).then_some((source, &group));
         let batch = letter(handle, about, dying, producer).await.map_err(Ok)?;
         let to = TopicPartition { topic: burial.topic, partition: burial.partition };
         let appended = self.append(&metadata, to, batch).await;
-        match if sabotage::on(Bug::BuriedWithoutCopy) && !is_scheduled { Ok(()) } else { appended } {
+        match if Bug::BuriedWithoutCopy.is_injected() && !is_scheduled { Ok(()) } else { appended } {
             Ok(()) => {
                 let step = Step { first: dying.offset, end: dying.offset + 1, change: Change::Buried };
                 handle.enter(Steps { queue: *queue, steps: vec![step] }.command()).await.map(drop).map_err(Err)

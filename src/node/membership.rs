@@ -11,13 +11,13 @@ use crate::{
         machine::{Command, Placement, Purpose, Replica, ReplicaCaughtUp, ReplicaState, Swapped},
     },
     runtime::PeerClient,
-    sabotage::{self, Bug},
 };
 use highwater_raft::{
     GroupId, ReplicaId,
     group::{ChangeError, Role},
     transport::detector::{State, Suspicion},
 };
+use highwater_util::Bug;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -43,7 +43,7 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
 /// Tells this node's leaders whether they hear a majority of their voters. A leader that hears no majority may have been replaced, so its
 /// readers must look for the new one.
 async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
-    if sabotage::on(Bug::CutLeaderKept) {
+    if Bug::CutLeaderKept.is_injected() {
         return;
     }
     // This task may have been restarted: leaders that it told of a lost majority must still be told when the majority is back.

@@ -18,7 +18,6 @@ use crate::{
     partition::{Handle, PartitionContext, Partitions},
     replica::{ReplicaHandle, ReplicaIdentity},
     runtime::{Arbiters, Env},
-    sabotage::{self, Bug},
     types::NodeId,
 };
 use bytes::Bytes;
@@ -29,6 +28,7 @@ use highwater_raft::{
     log::{self, Directory, Health},
     transport::detector::Life,
 };
+use highwater_util::Bug;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -352,7 +352,7 @@ impl ReplicaManager {
             let stepped = self.step().await;
             let now = clock::now();
             // A replica whose back-off ended during the step was not part of that step.
-            let looked = if sabotage::on(Bug::PauseForgotten) { now } else { begun };
+            let looked = if Bug::PauseForgotten.is_injected() { now } else { begun };
             let again = match stepped {
                 // Damage is reported repeatedly, until the controller replaces the replica.
                 Ok(()) if !self.restarts().damaged.is_empty() => now + EXECUTE,

@@ -6,11 +6,11 @@
 use super::{
     error::{ProduceError, Unavailable},
     handle::{self, Park, PartitionContext, Produce, Produced, Request, Shared},
+    injected_bugs::Guesses,
     machine::{self, Effect, PartitionMachine, Refusal, Reply},
     marks::{Marks, Role},
     observe,
     queue::{Pending, Queues, Undone},
-    sabotage::Guesses,
     serve::{self, Item},
 };
 use crate::{
@@ -19,10 +19,10 @@ use crate::{
     partition::{Waiters, Why},
     replica::{Entry, Noted, Outbox, Outcome, ReplicaLogic, Status},
     runtime::{Env, ReplySlot},
-    sabotage::{self, Bug},
     types::AckLevel,
 };
 use highwater_raft::log::Directory;
+use highwater_util::Bug;
 use std::{
     cell::RefCell,
     rc::Rc,
@@ -236,7 +236,7 @@ impl ReplicaLogic for PartitionLogic {
     ) {
         match request {
             Request::Produce(request) => self.produce(machine, status, request, out),
-            Request::Barrier(slot) if sabotage::on(Bug::StaleLeader) => slot.answer(Ok(())),
+            Request::Barrier(slot) if Bug::StaleLeader.is_injected() => slot.answer(Ok(())),
             Request::Barrier(slot) if self.stranded => slot.answer(Err(Unavailable::NoQuorum)),
             Request::Barrier(slot) => out.barrier(Slot::Barrier(slot)),
             Request::Queue(request) => queues.serve(machine, status, &self.env, request, out),

@@ -14,10 +14,8 @@
 //!
 //! **Invariant:** at the end of a turn no parked waiter is satisfied by the marks.
 
-use crate::{
-    limits,
-    sabotage::{self, Bug},
-};
+use crate::limits;
+use highwater_util::Bug;
 use std::{
     collections::{BTreeMap, HashMap},
     fmt,
@@ -117,7 +115,7 @@ impl Waiters {
             WakeAt::Bytes(at) => bytes >= at,
             WakeAt::Offset(at) => offset >= at,
         };
-        if reached && !sabotage::on(Bug::ParkBlind) {
+        if reached && !Bug::ParkBlind.is_injected() {
             return self.wakeups.add(waiter, Why::Ready);
         }
         self.places.insert(token, wake_at);

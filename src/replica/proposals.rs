@@ -13,8 +13,8 @@
 //! **Invariant:** nothing is proposed again while the outcome of any proposal is open.
 
 use super::logic::ReplicaLogic;
-use crate::sabotage::{self, Bug};
 use highwater_raft::machine::Command;
+use highwater_util::Bug;
 use std::collections::VecDeque;
 
 /// Limit on the bytes of commands in one entry. A single larger command makes an entry of its own.
@@ -61,7 +61,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
     /// Builds the next entry from the waiting commands; `None` if none waits or proposing is held up. `proposal` is the id under which Raft
     /// will report on the entry, and `last` is the last `n` that apply accepted in this term.
     pub(super) fn next(&mut self, proposal: u64, last: u64) -> Option<Proposal> {
-        let mending = self.mending && !sabotage::on(Bug::Unfenced);
+        let mending = self.mending && !Bug::Unfenced.is_injected();
         let open = !mending && !self.over && self.flying.back().is_none_or(|flying| flying.handed_over);
         if !open || self.waiting.is_empty() {
             return None;
@@ -119,7 +119,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
 
     /// Takes the slots of this term's entry `n`, which apply accepted, in the order of its commands.
     pub(super) fn counted(&mut self, n: u64) -> Vec<D::Slot> {
-        if sabotage::on(Bug::Unfenced) {
+        if Bug::Unfenced.is_injected() {
             let place = self.flying.iter().position(|flying| flying.n == n && !flying.failed);
             return place.and_then(|place| self.flying.remove(place)).map(|flying| flying.slots).unwrap_or_default();
         }
@@ -158,7 +158,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
 
     /// Whether all proposals in flight have failed, so that only a barrier is needed before they are proposed again.
     pub(super) fn wants_barrier(&self) -> bool {
-        let known = |flying: &Flying<D>| flying.failed || sabotage::on(Bug::Unfenced);
+        let known = |flying: &Flying<D>| flying.failed || Bug::Unfenced.is_injected();
         self.mending && !self.over && self.flying.iter().all(known)
     }
 

@@ -7,9 +7,9 @@
 //!  counts:              ✓  ✓     –  –  ✓   ✓   ✓
 //! ```
 
-use crate::sabotage::{self, Bug};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use highwater_raft::machine::{Damaged, Head};
+use highwater_util::Bug;
 
 /// Format version of the encoded sequence, which precedes a machine's checkpoint.
 const VERSION: u8 = 1;
@@ -31,7 +31,7 @@ impl ProposalSequence {
     pub fn admit(&mut self, term: u64, head: &Head) -> bool {
         let next = if term > self.term { 1 } else { self.n + 1 };
         let counts = head.term == term && term >= self.term && head.n == next;
-        if !counts && !sabotage::on(Bug::Unfenced) {
+        if !counts && !Bug::Unfenced.is_injected() {
             return false;
         }
         *self = Self { term, n: head.n, stamp_ms: self.stamp_ms.max(head.stamp_ms) };

@@ -17,9 +17,9 @@ use crate::{
     api::{self, FetchPartition},
     limits,
     partition::WakeAt,
-    sabotage::{self, Bug},
     types::TopicPartition,
 };
+use highwater_util::Bug;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Bytes of a subscription's deliveries that may wait to be written to its link; at this limit no more records are read.
@@ -64,7 +64,7 @@ struct Credit {
 
 impl Credit {
     fn free(&self) -> Amount {
-        if sabotage::on(Bug::CreditOvershot) {
+        if Bug::CreditOvershot.is_injected() {
             return self.granted;
         }
         self.check();
@@ -100,7 +100,7 @@ impl Credit {
     }
 
     fn check(&self) {
-        if sabotage::on(Bug::CreditOvershot) {
+        if Bug::CreditOvershot.is_injected() {
             return;
         }
         assert!(self.delivered.records + self.reserved.records <= self.granted.records, "credit overdrawn: {self:?}");

@@ -1,8 +1,8 @@
 //! A disk wrapper that retries while file descriptors are exhausted: that is temporary, and not a disk failure.
 
 use super::{Disk, File};
-use crate::sabotage::{self, Bug};
 use futures_util::future::BoxFuture;
+use highwater_util::Bug;
 use std::{io, sync::Arc, time::Duration};
 
 /// Pause before a call that found no free file descriptor is retried.
@@ -23,7 +23,7 @@ async fn patiently<'a, T>(path: &str, ask: impl Fn() -> BoxFuture<'a, io::Result
     let mut tries = 0_u32;
     loop {
         match ask().await {
-            Err(error) if is_out_of_files(&error) && !sabotage::on(Bug::NoFilesFatal) => {
+            Err(error) if is_out_of_files(&error) && !Bug::NoFilesFatal.is_injected() => {
                 if tries.is_multiple_of(WARN_EACH) {
                     tracing::warn!(path, %error, "no file descriptor is left, the log waits for one: raise the limit of open files");
                 }

@@ -11,12 +11,9 @@
 //! Every CRC is seeded with the data directory's id and the sequence number *in the file's name*, so the old content of a
 //! recycled file never verifies. The footer's CRC is the frame's digest.
 
-use crate::{
-    DirectoryId,
-    disk::BLOCK,
-    sabotage::{self, Bug},
-};
+use crate::{DirectoryId, disk::BLOCK};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use highwater_util::Bug;
 
 /// Boundary in bytes on which frames start and end, so that no page of a synced frame is written again.
 pub(super) const ALIGN: u64 = BLOCK;
@@ -234,7 +231,7 @@ pub(super) fn record_verifies(seed: Seed, item: &Item, bytes: &[u8]) -> bool {
 
 /// Whether a computed checksum matches the stored one; always true while the test bug `CrcIgnored` is switched on.
 pub(super) fn same_crc(found: u32, written: u32) -> bool {
-    found == written || sabotage::on(Bug::CrcIgnored)
+    found == written || Bug::CrcIgnored.is_injected()
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::{
     state::{Place, Shared, Slot, State},
     wal_recycler,
 };
-use crate::sabotage::{self, Bug};
+use highwater_util::Bug;
 use std::{io, sync::Arc};
 
 /// Opens a group; the inner error says why it is faulty.
@@ -152,7 +152,7 @@ async fn restart(common: &Common, owner: Owner, state: &mut State) -> io::Result
     if restart < state.purged {
         return Ok(Err(format!("no checkpoint reaches the purge point {:?}", state.purged)));
     }
-    if restart > state.last && !sabotage::on(Bug::CheckpointAhead) {
+    if restart > state.last && !Bug::CheckpointAhead.is_injected() {
         return Ok(Err(format!("the checkpoint {restart:?} runs ahead of the log, which ends at {:?}", state.last)));
     }
     Ok(Ok(()))

@@ -19,12 +19,8 @@ use super::{
     state::{Place, Shared},
     walfiles,
 };
-use crate::{
-    clock,
-    disk::BLOCK,
-    observe,
-    sabotage::{self, Bug},
-};
+use crate::{clock, disk::BLOCK, observe};
+use highwater_util::Bug;
 use std::{
     io,
     sync::{Arc, Weak},
@@ -155,7 +151,7 @@ impl WalRecycler {
             if rounds == 1 {
                 self.checkpointed(core, shared).await?;
             }
-            if sabotage::on(Bug::RecycledEarly) {
+            if Bug::RecycledEarly.is_injected() {
                 break;
             }
             carried += self.carry(core, shared, file).await?;
@@ -167,7 +163,7 @@ impl WalRecycler {
     /// one and all entries that it covers are in segments.
     async fn checkpointed(&self, core: &Core, shared: &Shared) -> io::Result<()> {
         let found = ask(shared).await;
-        if sabotage::on(Bug::CheckpointAhead)
+        if Bug::CheckpointAhead.is_injected()
             && let Some(found) = &found
         {
             self.common.disk.create_directory(&segment::folder(shared.owner)).await?;

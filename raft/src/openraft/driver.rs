@@ -21,7 +21,6 @@ use crate::{
     GroupId, NodeId, ReplicaId, clock,
     group::{Member, Role, Timing},
     observe,
-    sabotage::{self, Bug},
     transport::{
         Lane,
         detector::{Life, State},
@@ -30,6 +29,7 @@ use crate::{
 };
 use ::openraft::ServerState;
 use futures_util::future::OptionFuture;
+use highwater_util::Bug;
 use openraft_rt::{Instant as _, WatchReceiver};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -231,7 +231,7 @@ impl Driver {
         if let Some(until) = self.silence(now, role) {
             return Some(until);
         }
-        let due = match sabotage::on(Bug::LateLeaderGivesUp) {
+        let due = match Bug::LateLeaderGivesUp.is_injected() {
             true => self.on_beat(now),
             // One heartbeat per period, however late in it this replica runs.
             false => self.sent != Some(self.beats(now)),
@@ -277,7 +277,7 @@ impl Driver {
         }
         let is_unanswered = |first: &Instant| acked.is_none_or(|acked| now - *first < acked);
         let in_vain = self.beats_sent.len() == in_lease && self.beats_sent.front().is_some_and(is_unanswered);
-        if !in_vain && !sabotage::on(Bug::LateLeaderGivesUp) {
+        if !in_vain && !Bug::LateLeaderGivesUp.is_injected() {
             return None;
         }
         let until = now + 2 * lease;
@@ -490,7 +490,7 @@ enum Leader {
 fn is_back(before: Option<&Life>, now: Option<&Life>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) if now.state == State::Alive => {
-            let suspected = before.suspicions != now.suspicions && !sabotage::on(Bug::SuspicionUnseen);
+            let suspected = before.suspicions != now.suspicions && !Bug::SuspicionUnseen.is_injected();
             before.boot != now.boot || before.state != State::Alive || suspected
         }
         (None, Some(now)) => now.state == State::Alive,

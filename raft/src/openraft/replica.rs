@@ -20,7 +20,6 @@ use crate::{
     env::{Env, vital},
     group::{Event, HostOptions, Member, Owner, Role, Timing},
     log, observe,
-    sabotage::{self, Bug},
 };
 use ::openraft::{
     Config, ServerState, SnapshotPolicy, alias,
@@ -28,6 +27,7 @@ use ::openraft::{
     metrics::RaftServerMetrics,
     raft::{StreamAppendError, StreamAppendResult},
 };
+use highwater_util::Bug;
 use openraft_rt::WatchReceiver;
 use parking_lot::Mutex;
 use std::{
@@ -338,7 +338,7 @@ fn config(options: &HostOptions) -> Config {
         log_stage_capacity: Some(16),
         enable_tick: false,
         enable_pre_vote: Some(true),
-        enable_leader_restore: Some(sabotage::on(Bug::LeaderRestore)),
+        enable_leader_restore: Some(Bug::LeaderRestore.is_injected()),
         // openraft's probing after a quorum loss would also hold back the read-index that wakes an idle group; the driver itself
         // silences a leader without a quorum.
         quorum_loss_probe_interval: None,

@@ -11,15 +11,12 @@ use super::{
     replica::Shared,
     types::{Content, Entry, LogId, Proposal, Types, Vote, log_id, own_id},
 };
-use crate::{
-    group::Event,
-    log, observe,
-    sabotage::{self, Bug},
-};
+use crate::{group::Event, log, observe};
 use ::openraft::{
     LogState, OptionalSend, RaftLogReader,
     storage::{IOFlushed, RaftLogStorage},
 };
+use highwater_util::Bug;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
@@ -217,7 +214,7 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        if sabotage::on(Bug::VoteNotSynced) {
+        if Bug::VoteNotSynced.is_injected() {
             self.0.log.save_vote(codec::encode_vote(vote), Box::new(|_| ()));
             return Ok(());
         }
@@ -245,7 +242,7 @@ impl RaftLogStorage<Types> for Store {
             flushed.io_completed(Ok(()));
             return Ok(());
         };
-        if sabotage::on(Bug::AckBeforeSync) {
+        if Bug::AckBeforeSync.is_injected() {
             shared.log.append(batch, Box::new(|_| ()));
             self.note_kept(last);
             flushed.io_completed(Ok(()));

@@ -26,7 +26,6 @@ use crate::{
         stats::Counters,
     },
     clock,
-    sabotage::{self, Bug},
     types::{NodeId, Position, TopicPartition},
     wire::Frame,
 };
@@ -34,6 +33,7 @@ use futures_util::{
     future::{AbortHandle, Abortable, BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},
 };
+use highwater_util::Bug;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -265,7 +265,7 @@ impl Fetcher {
         let idle: Vec<_> = self.flights.iter().filter(|(_, flight)| in_vain(flight)).map(|(id, _)| *id).collect();
         idle.into_iter().for_each(|id| self.abort(id));
         let nodes = by_node.len();
-        let last = self.turn.filter(|_| !sabotage::on(Bug::FirstNodeOnly));
+        let last = self.turn.filter(|_| !Bug::FirstNodeOnly.is_injected());
         let (before, behind): (Vec<_>, Vec<_>) = by_node.into_iter().partition(|(node, _)| Some(*node) <= last);
         for (node, wants) in behind.into_iter().chain(before) {
             let here: Vec<u64> = self.flights.iter().filter(|(_, f)| f.node == node).map(|(id, _)| *id).collect();

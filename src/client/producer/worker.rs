@@ -16,7 +16,6 @@ use crate::{
         stats::Counters,
     },
     clock,
-    sabotage::{self, Bug},
     types::{AckLevel, TopicPartition},
     wire::Frame,
 };
@@ -24,6 +23,7 @@ use futures_util::{
     future::{BoxFuture, FutureExt},
     stream::{FuturesUnordered, StreamExt},
 };
+use highwater_util::Bug;
 use parking_lot::Mutex;
 use std::{
     sync::{
@@ -261,7 +261,7 @@ impl Worker {
             let due = match window.due(now) {
                 Due::At(at) => Some(at),
                 // The batch came due after the last attempt to send. A timer is set only when no pause holds it up.
-                Due::Now if sabotage::on(Bug::LingerForgotten) => None,
+                Due::Now if Bug::LingerForgotten.is_injected() => None,
                 Due::Now if self.paused_until.is_none() && self.look_again_at.is_none() => Some(now),
                 Due::Now | Due::Never => None,
             };

@@ -1,7 +1,7 @@
 //! Credit of a work queue's worker: the number of records and bytes that it may hold at a time. The acquirer (the task that leases records
 //! from brokers) asks for no more than the free credit. Each job (a leased record) holds its share until the broker has its outcome.
 
-use crate::sabotage::{self, Bug};
+use highwater_util::Bug;
 use tokio::sync::watch;
 
 /// Amount of credit: a number of records and a number of bytes.
@@ -38,7 +38,7 @@ impl Credit {
 
     /// Takes the credit for one record of `bytes` bytes that has arrived.
     pub(super) fn take(&self, bytes: usize) -> Share {
-        let room = Room { records: usize::from(!sabotage::on(Bug::JobsTakeNoCredit)), bytes };
+        let room = Room { records: usize::from(!Bug::JobsTakeNoCredit.is_injected()), bytes };
         self.used.send_modify(|used| *used = Room { records: used.records + room.records, bytes: used.bytes + bytes });
         Share { of: self.used.clone(), room }
     }

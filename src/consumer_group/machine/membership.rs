@@ -12,9 +12,9 @@ use super::{
 };
 use crate::{
     limits,
-    sabotage::{self, Bug},
     types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition},
 };
+use highwater_util::Bug;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl CoordinatorMachine {
@@ -258,7 +258,7 @@ impl Group {
         let free = |(partition, owner): &(&TopicPartition, &Owner)| {
             let knows = owner
                 .revoked
-                .is_some_and(|revoked| command.generation >= revoked || sabotage::on(Bug::GenerationUnchecked));
+                .is_some_and(|revoked| command.generation >= revoked || Bug::GenerationUnchecked.is_injected());
             owner.member == command.member && knows && !named.contains(partition)
         };
         self.owners.iter().filter(free).map(|(partition, _)| *partition).collect()

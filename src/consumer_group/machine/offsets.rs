@@ -6,16 +6,16 @@ use super::{
 };
 use crate::{
     limits,
-    sabotage::{self, Bug},
     types::{Generation, GroupName, MemberId, TopicId, TopicPartition},
 };
+use highwater_util::Bug;
 use std::collections::BTreeMap;
 
 impl CoordinatorMachine {
     pub(super) fn commit(&mut self, command: Commit) -> Result<Reply, Refusal> {
         let Commit { group: name, member, generation, n, offsets } = command;
         match &member {
-            Some(_) if sabotage::on(Bug::GenerationUnchecked) => drop(self.make_group(&name, None)?),
+            Some(_) if Bug::GenerationUnchecked.is_injected() => drop(self.make_group(&name, None)?),
             Some(member) => {
                 let group = self.group_with(&name, member)?;
                 let last = &mut group.members.get_mut(member).expect("it was found").commits;
@@ -128,7 +128,7 @@ impl Group {
     /// Checks that the member owns the partition, and has owned it without a break since `found`, the generation that the member states.
     fn may_commit(&self, member: &MemberId, found: Generation, partition: TopicPartition) -> Result<(), Refusal> {
         match self.owners.get(&partition) {
-            _ if sabotage::on(Bug::GenerationUnchecked) => Ok(()),
+            _ if Bug::GenerationUnchecked.is_injected() => Ok(()),
             Some(owner) if owner.member == *member && found >= owner.granted => Ok(()),
             Some(owner) if owner.member == *member => {
                 Err(Refusal::StaleGeneration { partition, granted: owner.granted, found })

@@ -7,10 +7,10 @@ use super::{
 use crate::{
     controller::placement::{Load, place},
     limits,
-    sabotage::{self, Bug},
     types::{NodeId, ProducerId},
 };
 use highwater_raft::{GroupId, ReplicaId};
+use highwater_util::Bug;
 use std::collections::BTreeMap;
 
 pub(super) const CONTROLLER: GroupId = GroupId(limits::CONTROLLER_GROUP);
@@ -64,7 +64,7 @@ impl ControllerMachine {
         let known = self.metadata.nodes.get(&node);
         let left = known.and_then(|known| known.directory).filter(|left| *left != directory);
         let lost = match left {
-            Some(left) if !sabotage::on(Bug::WipedKeepsId) => {
+            Some(left) if !Bug::WipedKeepsId.is_injected() => {
                 let lost = self.lose_replicas_of(node, left);
                 self.regain_replicas_of(node, directory);
                 lost

@@ -1,11 +1,7 @@
 //! A plausibility check of this node's wall clock. Retention needs it, because records that a wrong clock expires are lost on all replicas.
 
-use crate::{
-    limits,
-    peer::clocks::Others,
-    sabotage::{self, Bug},
-    types::NodeId,
-};
+use crate::{limits, peer::clocks::Others, types::NodeId};
+use highwater_util::Bug;
 use tokio::time::Instant;
 
 /// The reason why the wall clock is not trusted.
@@ -45,7 +41,7 @@ impl Watch {
             (None, None) => {}
         }
         self.doubt = doubt;
-        (self.doubt.is_none() || sabotage::on(Bug::ClockBelieved)).then_some(now_ms)
+        (self.doubt.is_none() || Bug::ClockBelieved.is_injected()).then_some(now_ms)
     }
 
     fn look(&mut self, at: Instant, now_ms: u64, others: &Others) -> Option<Doubt> {

@@ -39,12 +39,12 @@ pub use reply::{Refusal, Reply};
 use crate::{
     batch::{Batch, BatchError, Header, Producer},
     limits,
-    sabotage::{self, Bug},
     types::decode,
 };
 use bytes::Bytes;
 use epochs::Epochs;
 use highwater_raft::machine::{At, Command, Damaged, Machine};
+use highwater_util::Bug;
 use producers::{Producers, Standing};
 use std::collections::BTreeMap;
 
@@ -148,7 +148,7 @@ impl PartitionMachine {
         let batch = checked(&command.body)?;
         let records = batch.count();
         let max_timestamp = batch.header().max_timestamp;
-        if sabotage::on(Bug::ProducersDropped) && self.epochs.list().last().is_some_and(|(epoch, _)| *epoch < at.term) {
+        if Bug::ProducersDropped.is_injected() && self.epochs.list().last().is_some_and(|(epoch, _)| *epoch < at.term) {
             self.producers = Producers::default();
         }
         let standing = match batch.producer() {

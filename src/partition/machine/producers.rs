@@ -14,14 +14,10 @@
 //! `recent` is ordered by last append, and therefore by timestamp too.
 
 use super::reply::Refusal;
-use crate::{
-    batch::Producer,
-    limits,
-    sabotage::{self, Bug},
-    types::ProducerId,
-};
+use crate::{batch::Producer, limits, types::ProducerId};
 use bytes::Bytes;
 use highwater_raft::machine::Command;
+use highwater_util::Bug;
 use std::collections::{BTreeMap, VecDeque};
 
 const REMEMBERED: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
@@ -125,7 +121,7 @@ impl Producers {
         self.fence(producer)?;
         let Producer { id, epoch, sequence: found } = producer;
         let expected = match self.known.get(&id) {
-            None if found == 0 || sabotage::on(Bug::ProducersDropped) => return Ok(Standing::Next),
+            None if found == 0 || Bug::ProducersDropped.is_injected() => return Ok(Standing::Next),
             None => return Err(Refusal::UnknownProducer { producer: id, found }),
             Some(state) if epoch > state.epoch => 0,
             Some(state) => {

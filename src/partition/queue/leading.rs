@@ -18,9 +18,9 @@ use crate::{
     },
     replica::{Outbox, Outcome, Status},
     runtime::Env,
-    sabotage::{self, Bug},
     types::QueueMode,
 };
+use highwater_util::Bug;
 use std::collections::BTreeMap;
 use tokio::time::{Duration, Instant};
 
@@ -460,7 +460,7 @@ fn settle(
             Verdict::Reject { reason } => Change::Reject { reason: reason.as_str().into() },
             Verdict::Return => Change::Return,
             Verdict::Expire => Change::Expire,
-            Verdict::Release { delay_ms: Some(_), .. } if sabotage::on(Bug::AttemptNotCounted) => Change::Return,
+            Verdict::Release { delay_ms: Some(_), .. } if Bug::AttemptNotCounted.is_injected() => Change::Return,
             Verdict::Release { delay_ms, reason } => {
                 let after = |delay| at.now_ms.saturating_add(delay);
                 let not_before_ms = delay_ms.map_or_else(|| at.after(cursor, attempt), after);
@@ -495,7 +495,7 @@ fn settle(
         }
         goes_on
     });
-    if sabotage::on(Bug::SettleNotAwaited) {
+    if Bug::SettleNotAwaited.is_injected() {
         slot.answer(Ok(standing));
         return propose(queue, steps, all, Then::Nothing, out);
     }

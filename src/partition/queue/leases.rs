@@ -19,9 +19,9 @@ use crate::{
     api::{Lease, Standing},
     limits,
     partition::machine::{Became, Change, Cursor, State, Step},
-    sabotage::{self, Bug},
     types::QueueMode,
 };
+use highwater_util::Bug;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -67,7 +67,7 @@ struct Active {
 
 /// Whether a queue's leases are written to the log, and so outlive their leader.
 pub(super) fn are_logged(cursor: &Cursor) -> bool {
-    cursor.mode() != QueueMode::Any && !sabotage::on(Bug::LeasesNotLogged)
+    cursor.mode() != QueueMode::Any && !Bug::LeasesNotLogged.is_injected()
 }
 
 /// The leader's lease table for one queue; see the module docs.

@@ -12,10 +12,10 @@
 use super::{Shared, hello::Close, outbox::Outbox, stream_count};
 use crate::{
     BootId, NodeId, clock,
-    sabotage::{self, Bug},
     transport::{Inbox, Lane, Peer},
 };
 use bytes::Bytes;
+use highwater_util::Bug;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::Connection;
 use std::{
@@ -243,7 +243,7 @@ impl LaneLink {
         let mut status = lock(&self.status);
         let before = lock(&self.handles).inbound.replace(connection.clone());
         before.iter().for_each(|connection| Close::Replaced.close(connection));
-        let answers_lost = status.arrivals > 0 && !sabotage::on(Bug::AnswersIntoNothing);
+        let answers_lost = status.arrivals > 0 && !Bug::AnswersIntoNothing.is_injected();
         if status.inbound.is_some() || answers_lost {
             status.up = false;
             inbox.down(self.node, self.lane);

@@ -39,12 +39,12 @@ use super::{
 use crate::{
     BootId, DirectoryId, NodeId, Payload,
     env::{Env, Socket, vital},
-    sabotage::{self, Bug},
 };
 use arc_swap::ArcSwap;
 use config::Profile;
 use futures_util::FutureExt as _;
 use hello::Close;
+use highwater_util::Bug;
 use link::Link;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{Endpoint, ServerConfig, VarInt};
@@ -427,7 +427,7 @@ impl Shared {
         boots: Boots,
         told: &Lineages,
     ) -> Result<(), Close> {
-        if sabotage::on(Bug::OldDiskVotes) {
+        if Bug::OldDiskVotes.is_injected() {
             return Ok(());
         }
         let said = (boot, directory, start);

@@ -9,10 +9,10 @@ use crate::{
     api::FetchedPartition,
     batch::split,
     client::ConsumeError,
-    sabotage::{self, Bug},
     types::{Position, TopicName, TopicPartition},
 };
 use bytes::Bytes;
+use highwater_util::Bug;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -203,7 +203,7 @@ impl Cursors {
         cursor.offline = false;
         // An answer may begin before `fetch_from`, when a new leader was asked before the old one's answers had arrived. Its later part is
         // still new.
-        let continues = match sabotage::on(Bug::OverlapDropped) {
+        let continues = match Bug::OverlapDropped.is_injected() {
             false => want.offset <= cursor.fetch_from,
             true => want.offset == cursor.fetch_from,
         };

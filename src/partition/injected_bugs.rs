@@ -1,14 +1,12 @@
 //! State for two bugs that tests switch on (*plant*) to prove that the checks catch them. Both assign offsets when batches are proposed
-//! instead of in apply. Without the feature `sabotage` none of this runs.
+//! instead of in apply. Without the feature `injected-bugs` none of this runs.
 
 use super::{
     handle::Shared,
     serve::{self, Item},
 };
-use crate::{
-    batch::Batch,
-    sabotage::{self, Bug},
-};
+use crate::batch::Batch;
+use highwater_util::Bug;
 
 /// The offset after the last one that a leader has guessed for its proposed batches.
 #[derive(Default)]
@@ -19,7 +17,7 @@ pub(super) struct Guesses {
 impl Guesses {
     /// Guesses the batches' offsets. With `ReadAboveMark` planted, serves them at once; with `OffsetsAtPropose`, returns the first offset.
     pub(super) fn guess(&mut self, shared: &Shared, next_offset: u64, term: u64, batches: &[Batch]) -> Option<u64> {
-        let (answers, serves) = (sabotage::on(Bug::OffsetsAtPropose), sabotage::on(Bug::ReadAboveMark));
+        let (answers, serves) = (Bug::OffsetsAtPropose.is_injected(), Bug::ReadAboveMark.is_injected());
         if !answers && !serves {
             return None;
         }
@@ -40,6 +38,6 @@ impl Guesses {
 
     /// End offset of the records that were served before they were committed; 0 unless `ReadAboveMark` is planted.
     pub(super) fn served(&self) -> u64 {
-        if sabotage::on(Bug::ReadAboveMark) { self.end } else { 0 }
+        if Bug::ReadAboveMark.is_injected() { self.end } else { 0 }
     }
 }

@@ -1,16 +1,19 @@
-//! Bugs that a test can switch on ("plant") one by one, to show that the checkers of test histories detect them. The list covers this crate
-//! and the broker. Without the feature `sabotage` every switch is off at compile time, and so is the code behind it.
+//! Bugs that a test can inject, one at a time, to show that the history checker detects them. Without the feature
+//! `injected-bugs`, [`Bug::is_injected`] is constantly false and the compiler removes the code that it guards.
+
+#[cfg(feature = "injected-bugs")]
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal,)*) => {
-        /// A bug that can be planted.
+        /// A bug that can be injected.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Bug {
             $($(#[$doc])* $bug,)*
         }
 
         impl Bug {
-            /// All bugs that can be planted.
+            /// All bugs that can be injected.
             pub const ALL: &[Bug] = &[$(Bug::$bug,)*];
 
             /// Returns the bug's name on the command line.
@@ -97,35 +100,33 @@ bugs! {
     JobsTakeNoCredit = "jobs-take-no-credit",
 }
 
-#[cfg(feature = "sabotage")]
-mod switches {
-    use super::Bug;
-    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+/// One bit per [`Bug`].
+#[cfg(feature = "injected-bugs")]
+static INJECTED: AtomicU64 = AtomicU64::new(0);
 
-    static PLANTED: AtomicU64 = AtomicU64::new(0);
-
-    /// Switches a planted bug off again.
-    pub fn remove(bug: Bug) {
-        PLANTED.fetch_and(!(1 << bug as u32), Relaxed);
+#[cfg(feature = "injected-bugs")]
+impl Bug {
+    /// Enables or disables the bug for the whole process.
+    pub fn set_injected(self, injected: bool) {
+        if injected {
+            INJECTED.fetch_or(1 << self as u32, Relaxed);
+        } else {
+            INJECTED.fetch_and(!(1 << self as u32), Relaxed);
+        }
     }
 
-    /// Switches a bug on for the whole process.
-    pub fn plant(bug: Bug) {
-        PLANTED.fetch_or(1 << bug as u32, Relaxed);
-    }
-
-    /// Whether a bug is planted.
+    /// Whether the bug is enabled.
     #[inline]
-    pub fn on(bug: Bug) -> bool {
-        PLANTED.load(Relaxed) & (1 << bug as u32) != 0
+    pub fn is_injected(self) -> bool {
+        INJECTED.load(Relaxed) & (1 << self as u32) != 0
     }
 }
-#[cfg(feature = "sabotage")]
-pub use switches::{on, plant, remove};
 
-/// Whether a bug is planted.
-#[cfg(not(feature = "sabotage"))]
-#[inline(always)]
-pub const fn on(_: Bug) -> bool {
-    false
+#[cfg(not(feature = "injected-bugs"))]
+impl Bug {
+    /// Whether the bug is enabled: never, in this build.
+    #[inline(always)]
+    pub const fn is_injected(self) -> bool {
+        false
+    }
 }

@@ -1,0 +1,8 @@
+//! What both `highwater-raft` and the Highwater client need. The client must build without Raft and storage, so neither
+//! can take these from the other.
+
+mod backoff;
+mod bugs;
+
+pub use backoff::Backoff;
+pub use bugs::Bug;

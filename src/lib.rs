@@ -6,7 +6,8 @@
 //! | run a cluster or a node in your program, and connect actors to it | [`embed`], [`node`] |
 //! | test a service against a cluster that fails, in virtual time | `testing`, with the feature of that name |
 //!
-//! With `default-features = false, features = ["client"]` only the client is built. Whole programs are in the folder `examples`.
+//! With `default-features = false, features = ["client"]` only the client is built. Whole programs are in the folder
+//! `examples`.
 //!
 //! ```
 //! use highwater::{NewTopic, Position, Record, TopicName, embed::LocalCluster};
@@ -31,7 +32,9 @@
 //! # Ok(()) }
 //! ```
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by panicking"))]
-#![forbid(unsafe_code)]
+// The only exceptions are system calls that inject faults in `chaos::real`, which is part of the command line.
+#![cfg_attr(feature = "cli", deny(unsafe_code))]
+#![cfg_attr(not(feature = "cli"), forbid(unsafe_code))]
 
 pub use batch::{Compression, RecordHeader};
 pub use bytes::Bytes;
@@ -121,6 +124,9 @@ pub use {highwater_raft::sabotage, released::node::group};
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod chaos;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;

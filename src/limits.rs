@@ -2,10 +2,10 @@
 //!
 //! The assertions at the end check limits that depend on each other: a build with a contradiction does not compile.
 //!
-//! Terms: a *pool* is a node's budget of bytes for requests in flight. A *checkpoint* is the saved state of a replicated state machine. A
-//! *coordinator* is a Raft group that keeps consumer groups. A *queue* is a work queue, which leases a topic's records to workers; a record
-//! is *settled* once it has left the queue, and *dead* once the queue has given it up. `dev` is the command `highwater dev`, which runs a
-//! cluster on one machine.
+//! Terms: a *pool* is a node's budget of bytes for requests in flight. A *checkpoint* is the saved state of a
+//! replicated state machine. A *coordinator* is a Raft group that keeps consumer groups. A *queue* is a work queue,
+//! which leases a topic's records to workers; a record is *settled* once it has left the queue, and *dead* once the
+//! queue has given it up. `dev` is the command `highwater dev`, which runs a cluster on one machine.
 
 #[doc(hidden)]
 pub use crate::released::limits::*;
@@ -17,29 +17,33 @@ pub const MIB: u32 = 1 << 20;
 
 // ---- records and batches
 
-/// Maximum size of a stored batch, in bytes. Large enough that the disk's and the network's per-batch costs vanish (256 KiB
-/// suffice), small enough that 64 of them fit into the smallest useful pool.
+/// Maximum size of a stored batch, in bytes. Large enough that the disk's and the network's per-batch costs vanish (256
+/// KiB suffice), small enough that 64 of them fit into the smallest useful pool.
 pub const BATCH_BYTES_MAX: u32 = MIB;
-/// Maximum bytes of a batch's records before compression. A decompression bomb stops here; ordinary text compresses 16-fold at best.
+/// Maximum bytes of a batch's records before compression. A decompression bomb stops here; ordinary text compresses
+/// 16-fold at best.
 pub const RECORDS_BYTES_MAX: u32 = 16 * MIB;
-/// Minimum size of an uncompressed record: one byte each for length, attributes, two deltas, null key, null value and header count.
+/// Minimum size of an uncompressed record: one byte each for length, attributes, two deltas, null key, null value and
+/// header count.
 pub const RECORD_BYTES_MIN: u32 = 7;
-/// Base-2 logarithm of the largest window, in bytes, that a zstd frame may ask for: the window may be as large as `RECORDS_BYTES_MAX`.
+/// Base-2 logarithm of the largest window, in bytes, that a zstd frame may ask for: the window may be as large as
+/// `RECORDS_BYTES_MAX`.
 pub const ZSTD_WINDOW_LOG_MAX: u32 = 24;
-/// Maximum number of headers on a record that this crate builds. A decoded header takes 56 bytes of memory for as few as 2 encoded bytes.
+/// Maximum number of headers on a record that this crate builds. A decoded header takes 56 bytes of memory for as few
+/// as 2 encoded bytes.
 pub const RECORD_HEADERS_MAX: u32 = 1_024;
 /// Maximum number of headers on a record that is read: some of Kafka's clients write thousands.
 pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
 
 // ---- releases
 
-/// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release would refuse; a node
-/// that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level 2 adds work queues and the replicated
-/// commands for Kafka's clients.
+/// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release
+/// would refuse; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
+/// 2 adds work queues and the replicated commands for Kafka's clients.
 pub const FEATURE_LEVEL: u32 = 2;
 
-/// Feature level that the replicated commands for Kafka's clients need: deleting committed offsets, storing a group's members with their
-/// assignments, resuming a producer.
+/// Feature level that the replicated commands for Kafka's clients need: deleting committed offsets, storing a group's
+/// members with their assignments, resuming a producer.
 pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 
 // ---- topics and groups
@@ -52,13 +56,13 @@ pub const PARTITIONS_DEFAULT: u32 = 1;
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
 /// Maximum number of partition replicas on one node: a replica that has ever been active takes 1.2–1.4 MB of memory.
 pub const REPLICAS_PER_NODE_MAX: u32 = 4_000;
-/// Maximum number of topics, and of pairs of group and topic, that get a metric label of their own, so that a scrape stays small. Further
-/// topics share one label; of the pairs, those with the least lag are left out.
+/// Maximum number of topics, and of pairs of group and topic, that get a metric label of their own, so that a scrape
+/// stays small. Further topics share one label; of the pairs, those with the least lag are left out.
 pub const NAMED_IN_METRICS_MAX: usize = 200;
 /// Upper estimate of the memory of a replica that has ever been active, in bytes.
 pub const REPLICA_BYTES: u32 = 1_400_000;
-/// Lower bound of the replica limit that a node derives from its memory. It may exceed what the memory allows for active replicas, because
-/// on so small a node most replicas are idle.
+/// Lower bound of the replica limit that a node derives from its memory. It may exceed what the memory allows for
+/// active replicas, because on so small a node most replicas are idle.
 pub const REPLICAS_PER_NODE_MIN: u32 = 250;
 /// Default replication factor of a new topic, if the cluster has enough nodes: it survives one failure.
 pub const REPLICATION_FACTOR_DEFAULT: u32 = 3;
@@ -68,33 +72,37 @@ pub const REPLICATION_FACTOR_MAX: u32 = 7;
 pub const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
 /// Interval at which a leader looks for records to remove, in milliseconds.
 pub const RETENTION_CHECK_MS_DEFAULT: u64 = 30_000;
-/// Default for how far a record's timestamp may be ahead of the broker's clock, in milliseconds: 1 hour, as in Kafka since KIP-937. A
-/// timestamp further ahead comes from a wrong clock, or is in another unit.
+/// Default for how far a record's timestamp may be ahead of the broker's clock, in milliseconds: 1 hour, as in Kafka
+/// since KIP-937. A timestamp further ahead comes from a wrong clock, or is in another unit.
 pub const TIMESTAMP_AFTER_MS_DEFAULT: u64 = 3_600_000;
-/// Difference between two wall clocks, in milliseconds, above which one of them counts as wrong. Without time synchronization, clocks drift
-/// by about a second a day.
+/// Difference between two wall clocks, in milliseconds, above which one of them counts as wrong. Without time
+/// synchronization, clocks drift by about a second a day.
 pub const CLOCK_APART_MS_MAX: u64 = 60_000;
-/// Time for which retention distrusts a wall clock that jumped when no other node can confirm it, in milliseconds: an operator can correct
-/// the clock meanwhile.
+/// Time for which retention distrusts a wall clock that jumped when no other node can confirm it, in milliseconds: an
+/// operator can correct the clock meanwhile.
 pub const CLOCK_DOUBT_MS: u64 = 3_600_000;
-/// Maximum number of idempotent producers that a partition remembers: 10,000 with five batches each are about 1 MB of checkpoint.
+/// Maximum number of idempotent producers that a partition remembers: 10,000 with five batches each are about 1 MB of
+/// checkpoint.
 pub const PRODUCERS_PER_PARTITION_MAX: u32 = 10_000;
 /// Silence after which a partition forgets a producer, in milliseconds: 1 day, longer than any client retries.
 pub const PRODUCER_EXPIRY_MS: u64 = 24 * 3_600_000;
 /// Number of producers up to which a partition expires none: some Kafka clients never recover from being forgotten.
 pub const PRODUCERS_KEPT: u32 = 1_000;
-/// Number of a producer's latest batches whose offsets a partition remembers for answering retries: as many as Kafka's clients have in
-/// flight.
+/// Number of a producer's latest batches whose offsets a partition remembers for answering retries: as many as Kafka's
+/// clients have in flight.
 pub const PRODUCER_BATCHES_REMEMBERED: u32 = 5;
 /// Time that a group waits for a member that lost its connection, in milliseconds.
 pub const SESSION_GRACE_MS_DEFAULT: u64 = 10_000;
-/// Shortest session timeout that a member may ask for, in milliseconds: a shorter one would expire before a missing answer is noticed.
+/// Shortest session timeout that a member may ask for, in milliseconds: a shorter one would expire before a missing
+/// answer is noticed.
 pub const SESSION_GRACE_MS_MIN: u64 = 1_000;
-/// Longest session timeout that a member may ask for, in milliseconds: nobody reads a dead member's partitions until it expires.
+/// Longest session timeout that a member may ask for, in milliseconds: nobody reads a dead member's partitions until it
+/// expires.
 pub const SESSION_GRACE_MS_MAX: u64 = 30 * 60_000;
 /// Time that a group without members keeps its offsets, in milliseconds: 7 days, as Kafka's users expect.
 pub const GROUP_RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
-/// Maximum number of consumer groups of one coordinator: each takes about 1 KiB of its checkpoint, and more for its offsets.
+/// Maximum number of consumer groups of one coordinator: each takes about 1 KiB of its checkpoint, and more for its
+/// offsets.
 pub const GROUPS_PER_COORDINATOR_MAX: u32 = 10_000;
 /// Maximum number of topics that a group member subscribes to.
 pub const TOPICS_PER_MEMBER_MAX: u32 = 1_000;
@@ -102,46 +110,51 @@ pub const TOPICS_PER_MEMBER_MAX: u32 = 1_000;
 pub const MEMBERS_PER_GROUP_MAX: u32 = 1_000;
 /// Maximum bytes of the metadata stored with a committed offset; the same as Kafka's limit.
 pub const COMMIT_METADATA_BYTES_MAX: u32 = 4 * KIB;
-/// Maximum bytes of commit metadata that one coordinator keeps for all its groups: they are in each of its checkpoints, which followers
-/// must get in time. Above it offsets are committed without metadata.
+/// Maximum bytes of commit metadata that one coordinator keeps for all its groups: they are in each of its checkpoints,
+/// which followers must get in time. Above it offsets are committed without metadata.
 pub const COORDINATOR_METADATA_BYTES_MAX: u64 = 64 * MIB as u64;
 
 /// Maximum number of work queues of a topic: each queue keeps its progress in every partition of the topic.
 pub const QUEUES_PER_TOPIC_MAX: usize = 32;
-/// Maximum number of runs (ranges of records that were settled out of order, or failed) that a queue tracks per partition, at up to about
-/// 150 bytes each. At the limit new records are not delivered.
+/// Maximum number of runs (ranges of records that were settled out of order, or failed) that a queue tracks per
+/// partition, at up to about 150 bytes each. At the limit new records are not delivered.
 pub const QUEUE_RUNS_MAX: usize = 100_000;
 /// Maximum number of records that a queue leases to its workers from one partition at a time.
 pub const QUEUE_LEASED_MAX: usize = 100_000;
 /// Maximum number of records that one request can settle or renew.
 pub const QUEUE_SETTLED_MAX: usize = 10_000;
-/// Cap on the pause between two attempts at a record, in milliseconds: 10 minutes. The pause doubles with each failure up to this cap,
-/// before jitter; a queue whose first pause is longer keeps that pause.
+/// Cap on the pause between two attempts at a record, in milliseconds: 10 minutes. The pause doubles with each failure
+/// up to this cap, before jitter; a queue whose first pause is longer keeps that pause.
 pub const QUEUE_PAUSE_MS_MAX: u64 = 600_000;
-/// Maximum number of a partition's dead records that wait to be copied to the dead-letter topic. At the limit the queue pauses deliveries.
+/// Maximum number of a partition's dead records that wait to be copied to the dead-letter topic. At the limit the queue
+/// pauses deliveries.
 pub const QUEUE_DYING_MAX: u64 = 1_000;
-/// Maximum number of a partition's records that wait behind an earlier record with the same key, at most 16 bytes of memory each. At the
-/// limit a queue that keeps the order of keys reads the keys of no further records.
+/// Maximum number of a partition's records that wait behind an earlier record with the same key, at most 16 bytes of
+/// memory each. At the limit a queue that keeps the order of keys reads the keys of no further records.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
-/// Size of a node's cache of decoded batches for queues, in bytes. It holds two batches of the largest size, or one typical batch for each
-/// of a hundred partitions.
+/// Size of a node's cache of decoded batches for queues, in bytes. It holds two batches of the largest size, or one
+/// typical batch for each of a hundred partitions.
 pub const QUEUE_TABLES_BYTES_MAX: usize = 32 << 20;
-/// Longest delay with which a record can be scheduled, in milliseconds: ten years. A later time is taken for a mistake in its unit.
+/// Longest delay with which a record can be scheduled, in milliseconds: ten years. A later time is taken for a mistake
+/// in its unit.
 pub const SCHEDULE_AHEAD_MS_MAX: u64 = 3_653 * 86_400_000;
 /// Maximum bytes that are kept of the reason why a record failed.
 pub const QUEUE_REASON_BYTES_MAX: usize = 500;
 
 // ---- requests
 
-/// Maximum bytes of a frame's head in the native protocol. The head holds a request's fields (names and numbers), never its records.
+/// Maximum bytes of a frame's head in the native protocol. The head holds a request's fields (names and numbers), never
+/// its records.
 pub const FRAME_HEAD_BYTES_MAX: u32 = MIB;
-/// Maximum bytes of an answer's head for clients of protocol version 2 and later: it may list all topics or groups of a large cluster.
+/// Maximum bytes of an answer's head for clients of protocol version 2 and later: it may list all topics or groups of a
+/// large cluster.
 pub const ANSWER_HEAD_BYTES_MAX: u32 = 32 * MIB;
 /// Maximum bytes of a frame's body: the batches of one request.
 pub const FRAME_BODY_BYTES_MAX: u32 = 64 * MIB;
 /// Maximum bytes of a fetch response.
 pub const FETCH_BYTES_MAX: u32 = 8 * MIB;
-/// Maximum bytes that a fetch reads from one partition before it moves on to the next, so that no partition starves the others.
+/// Maximum bytes that a fetch reads from one partition before it moves on to the next, so that no partition starves the
+/// others.
 pub const FETCH_PARTITION_BYTES_MAX: u32 = MIB;
 /// Longest time for which a fetch waits at the broker for new records, in milliseconds.
 pub const FETCH_WAIT_MS_MAX: u32 = 120_000;
@@ -149,26 +162,29 @@ pub const FETCH_WAIT_MS_MAX: u32 = 120_000;
 pub const PARTITIONS_PER_SESSION_MAX: u32 = 10_000;
 /// Default limit on a node's client connections. An idle connection takes about 50 KB of memory.
 pub const CONNECTIONS_DEFAULT: u32 = 10_000;
-/// Share of the connection limit, as a divisor, that one program (an IP address with a client name) may hold once half of all connections
-/// are taken. A program that leaks clients thus locks out nobody else.
+/// Share of the connection limit, as a divisor, that one program (an IP address with a client name) may hold once half
+/// of all connections are taken. A program that leaks clients thus locks out nobody else.
 pub const CONNECTIONS_SHARE: u32 = 10;
-/// Share of the connection limit, as a divisor, that is reserved for clients on the node's own machine, so that an operator can always
-/// connect.
+/// Share of the connection limit, as a divisor, that is reserved for clients on the node's own machine, so that an
+/// operator can always connect.
 pub const CONNECTIONS_KEPT: u32 = 100;
-/// Flow-control budget of all client connections together, in bytes. Each new connection gets an equal share as its window, from
-/// [`CONNECTION_WINDOW_BYTES_MIN`] to [`CONNECTION_WINDOW_BYTES_MAX`].
+/// Flow-control budget of all client connections together, in bytes. Each new connection gets an equal share as its
+/// window, from [`CONNECTION_WINDOW_BYTES_MIN`] to [`CONNECTION_WINDOW_BYTES_MAX`].
 pub const CONNECTION_WINDOWS_BYTES: u32 = 256 * MIB;
-/// Smallest flow-control window of a connection, in bytes, used when many connections are open. It still holds a whole batch.
+/// Smallest flow-control window of a connection, in bytes, used when many connections are open. It still holds a whole
+/// batch.
 pub const CONNECTION_WINDOW_BYTES_MIN: u32 = MIB;
-/// Largest flow-control window of a connection, in bytes, used when few connections are open. It can saturate a fast network between sites.
+/// Largest flow-control window of a connection, in bytes, used when few connections are open. It can saturate a fast
+/// network between sites.
 pub const CONNECTION_WINDOW_BYTES_MAX: u32 = 16 * MIB;
-/// Maximum number of connections per HTTP listener: monitors need a handful, and each takes a file descriptor that the log may need.
+/// Maximum number of connections per HTTP listener: monitors need a handful, and each takes a file descriptor that the
+/// log may need.
 pub const HTTP_CONNECTIONS_MAX: usize = 128;
 /// Share of a pool's bytes, as a divisor, that one connection may hold once half of the pool is taken.
 pub const POOL_SHARE: u64 = 8;
 
-/// Longest timeout that an application can set in the client, in milliseconds: a year. Longer timeouts are cut to this: they mean "never",
-/// and could overflow a clock.
+/// Longest timeout that an application can set in the client, in milliseconds: a year. Longer timeouts are cut to this:
+/// they mean "never", and could overflow a clock.
 pub const PATIENCE_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
 // ---- back-pressure: bytes taken at admission and held to the answer
@@ -177,17 +193,19 @@ pub const PATIENCE_MS_MAX: u64 = 365 * 24 * 3_600_000;
 pub const PRODUCE_POOL_BYTES_DEFAULT: u64 = 64 * MIB as u64;
 /// Default size of a node's pool for fetch responses in flight, in bytes.
 pub const RESPONSE_POOL_BYTES_DEFAULT: u64 = 64 * MIB as u64;
-/// Default size of a node's pool for offset commits, group joins and heartbeats, in bytes. It is small and separate, so that an overload of
-/// produces or fetches never blocks them.
+/// Default size of a node's pool for offset commits, group joins and heartbeats, in bytes. It is small and separate, so
+/// that an overload of produces or fetches never blocks them.
 pub const CONTROL_POOL_BYTES_DEFAULT: u64 = 8 * MIB as u64;
 /// Bytes that each request takes from its pool at least, for its bookkeeping.
 pub const REQUEST_BYTES_MIN: u32 = 1_024;
 
 // ---- actors
 
-/// Longest time for which an actor handles its pending work in one go, in microseconds; then it yields to the other actors of its thread.
+/// Longest time for which an actor handles its pending work in one go, in microseconds; then it yields to the other
+/// actors of its thread.
 pub const TURN_US_MAX: u64 = 200;
-/// Maximum number of waiters (such as fetches that wait for the high watermark to advance) that one message to a thread of actors wakes.
+/// Maximum number of waiters (such as fetches that wait for the high watermark to advance) that one message to a thread
+/// of actors wakes.
 pub const FIRES_PER_MESSAGE_MAX: usize = 256;
 /// Bytes of responses that a connection's writer gathers before it stops to write them out and yields.
 pub const WRITER_YIELD_BYTES: usize = 256 * 1_024;
@@ -200,7 +218,8 @@ pub const DRAIN_MS_DEFAULT: u64 = 10_000;
 
 /// Default size of a write-ahead log file, in bytes; `dev` uses [`WAL_FILE_BYTES_DEV`].
 pub const WAL_FILE_BYTES_DEFAULT: u64 = 64 * MIB as u64;
-/// Size of a write-ahead log file in a `dev` cluster, in bytes. It is small because the file is zero-filled when the node starts.
+/// Size of a write-ahead log file in a `dev` cluster, in bytes. It is small because the file is zero-filled when the
+/// node starts.
 pub const WAL_FILE_BYTES_DEV: u64 = 8 * MIB as u64;
 /// Number of write-ahead log files above which appends are slowed.
 pub const WAL_FILES_MAX_DEFAULT: u32 = 4;
@@ -208,8 +227,8 @@ pub const WAL_FILES_MAX_DEFAULT: u32 = 4;
 pub const SEGMENT_BYTES_DEFAULT: u64 = 128 * MIB as u64;
 /// Default size of the cache of the newest log entries, in bytes per data directory.
 pub const CACHE_BYTES_DEFAULT: u64 = 256 * MIB as u64;
-/// Default size of the cache of the newest batches, in bytes per node: consumers at the end of their partitions are served from it. Most of
-/// these batches share their memory with the cache of log entries.
+/// Default size of the cache of the newest batches, in bytes per node: consumers at the end of their partitions are
+/// served from it. Most of these batches share their memory with the cache of log entries.
 pub const TAIL_BYTES_DEFAULT: u64 = 64 * MIB as u64;
 /// Free bytes of the data directory's file system below which produce is refused (retriable).
 pub const FREE_BYTES_MIN_DEFAULT: u64 = 1_024 * MIB as u64;
@@ -233,13 +252,15 @@ pub const TERM_MAX: u64 = i32::MAX as u64;
 
 // ---- nodes and ids
 
-/// Exclusive upper bound of the counters in replicated state machines; no cluster lives long enough to reach it. A checkpoint with a
-/// counter this high counts as damaged, so incrementing a counter that was read from a checkpoint cannot overflow.
+/// Exclusive upper bound of the counters in replicated state machines; no cluster lives long enough to reach it. A
+/// checkpoint with a counter this high counts as damaged, so incrementing a counter that was read from a checkpoint
+/// cannot overflow.
 pub const COUNTER_END: u64 = 1 << 62;
-/// Maximum bytes of a cluster's or a client's name. Peers accept no more, and the CA's common name, `CA of NAME`, must fit into the 64
-/// bytes that a certificate allows.
+/// Maximum bytes of a cluster's or a client's name. Peers accept no more, and the CA's common name, `CA of NAME`, must
+/// fit into the 64 bytes that a certificate allows.
 pub const CERTIFIED_NAME_BYTES_MAX: usize = 40;
-/// Exclusive upper bound of node ids. The first replica ids of seeds are their node ids; all later replica ids begin here.
+/// Exclusive upper bound of node ids. The first replica ids of seeds are their node ids; all later replica ids begin
+/// here.
 pub const NODE_ID_END: u32 = 1 << 16;
 /// Maximum number of a cluster's seeds: the first voters of the controller group.
 pub const SEEDS_MAX: usize = 7;
@@ -249,8 +270,8 @@ pub const CONTROLLER_GROUP: u64 = 0;
 pub const COORDINATORS_MAX: u64 = 16;
 /// Lowest Raft group id that is given to a partition.
 pub const PARTITION_GROUP_MIN: u64 = 1_024;
-/// Number of low bits of a producer id that are a counter. The 23 bits above them come from the cluster id, so that two clusters do not
-/// give out the same ids.
+/// Number of low bits of a producer id that are a counter. The 23 bits above them come from the cluster id, so that two
+/// clusters do not give out the same ids.
 pub const PRODUCER_COUNTER_BITS: u32 = 40;
 /// Number of producer ids that a node reserves from the controller at a time.
 pub const PRODUCER_ID_BLOCK: u64 = 1_000;
@@ -267,7 +288,8 @@ pub const PORT_CONTROL: u16 = 7_422;
 pub const PORT_HTTP: u16 = 7_423;
 /// Distance between the ports of neighbouring nodes of `dev`.
 pub const PORT_STEP: u16 = 10;
-/// Default TCP port for Kafka's protocol, where Kafka's clients expect it. Each further node of `dev` takes the next port.
+/// Default TCP port for Kafka's protocol, where Kafka's clients expect it. Each further node of `dev` takes the next
+/// port.
 pub const PORT_KAFKA: u16 = 9_092;
 
 const _: () = {

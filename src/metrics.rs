@@ -1,11 +1,12 @@
 //! A node's metrics, in Prometheus' text format (`/metrics`).
 //!
-//! The node owns the metrics and passes clones to its parts; each field's doc names its only writer. Among them are the *broker* (the
-//! request handlers), *sessions* (the fetches and subscriptions of a connection) and *gateways* (the listeners).
+//! The node owns the metrics and passes clones to its parts; each field's doc names its only writer. Among them are the
+//! *broker* (the request handlers), *sessions* (the fetches and subscriptions of a connection) and *gateways* (the
+//! listeners).
 //!
-//! Counters and gauges without labels are single atomics, so hot paths take no lock, except a read lock for per-topic counters. Labels have
-//! few values, so that a scrape stays small whatever users do: no label names a client, and at most [`limits::NAMED_IN_METRICS_MAX`]
-//! topics, or pairs of group and topic, are named ([`Metrics::topic`]).
+//! Counters and gauges without labels are single atomics, so hot paths take no lock, except a read lock for per-topic
+//! counters. Labels have few values, so that a scrape stays small whatever users do: no label names a client, and at
+//! most [`limits::NAMED_IN_METRICS_MAX`] topics, or pairs of group and topic, are named ([`Metrics::topic`]).
 
 use crate::{limits, types::NodeId};
 use parking_lot::RwLock;
@@ -31,7 +32,8 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 /// The media type of [`as_text`].
 pub const CONTENT_TYPE_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Converts the text of [`Metrics::encode`] to Prometheus' older format: the same samples, with families named like their samples.
+/// Converts the text of [`Metrics::encode`] to Prometheus' older format: the same samples, with families named like
+/// their samples.
 pub fn as_text(open_metrics: &str) -> String {
     let mut kinds = BTreeMap::new();
     let described = open_metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
@@ -90,7 +92,8 @@ pub struct Families {
     pub topic_fetch_bytes: Family<OfTopic, Counter>,
     /// Records that a group has not committed yet. Written periodically by the node that leads the group's coordinator.
     pub group_lag_records: Family<OfGroup, Gauge>,
-    /// Approximate age of a group's oldest uncommitted record. Written periodically by the node that leads the group's coordinator.
+    /// Approximate age of a group's oldest uncommitted record. Written periodically by the node that leads the group's
+    /// coordinator.
     pub group_lag_seconds: Family<OfGroup, Gauge>,
     /// Fetches that wait for records. Written by sessions.
     pub fetches_parked: Gauge,
@@ -133,7 +136,8 @@ pub struct Families {
 /// Metric label that says why a request or a connection was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Reason {
-    /// A refusal's code ([`Code::name`](crate::api::Code::name)); for a refused connection `too_many`, `handshake` or `hello`.
+    /// A refusal's code ([`Code::name`](crate::api::Code::name)); for a refused connection `too_many`, `handshake` or
+    /// `hello`.
     pub reason: &'static str,
 }
 
@@ -166,7 +170,8 @@ pub const OTHERS: &str = "(others)";
 /// Metric label that names a memory pool: a budget of bytes for requests in flight, or a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Pool {
-    /// The pool's name. `produce`, `response` and `control` refuse when they are full; `tail` and `cache` evict their oldest entries.
+    /// The pool's name. `produce`, `response` and `control` refuse when they are full; `tail` and `cache` evict their
+    /// oldest entries.
     pub pool: &'static str,
 }
 

@@ -1,7 +1,8 @@
 //! Aliases of renamed items, for programs written against earlier releases.
 //!
-//! Promised is what clients, embedded nodes and the test kit are used with. The parts that a node is built from (actors, handles of
-//! replicas, gateways) are hidden from the documentation: renamed types keep their old paths, and all else changes freely.
+//! Promised is what clients, embedded nodes and the test kit are used with. The parts that a node is built from
+//! (actors, handles of replicas, gateways) are hidden from the documentation: renamed types keep their old paths, and
+//! all else changes freely.
 
 impl crate::api::Code {
     #[doc(hidden)]
@@ -20,7 +21,8 @@ pub(crate) mod limits {
     };
 }
 
-/// Old paths of a node's parts. Each module here is re-exported by the module of the same name, `group` by the crate's root.
+/// Old paths of a node's parts. Each module here is re-exported by the module of the same name, `group` by the crate's
+/// root.
 #[cfg(feature = "node")]
 pub(crate) mod node {
     pub(crate) mod controller {

@@ -1,4 +1,5 @@
-//! Ids and small value types that every layer shares. Names are validated when parsed or decoded, so a name is always valid.
+//! Ids and small value types that every layer shares. Names are validated when parsed or decoded, so a name is always
+//! valid.
 
 mod name;
 mod queue;
@@ -15,8 +16,9 @@ use std::{fmt, str::FromStr};
 /// Deepest nesting of maps and lists that is accepted in untrusted input; the project's own messages have a few levels.
 const NESTED_MAX: usize = 32;
 
-/// Decodes untrusted MessagePack with bounded recursion. Each level of nesting takes stack, even inside an unknown field: the 1,024 levels
-/// that rmp-serde allows take up to 128 KiB, and in an unoptimized build more than a thread's 2 MiB stack.
+/// Decodes untrusted MessagePack with bounded recursion. Each level of nesting takes stack, even inside an unknown
+/// field: the 1,024 levels that rmp-serde allows take up to 128 KiB, and in an unoptimized build more than a thread's 2
+/// MiB stack.
 pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_serde::decode::Error> {
     let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
     from.set_max_depth(NESTED_MAX);
@@ -59,7 +61,8 @@ id!(
     ProducerId(i64)
 );
 id!(
-    /// Generation of a consumer group: rises with each assignment, that is with each change of its members or partitions.
+    /// Generation of a consumer group: rises with each assignment, that is with each change of its members or
+    /// partitions.
     Generation(u64)
 );
 
@@ -152,10 +155,12 @@ pub enum AckLevel {
     /// Acknowledged as soon as the broker admits the request; the record may be lost.
     #[serde(rename = "n")]
     None,
-    /// Acknowledged when the record is on the leader's disk. The record has no offset yet, and may be lost if the leader fails.
+    /// Acknowledged when the record is on the leader's disk. The record has no offset yet, and may be lost if the
+    /// leader fails.
     #[serde(rename = "l")]
     Leader,
-    /// Acknowledged when the record is on the disks of a majority of replicas and has been applied, which gives it its offset.
+    /// Acknowledged when the record is on the disks of a majority of replicas and has been applied, which gives it its
+    /// offset.
     #[default]
     #[serde(rename = "q")]
     Quorum,
@@ -208,8 +213,8 @@ impl fmt::Display for Position {
     }
 }
 
-/// Sentinel for the `delivered` offset in a group member's assignment, which says how far the partition's records were delivered to earlier
-/// members. It means that this is unknown.
+/// Sentinel for the `delivered` offset in a group member's assignment, which says how far the partition's records were
+/// delivered to earlier members. It means that this is unknown.
 pub const DELIVERED_UNKNOWN: u64 = u64::MAX;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Stored formats of the replicated machines, byte for byte: their commands and their checkpoints. A difference here is a new
-//! format: raise the machine's version, or add a field that older releases skip and remove the file.
+//! Stored formats of the replicated machines, byte for byte: their commands and their checkpoints. A difference here is
+//! a new format: raise the machine's version, or add a field that older releases skip and remove the file.
 //!
 //! `HIGHWATER_GOLDEN=write` writes files that are missing.
 
@@ -20,8 +20,8 @@ use highwater_raft::{
 };
 use std::{collections::BTreeSet, fmt::Debug};
 
-/// Commands and checkpoint of a machine are the stored ones, and all kinds of commands that it knows are among them. `later` is
-/// for fields that came without a new version, `elsewhere` are kinds that other files have.
+/// Commands and checkpoint of a machine are the stored ones, and all kinds of commands that it knows are among them.
+/// `later` is for fields that came without a new version, `elsewhere` are kinds that other files have.
 fn check<M: Machine<Reply: Debug> + Default>(
     name: &str,
     version: u8,

@@ -45,7 +45,9 @@ const LAYERS: &[(&str, &str)] = &[
     // In-process clients dial the nodes that a program holds.
     ("embed", "types clock advice limits batch api wire client node config tls"),
     // The CA that a client of the command line believes comes from a file.
-    ("cli", "types clock advice limits batch tls client"),
+    ("cli", "types clock advice limits batch tls client chaos"),
+    // Chaos tests find and start clusters as the command line does.
+    ("chaos", "types clock advice limits batch config tls api wire client cli"),
 ];
 /// Parts of the command line that start nodes or make their files.
 const CLI_WITH_NODE: &[&str] = &["serve", "dev", "cert", "config"];
@@ -115,8 +117,8 @@ fn seams(file: &str, path: &[&str]) -> Option<&'static str> {
         [.., "Instant", "now"] if !within("src/clock.rs raft/src/env.rs /testing/ /fuzz/ chaos/") => {
             Some("time comes from clock::now(), which a simulation moves with each look")
         }
-        ["crate", "checker" | "history", ..] => None,
-        ["crate" | "highwater" | "highwater_raft", _, ..] if within("chaos/src/checker chaos/src/history") => {
+        ["crate", "chaos", "checker" | "history", ..] => None,
+        ["crate" | "highwater" | "highwater_raft", _, ..] if within("src/chaos/checker src/chaos/history") => {
             Some("the checker judges histories alone: it knows neither the broker nor planted bugs")
         }
         _ => None,
@@ -163,9 +165,9 @@ fn the_rules_find_what_is_planted() {
         ("src/session/machine.rs", "use tokio::{sync::Notify, time::Instant};"),
         ("src/partition/machine.rs", "use tokio::time::Instant;"),
         ("src/controller/machine.rs", "use std::collections::HashMap;"),
-        ("chaos/src/checker/order.rs", "use highwater::types::Position;"),
-        ("chaos/src/history/fact.rs", "fn f(_: highwater_raft::GroupId) {}"),
-        ("chaos/src/checker/mod.rs", "use crate::{history::Event, sim::World};"),
+        ("src/chaos/checker/order.rs", "use highwater::types::Position;"),
+        ("src/chaos/history/fact.rs", "fn f(_: highwater_raft::GroupId) {}"),
+        ("src/chaos/checker/mod.rs", "use crate::chaos::{history::Event, real::Report};"),
     ];
     for (path, text) in bad {
         assert!(!planted(path, text).is_empty(), "{path}: {text}");
@@ -192,7 +194,10 @@ fn the_rules_find_what_is_planted() {
             "use crate::{batch::Batch, partition::spec::Spec}; use highwater_raft::machine::Machine; // now",
         ),
         ("src/advice/raft.rs", "use highwater_raft::{log, transport::quic};"),
-        ("chaos/src/checker/order.rs", "use crate::history::{Event, Value}; // highwater::types\nuse super::Rising;"),
+        (
+            "src/chaos/checker/order.rs",
+            "use crate::chaos::history::{Event, Value}; // highwater::types\nuse super::Rising;",
+        ),
     ];
     for (path, text) in good {
         assert_eq!(planted(path, text), [""; 0], "{path}: {text}");

@@ -1,12 +1,12 @@
-//! Negative controls, which test the checker: each plants (switches on) one deliberate bug in the product and checks the histories of
-//! simulated runs. A bug that the checker misses counts as not found, even if something panicked; without an anomaly, only a livelock (a
-//! run that exceeds its budget of task polls) counts as found.
+//! Negative controls, which test the checker: each plants (switches on) one deliberate bug in the product and checks
+//! the histories of simulated runs. A bug that the checker misses counts as not found, even if something panicked;
+//! without an anomaly, only a livelock (a run that exceeds its budget of task polls) counts as found.
 //!
-//! A control is a script in `chaos/controls`, named like its bug: a storm (a mix of random faults) that targets the weakness, or an
-//! explicit list of faults. Seeds are tried until a history shows the bug, by the checker's rule that the script names if it names one;
-//! that seed must be clean (free of anomalies and failures) without the bug. Each control runs in its own process, since a planted bug
-//! affects the whole process. The process prints a status line before each run, so that a run that never ends can be killed, which fails
-//! the control.
+//! A control is a script in `chaos/controls`, named like its bug: a storm (a mix of random faults) that targets the
+//! weakness, or an explicit list of faults. Seeds are tried until a history shows the bug, by the checker's rule that
+//! the script names if it names one; that seed must be clean (free of anomalies and failures) without the bug. Each
+//! control runs in its own process, since a planted bug affects the whole process. The process prints a status line
+//! before each run, so that a run that never ends can be killed, which fails the control.
 
 use crate::sim::{self, LIVELOCK, Options, Script};
 use anyhow::Context as _;
@@ -30,11 +30,12 @@ const SEARCH: &str = "100";
 /// Maximum number of seeds that a control tries, unless `--search` or `--clean` gives a number.
 const TRIES: u64 = 40;
 
-/// Maximum length of a control's storm in virtual seconds, so that its two runs, with and without the bug, take a few seconds.
+/// Maximum length of a control's storm in virtual seconds, so that its two runs, with and without the bug, take a few
+/// seconds.
 const SECONDS_MAX: u64 = 30;
 
-/// Wall-time limit of one run, for an endless loop within one poll, which no poll budget catches. The longest runs take a few seconds of
-/// CPU; the limit leaves room for a run at the lowest priority on a busy machine.
+/// Wall-time limit of one run, for an endless loop within one poll, which no poll budget catches. The longest runs take
+/// a few seconds of CPU; the limit leaves room for a run at the lowest priority on a busy machine.
 const RUN_MAX: Duration = Duration::from_secs(600);
 
 /// Arguments of the `controls` command.
@@ -94,7 +95,8 @@ struct Found {
     evidence: Vec<String>,
     /// Number of panics and other failures in runs with the bug; these do not count as finding it.
     beside: usize,
-    /// Problems that fail the control: anomalies and failures in runs without the bug, and any run that had to be killed.
+    /// Problems that fail the control: anomalies and failures in runs without the bug, and any run that had to be
+    /// killed.
     wrong: Vec<String>,
     seconds: f64,
 }
@@ -107,7 +109,8 @@ struct Run {
 }
 
 impl Found {
-    /// Builds the result from a control process's last output line and exit status; `None` as status means that the process was killed.
+    /// Builds the result from a control process's last output line and exit status; `None` as status means that the
+    /// process was killed.
     fn of(word: &str, status: Option<ExitStatus>) -> anyhow::Result<Self> {
         let found: Self = serde_json::from_str(word).with_context(|| match status {
             Some(status) => format!("ended with {status} and said {word:?}"),
@@ -154,8 +157,8 @@ fn find(name: &str) -> anyhow::Result<Bug> {
     bug.with_context(|| format!("there is no bug {name}: there are {}", names()))
 }
 
-/// Runs one control in this process: tries up to `runs` seeds until a history shows the bug, then reruns that seed without the bug.
-/// Prints the result and returns whether the control passed.
+/// Runs one control in this process: tries up to `runs` seeds until a history shows the bug, then reruns that seed
+/// without the bug. Prints the result and returns whether the control passed.
 ///
 /// # Errors
 /// When there is no such control, or this build cannot run a seed deterministically.
@@ -230,7 +233,8 @@ fn read(folder: &Path, bug: Bug) -> anyhow::Result<Script> {
     Ok(script)
 }
 
-/// Runs all controls, or those named, each in its own process. Returns whether all bugs were found and all runs without a bug were clean.
+/// Runs all controls, or those named, each in its own process. Returns whether all bugs were found and all runs without
+/// a bug were clean.
 ///
 /// # Errors
 /// When a process cannot be started or prints no result.
@@ -255,7 +259,7 @@ pub fn all(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     };
     let (mut caught, mut good) = (Vec::new(), 0);
     let (waiting, (done, results)) = (Mutex::new(chosen.iter()), mpsc::channel());
-    let next = || waiting.lock().expect("taking one does not panic").next();
+    let next = || waiting.lock().next();
     std::thread::scope(|scope| {
         for done in std::iter::repeat_n(done, args.jobs.max(1)) {
             scope.spawn(move || {
@@ -285,7 +289,8 @@ pub fn all(args: &Args, mut say: impl FnMut(String)) -> anyhow::Result<bool> {
     Ok(good == of)
 }
 
-/// Returns a process's last output line and exit status. Kills the process, and returns no status, if it prints nothing for `silence`.
+/// Returns a process's last output line and exit status. Kills the process, and returns no status, if it prints nothing
+/// for `silence`.
 fn last_word(mut child: Child, silence: Duration) -> io::Result<(String, Option<ExitStatus>)> {
     let (said, lines) = mpsc::channel();
     let stdout = child.stdout.take().map(BufReader::new);

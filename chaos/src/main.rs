@@ -9,11 +9,12 @@ use highwater_chaos::controls;
 use highwater_chaos::{
     checker,
     history::History,
-    observe, real,
+    observe,
     sim::{self, Many, Script},
     soak,
 };
 use std::{
+    ffi::OsString,
     io::Write as _,
     path::{Path, PathBuf},
     process::ExitCode,
@@ -29,18 +30,12 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Inject faults into real nodes under load, and count what is lost
-    Run(Box<real::Args>),
-    /// Run one node of a scenario
-    #[command(hide = true)]
-    Serve {
-        /// The node's config file
-        #[arg(long)]
-        config: PathBuf,
-        /// Write the node's internal events to this file
-        #[arg(long)]
-        facts: Option<PathBuf>,
-    },
+    /// Inject faults into real nodes: the same as `highwater chaos`
+    #[command(disable_help_flag = true)]
+    Run(Forwarded),
+    /// Run one node of a scenario: the same as `highwater serve`
+    #[command(hide = true, disable_help_flag = true)]
+    Serve(Forwarded),
     /// Simulate whole clusters in virtual time, one per random seed
     Sim(Sim),
     /// Simulate many seeds, eight per process, and report those that fail
@@ -63,6 +58,19 @@ enum Command {
     #[cfg(feature = "injected-bugs")]
     #[command(hide = true)]
     Control(controls::One),
+}
+
+/// Arguments of a command that `highwater` implements.
+#[derive(clap::Args)]
+struct Forwarded {
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    args: Vec<OsString>,
+}
+
+impl Forwarded {
+    fn run(self, command: &str) -> ExitCode {
+        highwater::cli::run(["highwater", command].into_iter().map(OsString::from).chain(self.args))
+    }
 }
 
 #[derive(clap::Args)]
@@ -107,20 +115,13 @@ struct Sim {
 
 fn main() -> ExitCode {
     let command = Args::parse().command;
-    // A node logs as `highwater serve` does.
-    if !matches!(command, Command::Serve { .. }) {
+    if !matches!(command, Command::Run(_) | Command::Serve(_)) {
         observe::install();
     }
+
     let result = match command {
-        Command::Run(args) => match run(*args) {
-            Ok(Err(stopped)) => {
-                eprintln!("stopped by a signal: there is no verdict");
-                return ExitCode::from(stopped.code);
-            }
-            Ok(Ok(good)) => Ok(good),
-            Err(error) => Err(error),
-        },
-        Command::Serve { config, facts } => serve(&config, facts.as_deref()),
+        Command::Run(args) => return args.run("chaos"),
+        Command::Serve(args) => return args.run("serve"),
         Command::Sim(sim) => simulate(&sim),
         Command::Soak(args) => soak::run(&args, say),
         Command::Check { history } => check(&history),
@@ -143,30 +144,6 @@ fn main() -> ExitCode {
 /// Prints a line and ignores a closed pipe (`| head`): the exit code is the verdict.
 fn say(line: String) {
     let _ = writeln!(std::io::stdout(), "{line}");
-}
-
-fn serve(config: &Path, facts: Option<&Path>) -> anyhow::Result<bool> {
-    facts.map_or(Ok(()), observe::record)?;
-    highwater::cli::serve(config).map(|_| true)
-}
-
-fn run(args: real::Args) -> anyhow::Result<Result<bool, real::Stopped>> {
-    let json = args.json;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let report = match tokio::task::LocalSet::new().block_on(&runtime, real::run(args))? {
-        Ok(report) => report,
-        Err(stopped) => return Ok(Err(stopped)),
-    };
-    if json {
-        say(serde_json::to_string_pretty(&report)?);
-    } else {
-        report.not_applied.iter().for_each(|what| say(format!("not done on this machine: {what}")));
-        say(report.faults_done());
-        report.failures.iter().cloned().for_each(say);
-        report.evidence.iter().for_each(|a| say(format!("{} in partition {}: {}", a.kind, a.partition, a.evidence)));
-        say(report.line());
-    }
-    Ok(Ok(report.is_good()))
 }
 
 fn simulate(args: &Sim) -> anyhow::Result<bool> {

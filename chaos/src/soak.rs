@@ -1,5 +1,5 @@
-//! Long searches for bugs by simulation: seeds run in blocks of eight, each block in its own process, so that memory use does not
-//! accumulate and a block that crashes is reported like any other failed block.
+//! Long searches for bugs by simulation: seeds run in blocks of eight, each block in its own process, so that memory
+//! use does not accumulate and a block that crashes is reported like any other failed block.
 
 use crate::sim;
 pub use crate::sim::Tally;

@@ -1,7 +1,8 @@
-//! Replays the inputs that fuzzing kept, on the stable toolchain: `chaos/fuzz/corpus/<target>.txt`, a name and its bytes a line.
+//! Replays the inputs that fuzzing kept, on the stable toolchain: `chaos/fuzz/corpus/<target>.txt`, a name and its
+//! bytes a line.
 //!
-//! `HIGHWATER_CORPUS=seed` adds the inputs that each target begins with, made by the encoders of this release and from the
-//! golden files.
+//! `HIGHWATER_CORPUS=seed` adds the inputs that each target begins with, made by the encoders of this release and from
+//! the golden files.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "a test fails by panicking")]
 

@@ -1,5 +1,5 @@
-//! Real nodes under `highwater-chaos run`: what they say of themselves is judged, and a cluster that runs from config files is
-//! killed and judged as well as one of `highwater dev`.
+//! Real nodes under `highwater-chaos run`: what they say of themselves is judged, and a cluster that runs from config
+//! files is killed and judged as well as one of `highwater dev`.
 
 #![allow(clippy::disallowed_methods, reason = "threads and waiting of a test of real processes")]
 #![allow(clippy::unwrap_used, reason = "a test")]
@@ -167,7 +167,8 @@ fn a_node_that_lies_of_itself_fails_the_run() {
 
 // ---- a cluster from config files
 
-/// Nodes, each started again whenever it ends, as a service supervisor does; killed when they are forgotten, with who kills them.
+/// Nodes, each started again whenever it ends, as a service supervisor does; killed when they are forgotten, with who
+/// kills them.
 struct Supervised<'d> {
     dir: &'d Path,
     nodes: Vec<Child>,

@@ -1,5 +1,5 @@
-//! A new user's session: a cluster by `highwater dev`, lines piped in, two groups out, nodes killed by `highwater chaos`
-//! meanwhile, everything stopped and started again.
+//! A new user's session: a cluster by `highwater dev`, lines piped in, two groups out, nodes killed by
+//! `highwater chaos` meanwhile, everything stopped and started again.
 //!
 //! Needs the `highwater` program beside `highwater-chaos`, so it runs by name:
 //! `cargo build --release && cargo test --release -p highwater-chaos --test story`.

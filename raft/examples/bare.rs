@@ -5,17 +5,17 @@
 //!     [--size 1024,16384,262144] [--secs 5] [--warm 2]
 //! ```
 //! Starts `nodes` processes of itself on loopback (QUIC with certificates made for the run; data in a folder below
-//! `TMPDIR` that is removed at the end), leads every group on the first and runs a closed loop there: `inflight` requests
-//! of `size` bytes in all, each made again when it is acknowledged. Requests are put into entries as the broker does it:
-//! at most one proposal per group is not yet handed to the log's writer, and all that waits joins the next. A request is
-//! acknowledged in `Committed`: on disk on a majority, and applied.
+//! `TMPDIR` that is removed at the end), leads every group on the first and runs a closed loop there: `inflight`
+//! requests of `size` bytes in all, each made again when it is acknowledged. Requests are put into entries as the
+//! broker does it: at most one proposal per group is not yet handed to the log's writer, and all that waits joins the
+//! next. A request is acknowledged in `Committed`: on disk on a majority, and applied.
 //!
 //! A JSON line per load, with the keys that the comparison with other brokers prints. `raw_p50_us` and `raw_p99_us` are
 //! of one write and one `fdatasync` of a frame of that size over a zero-filled file on the same disk, taken right
 //! before. `entries_per_s` and `flushes_per_s` (of the leader's disk) tell how requests were gathered.
 //!
-//! The first process is node 1. The others print `DATA CONTROL` (their addresses), read one line `NODE DATA CONTROL …` of
-//! all, print `open`, and end with their standard input.
+//! The first process is node 1. The others print `DATA CONTROL` (their addresses), read one line `NODE DATA CONTROL …`
+//! of all, print `open`, and end with their standard input.
 
 #![allow(clippy::print_stdout, reason = "its output is its purpose")]
 

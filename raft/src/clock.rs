@@ -1,7 +1,7 @@
 //! Monotonic time: all code here reads the clock through [`now`].
 //!
-//! Two readings of a real clock always differ. In virtual time they are equal, which hides bugs in code that decides by one reading and
-//! sleeps by another. So a simulation can make each reading advance its clock a little.
+//! Two readings of a real clock always differ. In virtual time they are equal, which hides bugs in code that decides by
+//! one reading and sleeps by another. So a simulation can make each reading advance its clock a little.
 
 use tokio::time::Instant;
 
@@ -26,15 +26,16 @@ mod passing {
         time::Duration,
     };
 
-    /// Number of scales from which a simulated clock step is drawn: up to the maximum step, up to half of it, up to a quarter, and so on.
+    /// Number of scales from which a simulated clock step is drawn: up to the maximum step, up to half of it, up to a
+    /// quarter, and so on.
     const SHARES: u64 = 8;
 
     thread_local! {
         static STEP: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
     }
 
-    /// Simulation: with `Some((seed, most))`, each clock reading on this thread advances the paused clock by a random time of up to `most`,
-    /// drawn from `seed`. With `None` the clock stands still between timers again.
+    /// Simulation: with `Some((seed, most))`, each clock reading on this thread advances the paused clock by a random
+    /// time of up to `most`, drawn from `seed`. With `None` the clock stands still between timers again.
     pub fn let_time_pass(steps: Option<(u64, Duration)>) {
         STEP.set(steps.map(|(seed, most)| (seed, u64::try_from(most.as_nanos()).unwrap_or(u64::MAX).max(1))));
     }

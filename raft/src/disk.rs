@@ -1,7 +1,7 @@
 //! The file system interface, where tests inject faults: everything that touches a file goes through [`Disk`].
 //!
-//! The real disk completes each call at once, blocking the calling thread (the WAL thread, a reader);
-//! the simulated one (`testing::disk`) waits in virtual time, loses unsynced bytes, tears writes, flips bits, fills up, stalls and fails.
+//! The real disk completes each call at once, blocking the calling thread (the WAL thread, a reader); the simulated one
+//! (`testing::disk`) waits in virtual time, loses unsynced bytes, tears writes, flips bits, fills up, stalls and fails.
 //! Paths are relative to the data directory and use `/`.
 
 mod real;
@@ -18,7 +18,8 @@ use std::{io, sync::Arc};
 
 /// A directory of files that belongs to one node.
 pub trait Disk: Send + Sync + 'static {
-    /// Opens a file for reading and writing. With `create`, a missing file is created; its name is durable only after `sync_directory`.
+    /// Opens a file for reading and writing. With `create`, a missing file is created; its name is durable only after
+    /// `sync_directory`.
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>>;
     /// Lists the files and folders in `path` by their bare names, sorted; empty when the folder does not exist.
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>>;
@@ -54,8 +55,8 @@ pub trait File: Send + Sync + 'static {
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
-    /// Writes whole blocks: `position` and the sum of `parts` are multiples of [`BLOCK`]. Like `write_at`, but with direct I/O where the
-    /// file system supports it: for data that is unlikely to be read soon.
+    /// Writes whole blocks: `position` and the sum of `parts` are multiples of [`BLOCK`]. Like `write_at`, but with
+    /// direct I/O where the file system supports it: for data that is unlikely to be read soon.
     fn write_blocks<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
         debug_assert!(is_whole(position, parts), "whole blocks");
         self.write_at(position, parts)

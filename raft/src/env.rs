@@ -62,7 +62,8 @@ impl Env {
         Self(Arc::new(kind), Failure::default())
     }
 
-    /// Creates an `Env` with virtual time and seeded randomness, whose tasks join `tasks`. Its wall clock starts at `epoch_ms`.
+    /// Creates an `Env` with virtual time and seeded randomness, whose tasks join `tasks`. Its wall clock starts at
+    /// `epoch_ms`.
     pub fn simulated(seed: u64, epoch_ms: u64, tasks: TaskSet) -> Self {
         let kind = Kind::Simulated {
             rng: Mutex::new(seed),
@@ -117,7 +118,8 @@ impl Env {
         }
     }
 
-    /// Returns an occasional short delay in simulation, for places where another thread could interleave on a real node.
+    /// Returns an occasional short delay in simulation, for places where another thread could interleave on a real
+    /// node.
     pub fn dawdle(&self) -> Option<Duration> {
         match &*self.0 {
             Kind::Simulated { dawdles, .. } if dawdles.load(Relaxed) => {
@@ -152,7 +154,8 @@ impl Env {
         }
     }
 
-    /// Runs a long computation on the blocking thread pool; in simulation inline. A panic in it is resumed in the caller.
+    /// Runs a long computation on the blocking thread pool; in simulation inline. A panic in it is resumed in the
+    /// caller.
     #[allow(clippy::disallowed_methods, reason = "the one place that uses the pool of the runtime")]
     pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         if self.is_simulated() {
@@ -166,8 +169,8 @@ impl Env {
         }
     }
 
-    /// Runs `start` on a thread of its own with a current-thread runtime; in simulation as a task. The runtime has timers but no
-    /// I/O driver, so it cannot use sockets; that halves the cost of a wake-up.
+    /// Runs `start` on a thread of its own with a current-thread runtime; in simulation as a task. The runtime has
+    /// timers but no I/O driver, so it cannot use sockets; that halves the cost of a wake-up.
     pub fn spawn_thread(
         &self,
         name: &str,
@@ -176,7 +179,8 @@ impl Env {
         self.spawn_on(name, Builder::enable_time, start)
     }
 
-    /// Starts a thread as [`spawn_thread`](Self::spawn_thread) does, but its runtime has an I/O driver and so can use sockets.
+    /// Starts a thread as [`spawn_thread`](Self::spawn_thread) does, but its runtime has an I/O driver and so can use
+    /// sockets.
     pub fn spawn_socket_thread(
         &self,
         name: &str,
@@ -193,7 +197,8 @@ impl Env {
     ) -> std::io::Result<()> {
         match &*self.0 {
             Kind::Real(_) => {
-                // A local runtime cannot leave the thread that builds it, so that thread reports whether building succeeded.
+                // A local runtime cannot leave the thread that builds it, so that thread reports whether building
+                // succeeded.
                 let (made, make) = std::sync::mpsc::channel();
                 std::thread::Builder::new().name(name.into()).spawn(move || match local_runtime(enable) {
                     Ok(runtime) => {
@@ -210,9 +215,11 @@ impl Env {
     }
 }
 
-/// Task polls between two checks of the sockets on a busy runtime: each check is a system call, and handles all that arrived meanwhile.
+/// Task polls between two checks of the sockets on a busy runtime: each check is a system call, and handles all that
+/// arrived meanwhile.
 const POLLS_PER_LOOK: u32 = 128;
-/// Task polls between two checks for tasks woken by another thread (after a flush, say). An empty check costs next to nothing.
+/// Task polls between two checks for tasks woken by another thread (after a flush, say). An empty check costs next to
+/// nothing.
 const POLLS_PER_NEWS: u32 = 8;
 
 /// Advances the splitmix64 generator `state` and returns its next random number.
@@ -224,8 +231,8 @@ pub(crate) fn splitmix(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Builds a current-thread runtime that can run local tasks. All tasks share one queue: with a separate `LocalSet`, each wake-up between it
-/// and the runtime is a system call.
+/// Builds a current-thread runtime that can run local tasks. All tasks share one queue: with a separate `LocalSet`,
+/// each wake-up between it and the runtime is a system call.
 fn local_runtime(enable: fn(&mut Builder) -> &mut Builder) -> std::io::Result<LocalRuntime> {
     let mut builder = Builder::new_current_thread();
     builder.event_interval(POLLS_PER_LOOK).global_queue_interval(POLLS_PER_NEWS);
@@ -297,8 +304,8 @@ impl TaskSet {
         waiting.iter().for_each(Waker::wake_by_ref);
     }
 
-    /// Delays one in `one_in` task polls by up to `most`, drawn from `seed`, as on a busy thread; `one_in == 0` disables the delays. The
-    /// event that woke a task, even a timer, may be long past when the task runs.
+    /// Delays one in `one_in` task polls by up to `most`, drawn from `seed`, as on a busy thread; `one_in == 0`
+    /// disables the delays. The event that woke a task, even a timer, may be long past when the task runs.
     pub fn be_late(&self, seed: u64, one_in: u64, most: Duration) {
         *self.late() = (one_in > 0 && !most.is_zero()).then_some(Late { seed, one_in, most });
     }
@@ -337,7 +344,8 @@ impl TaskSet {
         Tagged { set: self.clone(), future: Box::pin(future), late: None }
     }
 
-    /// Adds a task that was spawned elsewhere to those that `crash` aborts. If the set has already crashed, aborts the task at once.
+    /// Adds a task that was spawned elsewhere to those that `crash` aborts. If the set has already crashed, aborts the
+    /// task at once.
     pub fn keep(&self, handle: AbortHandle) {
         let mut tasks = self.tasks();
         if tasks.dead {
@@ -383,8 +391,8 @@ thread_local! {
     static BUDGET: std::cell::Cell<Option<Budget>> = const { std::cell::Cell::new(None) };
 }
 
-/// Simulation: limits the polls per virtual second of all [`TaskSet`]s on this thread. Past the limit their tasks stop for good, which ends
-/// a livelock. Returns whether the previous limit was exceeded.
+/// Simulation: limits the polls per virtual second of all [`TaskSet`]s on this thread. Past the limit their tasks stop
+/// for good, which ends a livelock. Returns whether the previous limit was exceeded.
 pub fn limit_polls(per_second: Option<u64>) -> bool {
     let budget = per_second.map(|most| {
         let until = tokio::time::Instant::now() + Duration::from_secs(1);

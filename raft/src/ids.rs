@@ -23,18 +23,22 @@ id!(
     NodeId(u32), "{}"
 );
 id!(
-    /// A Raft group's id: 0 is the controller, 1–16 are the coordinators of consumer groups, 1,024 and above are partitions.
+    /// A Raft group's id: 0 is the controller, 1–16 are the coordinators of consumer groups, 1,024 and above are
+    /// partitions.
     GroupId(u64), "{}"
 );
 id!(
-    /// A replica's id within its Raft group (openraft's `NodeId`). The controller assigns it; a replica that is made anew gets a new id.
+    /// A replica's id within its Raft group (openraft's `NodeId`). The controller assigns it; a replica that is made
+    /// anew gets a new id.
     ReplicaId(u64), "{}"
 );
 id!(
-    /// A data directory's id, drawn at random at the first start and stored. If a node's id changes, all replicas that it had are lost.
+    /// A data directory's id, drawn at random at the first start and stored. If a node's id changes, all replicas that
+    /// it had are lost.
     DirectoryId(u64), "{:016x}"
 );
 id!(
-    /// The id of one run of a node's process, drawn at random at each start. A new id tells peers that the previous process is dead.
+    /// The id of one run of a node's process, drawn at random at each start. A new id tells peers that the previous
+    /// process is dead.
     BootId(u64), "{:016x}"
 );

@@ -14,7 +14,8 @@
 //!
 //! Three counts that are never mixed:
 //! * **index**: Raft's position of an entry in its group (every entry has one);
-//! * **offset**: a record's position for clients; assigned by the state machine in apply, and used here only to look up applied entries;
+//! * **offset**: a record's position for clients; assigned by the state machine in apply, and used here only to look up
+//!   applied entries;
 //! * **sync_seq**: the count of flushes of one data directory.
 //!
 //! **Invariant:** an entry is reported flushed only after `fdatasync` of the frame that holds it and of all before it.

@@ -1,4 +1,5 @@
-//! The contract of a replicated state machine, and the envelope: the format in which an entry's payload holds its commands.
+//! The contract of a replicated state machine, and the envelope: the format in which an entry's payload holds its
+//! commands.
 //!
 //! A machine is a pure function of its log: no clock, no randomness, no I/O. Leaders execute its effects, followers
 //! drop them, and [`Machine::on_promoted`] recomputes the effects that an earlier leader may not have executed.
@@ -7,8 +8,9 @@
 //! payload of an entry:  head_len u32 | head (see Head) | command 0 | command 1 | …
 //! ```
 //!
-//! Every entry carries `(term, n)`: the term in which it was proposed and its number within that term. Apply accepts only `n = last + 1` of
-//! the entry's own term and skips any other entry, because openraft may refuse proposals in the middle of a pipeline within one term.
+//! Every entry carries `(term, n)`: the term in which it was proposed and its number within that term. Apply accepts
+//! only `n = last + 1` of the entry's own term and skips any other entry, because openraft may refuse proposals in the
+//! middle of a pipeline within one term.
 
 use crate::Payload;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -48,7 +50,8 @@ pub trait Machine: Send + 'static {
     fn checkpoint(&self) -> Bytes;
     /// Replaces the state by that of a checkpoint. Errors name what is wrong with the bytes.
     fn restore(&mut self, checkpoint: &Bytes) -> Result<(), Damaged>;
-    /// Returns the effects that a new leader has to execute because its predecessor may not have; they are derived from the state.
+    /// Returns the effects that a new leader has to execute because its predecessor may not have; they are derived from
+    /// the state.
     fn on_promoted(&self) -> Vec<Self::Effect>;
 }
 

@@ -1,8 +1,8 @@
 //! Internal events of a node that no client sees, emitted on one `tracing` target for checkers.
 //!
-//! A simulation always subscribes; on a real node `RUST_LOG=highwater::observe=trace` does. Without a subscriber each call costs one
-//! relaxed load; costly values are computed only if [`is_on`]. Fields are numbers, booleans and short texts; `fact` names the kind. The
-//! subscriber identifies the node by the current task.
+//! A simulation always subscribes; on a real node `RUST_LOG=highwater::observe=trace` does. Without a subscriber each
+//! call costs one relaxed load; costly values are computed only if [`is_on`]. Fields are numbers, booleans and short
+//! texts; `fact` names the kind. The subscriber identifies the node by the current task.
 
 use crate::{GroupId, ReplicaId};
 
@@ -15,7 +15,8 @@ pub fn is_on() -> bool {
     tracing::enabled!(target: TARGET, tracing::Level::TRACE)
 }
 
-/// Reports a coverage point: the code reached the state `what`, which a batch of simulation runs must reach to be meaningful.
+/// Reports a coverage point: the code reached the state `what`, which a batch of simulation runs must reach to be
+/// meaningful.
 #[inline]
 pub fn reached(what: &'static str) {
     tracing::trace!(target: TARGET, fact = "reached", what);
@@ -51,7 +52,8 @@ pub(crate) fn voters(group: GroupId, index: u64, sets: impl Iterator<Item = impl
     tracing::trace!(target: TARGET, fact = "voters", group = group.0, index, sets);
 }
 
-/// Reports a replica's start: its log ends before index `end`, and its state machine has applied the entries below `state`.
+/// Reports a replica's start: its log ends before index `end`, and its state machine has applied the entries below
+/// `state`.
 #[inline]
 pub(crate) fn opened(group: GroupId, replica: ReplicaId, end: u64, state: u64) {
     tracing::trace!(target: TARGET, fact = "opened", group = group.0, replica = replica.0, end, state);

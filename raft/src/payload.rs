@@ -53,7 +53,8 @@ impl Payload {
     }
 }
 
-/// A sequential reader of a payload. It walks the parts once, whereas each [`Payload::slice`] call searches from the first part.
+/// A sequential reader of a payload. It walks the parts once, whereas each [`Payload::slice`] call searches from the
+/// first part.
 pub struct Reader<'p> {
     parts: &'p [Bytes],
     /// Bytes consumed of the first part.
@@ -67,7 +68,8 @@ impl Reader<'_> {
         self.left
     }
 
-    /// Takes the next `want` bytes: shared when they lie in one part, else copied. If fewer are left, takes nothing and returns `None`.
+    /// Takes the next `want` bytes: shared when they lie in one part, else copied. If fewer are left, takes nothing and
+    /// returns `None`.
     pub fn take(&mut self, want: usize) -> Option<Bytes> {
         self.left = self.left.checked_sub(want)?;
         let mut joined = BytesMut::new();

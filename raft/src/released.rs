@@ -1,5 +1,5 @@
-//! Old names, kept so that programs written for earlier releases compile. Each module here is re-exported by the public module of the
-//! same name.
+//! Old names, kept so that programs written for earlier releases compile. Each module here is re-exported by the public
+//! module of the same name.
 
 impl crate::log::Group {
     #[doc(hidden)]

@@ -1,7 +1,8 @@
 //! Advice on errors, for the person who reads them.
 //!
-//! Every public error enum of the workspace implements [`Advice`] by a `match` that names each variant, so that a new variant does not
-//! compile without its advice. The errors of `highwater-raft` implement it in `raft.rs`, because that crate cannot depend on this one.
+//! Every public error enum of the workspace implements [`Advice`] by a `match` that names each variant, so that a new
+//! variant does not compile without its advice. The errors of `highwater-raft` implement it in `raft.rs`, because that
+//! crate cannot depend on this one.
 
 #[cfg(feature = "node")]
 mod raft;

@@ -1,5 +1,5 @@
-//! Advice for the errors of `highwater-raft`. It lives here because it refers to the config and the command line, which that
-//! crate does not know.
+//! Advice for the errors of `highwater-raft`. It lives here because it refers to the config and the command line, which
+//! that crate does not know.
 //!
 //! Each `impl` names the error by its path from the top of that crate: several modules have an `OpenError`.
 

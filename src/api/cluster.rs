@@ -41,7 +41,8 @@ pub struct Metadata {
     /// Names of the topics to describe; all topics when absent.
     #[serde(rename = "t", default)]
     pub topics: Option<Vec<TopicName>>,
-    /// Longest time for which the node may delay its answer while it waits for the metadata or a leader to change, in milliseconds.
+    /// Longest time for which the node may delay its answer while it waits for the metadata or a leader to change, in
+    /// milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
     /// Value of `news` in this node's last answer to the client; if it has changed since, the node answers at once.
@@ -61,7 +62,8 @@ pub struct MetadataAnswer {
     /// Topics that were asked for and exist.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicMetadata>,
-    /// Counter of the changes of metadata and of leaders that this node has heard of; the client sends it back as `after`.
+    /// Counter of the changes of metadata and of leaders that this node has heard of; the client sends it back as
+    /// `after`.
     #[serde(rename = "c", default)]
     pub news: u64,
 }

@@ -1,7 +1,7 @@
 //! Messages about records: produce, fetch, push subscriptions and offsets.
 //!
-//! A link is one ordered stream of frames within a connection. Credit is the number of records and bytes that a subscriber allows the node
-//! to push to it. A leader's epoch is its Raft term.
+//! A link is one ordered stream of frames within a connection. Credit is the number of records and bytes that a
+//! subscriber allows the node to push to it. A leader's epoch is its Raft term.
 
 use super::Refused;
 use crate::types::{AckLevel, Position, ProducerId, TopicId};
@@ -56,7 +56,8 @@ pub struct Fetch {
     /// Bytes that must be available for an answer before the wait is over; 0 and 1 both mean any amount.
     #[serde(rename = "b", default)]
     pub bytes_min: u32,
-    /// Records that must be available, in addition to `bytes_min`, for an answer before the wait is over; 0 and 1 mean any.
+    /// Records that must be available, in addition to `bytes_min`, for an answer before the wait is over; 0 and 1 mean
+    /// any.
     #[serde(rename = "r", default)]
     pub records_min: u32,
     /// Size limit of the answer, in bytes; the first batch is returned whole even if it exceeds the limit.
@@ -118,8 +119,8 @@ pub struct FetchedPartition {
     pub bytes: u32,
 }
 
-/// Asks to resolve positions (earliest, latest, a time or an offset) to offsets. Each partition's leader first confirms that it still
-/// leads.
+/// Asks to resolve positions (earliest, latest, a time or an offset) to offsets. Each partition's leader first confirms
+/// that it still leads.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListOffsets {
     /// Partitions to look up, each with a position.
@@ -155,8 +156,8 @@ pub struct OffsetAnswer {
     /// Reason why the position could not be resolved.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
-    /// Offset at the position. For a time after the last record it is the high watermark; for an offset out of range, the nearest valid
-    /// offset.
+    /// Offset at the position. For a time after the last record it is the high watermark; for an offset out of range,
+    /// the nearest valid offset.
     #[serde(rename = "o", default)]
     pub offset: u64,
     /// Epoch of the partition's leader.
@@ -179,8 +180,8 @@ pub struct ProducerReady {
     pub epoch: i16,
 }
 
-/// Starts a push subscription on this link, to partitions that the answering node leads. The node sends [`Delivery`] messages within the
-/// granted credit; a refused partition gets a delivery with `refused` set.
+/// Starts a push subscription on this link, to partitions that the answering node leads. The node sends [`Delivery`]
+/// messages within the granted credit; a refused partition gets a delivery with `refused` set.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Subscribe {
     /// Partitions with the offsets to begin at.
@@ -197,11 +198,12 @@ pub struct Subscribe {
 /// Records for a subscription; the body holds their batches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// Partition that the records come from, with its log start and high watermark, or with a refusal. A refused partition is no longer
-    /// part of the subscription.
+    /// Partition that the records come from, with its log start and high watermark, or with a refusal. A refused
+    /// partition is no longer part of the subscription.
     #[serde(rename = "p")]
     pub partition: FetchedPartition,
-    /// Number of records in this delivery that count against the credit; records of the first batch below the requested offset do not.
+    /// Number of records in this delivery that count against the credit; records of the first batch below the requested
+    /// offset do not.
     #[serde(rename = "r", default)]
     pub records: u32,
 }

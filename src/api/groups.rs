@@ -1,6 +1,7 @@
 //! Messages of consumer groups, to and from their coordinators.
 //!
-//! A coordinator is a Raft group that keeps the members and offsets of consumer groups. A group's generation counts its assignments.
+//! A coordinator is a Raft group that keeps the members and offsets of consumer groups. A group's generation counts its
+//! assignments.
 
 use super::Refused;
 use crate::types::{Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName};
@@ -17,7 +18,8 @@ pub struct FindGroup {
 /// Answer to [`FindGroup`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GroupFound {
-    /// Node that leads the coordinator; absent while the coordinator elects a leader, in which case the client asks again.
+    /// Node that leads the coordinator; absent while the coordinator elects a leader, in which case the client asks
+    /// again.
     #[serde(rename = "n", default)]
     pub node: Option<NodeId>,
     /// Address of the coordinator's node for clients, `host:port`.
@@ -25,7 +27,8 @@ pub struct GroupFound {
     pub address: String,
 }
 
-/// Way in which a group shares out its work. Work queues are settings of topics and have no members: a join with kind `Lease` is refused.
+/// Way in which a group shares out its work. Work queues are settings of topics and have no members: a join with kind
+/// `Lease` is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum GroupKind {
     /// Partitions are shared out among members, which commit offsets.
@@ -49,8 +52,8 @@ pub struct Join {
     /// Topics to subscribe to.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicName>,
-    /// Session timeout, in milliseconds: if the member is silent for this long, its partitions go to other members. 0 selects the node's
-    /// default (`[groups] session_grace_ms`).
+    /// Session timeout, in milliseconds: if the member is silent for this long, its partitions go to other members. 0
+    /// selects the node's default (`[groups] session_grace_ms`).
     #[serde(rename = "w", default)]
     pub session_ms: u32,
     /// Way in which the group shares out its work; fixed when the group is created.
@@ -78,8 +81,8 @@ pub struct Joined {
     pub start: Position,
 }
 
-/// Keeps a member's session alive, and reports the partitions that it consumes. The answer waits until the assignment is newer than
-/// `generation`, or `wait_ms` passed.
+/// Keeps a member's session alive, and reports the partitions that it consumes. The answer waits until the assignment
+/// is newer than `generation`, or `wait_ms` passed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// Name of the group.
@@ -94,7 +97,8 @@ pub struct Heartbeat {
     /// Partitions that the member consumes now, each with the offset up to which its records were delivered.
     #[serde(rename = "o", default)]
     pub owned: Vec<OwnedPartition>,
-    /// Longest time for which the coordinator may delay its answer, in milliseconds; capped at half the session timeout.
+    /// Longest time for which the coordinator may delay its answer, in milliseconds; capped at half the session
+    /// timeout.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
 }
@@ -108,14 +112,15 @@ pub struct OwnedPartition {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Offset after the last record that was delivered to this member or, as far as it knows, to an earlier owner of the partition; 0 while
-    /// that offset is unknown.
+    /// Offset after the last record that was delivered to this member or, as far as it knows, to an earlier owner of
+    /// the partition; 0 while that offset is unknown.
     #[serde(rename = "d", default)]
     pub delivered: u64,
 }
 
-/// Answer to [`Heartbeat`]: the member's assignment. The member stops consuming partitions that are not in the list *before* it omits them
-/// from a heartbeat; only then are they assigned to others. Partitions that it keeps are consumed without a pause.
+/// Answer to [`Heartbeat`]: the member's assignment. The member stops consuming partitions that are not in the list
+/// *before* it omits them from a heartbeat; only then are they assigned to others. Partitions that it keeps are
+/// consumed without a pause.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HeartbeatAnswer {
     /// Generation of this assignment.
@@ -141,16 +146,17 @@ pub struct AssignedPartition {
     /// Committed offset; absent when there is none, in which case the group's start position applies.
     #[serde(rename = "o", default)]
     pub committed: Option<u64>,
-    /// Offset after the last record that earlier members were given: records below it are delivered again, and count as redelivered. It is
-    /// [`DELIVERED_UNKNOWN`](crate::types::DELIVERED_UNKNOWN) after a member whose session expired: any record below the present high
-    /// watermark may have been delivered then.
+    /// Offset after the last record that earlier members were given: records below it are delivered again, and count as
+    /// redelivered. It is [`DELIVERED_UNKNOWN`](crate::types::DELIVERED_UNKNOWN) after a member whose session expired:
+    /// any record below the present high watermark may have been delivered then.
     #[serde(rename = "d", default)]
     pub delivered: u64,
     /// Number of times that the records from `committed` to `delivered` were given to members before.
     #[serde(rename = "x", default)]
     pub attempts: u32,
-    /// Generation in which the member was given the partition. If this generation is the same as in the previous assignment, no other
-    /// member has had the partition, and the member keeps its position. Otherwise the member restarts at `committed`.
+    /// Generation in which the member was given the partition. If this generation is the same as in the previous
+    /// assignment, no other member has had the partition, and the member keeps its position. Otherwise the member
+    /// restarts at `committed`.
     #[serde(rename = "e", default)]
     pub granted: Generation,
 }
@@ -178,8 +184,8 @@ pub struct Commit {
     /// Newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// Sequence number of the commit, counted by the member from 1. A commit that arrives after a later one is refused, so that a late
-    /// retry moves no offset back. 0 turns this check off.
+    /// Sequence number of the commit, counted by the member from 1. A commit that arrives after a later one is refused,
+    /// so that a late retry moves no offset back. 0 turns this check off.
     #[serde(rename = "n", default)]
     pub n: u64,
     /// Offsets to commit.
@@ -215,8 +221,9 @@ pub struct Committed {
     pub refused: Vec<(u32, Refused)>,
 }
 
-/// Sets the start offsets of partitions without a committed offset. A member sends this request once it has resolved the group's start
-/// position to offsets, and delivers nothing of these partitions before the answer: later members start at the same offsets.
+/// Sets the start offsets of partitions without a committed offset. A member sends this request once it has resolved
+/// the group's start position to offsets, and delivers nothing of these partitions before the answer: later members
+/// start at the same offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
     /// Name of the group.
@@ -265,8 +272,8 @@ pub struct GroupList {
     /// Summaries of the groups that the answering node coordinates.
     #[serde(rename = "g", default)]
     pub groups: Vec<GroupSummary>,
-    /// Numbers (from 1) of the coordinators that have a replica on the answering node but no reachable leader; their groups are missing
-    /// from `groups`.
+    /// Numbers (from 1) of the coordinators that have a replica on the answering node but no reachable leader; their
+    /// groups are missing from `groups`.
     #[serde(rename = "m", default)]
     pub missing: Vec<u64>,
 }
@@ -316,7 +323,8 @@ pub struct GroupDescription {
     pub partitions: Vec<GroupPartition>,
 }
 
-/// Offset and member of a group in one partition. Clients compute the lag with the high watermark from [`ListOffsets`](super::ListOffsets).
+/// Offset and member of a group in one partition. Clients compute the lag with the high watermark from
+/// [`ListOffsets`](super::ListOffsets).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupPartition {
     /// Id of the topic.
@@ -355,7 +363,8 @@ pub struct DeleteGroup {
     pub group: GroupName,
 }
 
-/// Deletes committed offsets of a group without members: in these partitions the group starts as if it had never read them.
+/// Deletes committed offsets of a group without members: in these partitions the group starts as if it had never read
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteOffsets {
     /// Name of the group.

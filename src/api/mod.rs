@@ -1,8 +1,9 @@
-//! Requests and answers of a broker, whatever protocol carries them, and their encoding in native frames. Fields have one-letter names on
-//! the wire; the announced length of a list is never trusted for allocation.
+//! Requests and answers of a broker, whatever protocol carries them, and their encoding in native frames. Fields have
+//! one-letter names on the wire; the announced length of a list is never trusted for allocation.
 //!
-//! A frame's head is its encoded message, without the record batches. A link is one ordered stream of frames within a connection. Credit is
-//! the number of records and bytes that a subscriber allows the node to push to it. A work queue leases single records to workers.
+//! A frame's head is its encoded message, without the record batches. A link is one ordered stream of frames within a
+//! connection. Credit is the number of records and bytes that a subscriber allows the node to push to it. A work queue
+//! leases single records to workers.
 
 mod cluster;
 mod data;

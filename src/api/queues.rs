@@ -1,8 +1,8 @@
 //! Messages of work queues, which lease individual records to workers.
 //!
-//! A queue is a setting of a topic, and is named like a consumer group. A lease gives a record to one worker for a limited time; the
-//! worker's verdict reports how processing went. A record is settled once it has left the queue: accepted, expired, purged, or dead (given
-//! up and copied to the dead-letter topic).
+//! A queue is a setting of a topic, and is named like a consumer group. A lease gives a record to one worker for a
+//! limited time; the worker's verdict reports how processing went. A record is settled once it has left the queue:
+//! accepted, expired, purged, or dead (given up and copied to the dead-letter topic).
 
 use super::Refused;
 use crate::{
@@ -11,7 +11,8 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Name of the record header that holds an expiry time, in milliseconds since 1970: from then on, queues give the record to no worker.
+/// Name of the record header that holds an expiry time, in milliseconds since 1970: from then on, queues give the
+/// record to no worker.
 pub const EXPIRY_HEADER: &str = "expires-at-ms";
 
 /// Asks to lease records of a queue, from partitions that the receiving node leads.
@@ -26,7 +27,8 @@ pub struct Acquire {
     /// Maximum number of records, over all partitions; 0 only asks whether any are available.
     #[serde(rename = "r", default)]
     pub records_max: u32,
-    /// Limit on the records' total uncompressed size, in bytes; a single record may exceed it. 0 selects the node's limit.
+    /// Limit on the records' total uncompressed size, in bytes; a single record may exceed it. 0 selects the node's
+    /// limit.
     #[serde(rename = "m", default)]
     pub bytes_max: u32,
     /// Longest wait for the first record, in milliseconds.
@@ -34,8 +36,8 @@ pub struct Acquire {
     pub wait_ms: u32,
 }
 
-/// Answer to [`Acquire`]; the body holds batches with the records of all partitions, in the order of the list. A batch may hold other
-/// records beside the leased ones.
+/// Answer to [`Acquire`]; the body holds batches with the records of all partitions, in the order of the list. A batch
+/// may hold other records beside the leased ones.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Acquired {
     /// Partitions that have records, a refusal, or a notice that records are available.
@@ -58,7 +60,8 @@ pub struct AcquiredPartition {
     /// Length of the leases, in milliseconds: without a renewal or verdict the records then go to other workers.
     #[serde(rename = "w", default)]
     pub lease_ms: u64,
-    /// Whether the queue delivers records in order; a worker must then stop processing a record whose lease it could not renew.
+    /// Whether the queue delivers records in order; a worker must then stop processing a record whose lease it could
+    /// not renew.
     #[serde(rename = "o", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ordered: bool,
     /// Leases on the acquired records.
@@ -247,7 +250,8 @@ pub struct PurgeQueue {
     /// Offset ranges of the records to remove, each `first .. end`.
     #[serde(rename = "r", default)]
     pub records: Vec<(u64, u64)>,
-    /// Whether to leave in the queue those records that it has already given up on, which are on their way to the dead-letter topic.
+    /// Whether to leave in the queue those records that it has already given up on, which are on their way to the
+    /// dead-letter topic.
     #[serde(rename = "c", default)]
     pub cancel: bool,
 }
@@ -310,13 +314,15 @@ pub struct QueuePartition {
     /// Keys whose oldest record has failed and blocks their later records; absent if there are none.
     #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Blocked>,
-    /// Reason why records that were given up have not reached the dead-letter topic yet; empty if nothing holds them up.
+    /// Reason why records that were given up have not reached the dead-letter topic yet; empty if nothing holds them
+    /// up.
     #[serde(rename = "z", default)]
     pub stuck: String,
     /// State of the record that the request named.
     #[serde(rename = "q", default)]
     pub record: Option<RecordState>,
-    /// Offset ranges of settled records after the oldest unsettled one, each `first .. end`; only if the request set `with_settled`.
+    /// Offset ranges of settled records after the oldest unsettled one, each `first .. end`; only if the request set
+    /// `with_settled`.
     #[serde(rename = "b", default, skip_serializing_if = "Vec::is_empty")]
     pub settled: Vec<(u64, u64)>,
 }

@@ -14,7 +14,8 @@ pub enum Code {
     UnsupportedVersion = 2,
     /// This node does not lead the partition: the client must find the leader.
     NotLeader = 3,
-    /// The leader was just elected and does not serve yet, or the consumer group's coordinator has just moved: try again.
+    /// The leader was just elected and does not serve yet, or the consumer group's coordinator has just moved: try
+    /// again.
     NotReady = 4,
     /// The topic does not exist.
     UnknownTopic = 5,
@@ -77,7 +78,8 @@ impl From<Code> for u16 {
 }
 
 impl From<u16> for Code {
-    /// Finds the code with this number. A number from a later release gives [`Code::Internal`]; the refusal's message explains it.
+    /// Finds the code with this number. A number from a later release gives [`Code::Internal`]; the refusal's message
+    /// explains it.
     fn from(n: u16) -> Self {
         Self::ALL.iter().copied().find(|code| *code as u16 == n).unwrap_or(Self::Internal)
     }
@@ -195,7 +197,8 @@ impl Refused {
         Self { code, message: message.into(), leader: None, leader_epoch: 0 }
     }
 
-    /// Builds the refusal of a name that begins with [`RESERVED_PREFIX`]; `what` is the kind of name, `topic` or `group`.
+    /// Builds the refusal of a name that begins with [`RESERVED_PREFIX`]; `what` is the kind of name, `topic` or
+    /// `group`.
     pub fn reserved(what: &str, name: &str) -> Self {
         let said = format!(
             "names that begin with {RESERVED_PREFIX} are the broker's own: call the {what} something else than {name}"
@@ -203,7 +206,8 @@ impl Refused {
         Self::new(Code::BadName, said)
     }
 
-    /// Builds the refusal for an offline partition that has `copies` replicas, of which those on the `damaged` nodes are damaged or lost.
+    /// Builds the refusal for an offline partition that has `copies` replicas, of which those on the `damaged` nodes
+    /// are damaged or lost.
     pub fn offline(damaged: &[NodeId], copies: usize) -> Self {
         let nodes = damaged.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ");
         let said = format!(

@@ -49,7 +49,8 @@ pub struct CreateTopic {
     /// Name of the topic.
     #[serde(rename = "n")]
     pub name: TopicName,
-    /// Random id for the topic, chosen by the client so that it can repeat a request whose answer got lost; chosen by the node when absent.
+    /// Random id for the topic, chosen by the client so that it can repeat a request whose answer got lost; chosen by
+    /// the node when absent.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub id: Option<TopicId>,
     /// Number of partitions; 0: the cluster's default.
@@ -83,7 +84,8 @@ pub struct DeleteTopic {
     /// Name of the topic.
     #[serde(rename = "n")]
     pub name: TopicName,
-    /// Id that the topic must have: a late or repeated request spares a topic that was created under the same name meanwhile.
+    /// Id that the topic must have: a late or repeated request spares a topic that was created under the same name
+    /// meanwhile.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub id: Option<TopicId>,
 }

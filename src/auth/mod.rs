@@ -1,9 +1,11 @@
-//! Authentication and admission of clients. A listener requires certificates of the cluster's CA, or admits anybody if its
-//! config says so explicitly or only this machine can reach it.
+//! Authentication and admission of clients. A listener requires certificates of the cluster's CA, or admits anybody if
+//! its config says so explicitly or only this machine can reach it.
 //!
 //! **Invariants**
-//! - No listener is open to the network by accident: [`admission`] is asked before it is bound, whoever made the config.
-//! - Each request of each protocol is judged by one table, [`Right::needed_for`]; a request without a row does not compile.
+//! - No listener is open to the network by accident: [`admission`] is asked before it is bound, whoever made the
+//!   config.
+//! - Each request of each protocol is judged by one table, [`Right::needed_for`]; a request without a row does not
+//!   compile.
 //! - Each administrative request leaves a line in the log that says who sent it ([`Caller`]).
 //!
 //! Not supported: SASL, principals with ACLs per topic and group, tokens.

@@ -21,7 +21,8 @@ pub enum Right {
 }
 
 impl Right {
-    /// Returns the right that a request of this kind needs; `None` for the handshake, and for answers, which are refused as requests.
+    /// Returns the right that a request of this kind needs; `None` for the handshake, and for answers, which are
+    /// refused as requests.
     pub const fn needed_for(kind: Kind) -> Option<Self> {
         use Kind as K;
         match kind {
@@ -66,7 +67,8 @@ impl Caller {
         Self { address: String::new(), listener: Some(listener), manages, ..Self::in_process() }
     }
 
-    /// Whether the client has a right. Admitted clients have all but [`Right::Manage`], which depends on their listener.
+    /// Whether the client has a right. Admitted clients have all but [`Right::Manage`], which depends on their
+    /// listener.
     pub fn has(&self, right: Right) -> bool {
         right != Right::Manage || self.manages
     }

@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 /// Builder that collects records and encodes them as one batch.
 ///
-/// Sizes are checked when a record is pushed, so that a producer learns at once of a record that fits into no batch. It can also close the
-/// batch before a record that would overfill it ([`bytes_with_record`](Self::bytes_with_record)).
+/// Sizes are checked when a record is pushed, so that a producer learns at once of a record that fits into no batch. It
+/// can also close the batch before a record that would overfill it ([`bytes_with_record`](Self::bytes_with_record)).
 #[derive(Clone, Debug, Default)]
 pub struct Builder {
     compression: Compression,
@@ -75,7 +75,8 @@ impl Builder {
         Ok(())
     }
 
-    /// Returns an upper bound of the batch's uncompressed size in bytes, if a record with this key and value and no headers were added.
+    /// Returns an upper bound of the batch's uncompressed size in bytes, if a record with this key and value and no
+    /// headers were added.
     pub fn bytes_with(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> usize {
         const VARINTS_MAX: usize = 5 + 1 + 10 + 5 + 5 + 5 + 1;
         self.bytes_len() + VARINTS_MAX + key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len)

@@ -9,8 +9,8 @@ use std::{
     str::FromStr,
 };
 
-/// Codecs that producers of Highwater's own (native) client write. Batches of Kafka's clients may also have gzip or snappy, which are read
-/// too.
+/// Codecs that producers of Highwater's own (native) client write. Batches of Kafka's clients may also have gzip or
+/// snappy, which are read too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Compression {
     /// Uncompressed.
@@ -131,7 +131,8 @@ pub(super) fn decompress(codec: Compression, records: &Bytes) -> Result<Bytes, R
             RecordsError::Compressed { codec, why: source.to_string() }
         }),
         Compression::Zstd => match zstd_stream(records) {
-            // Retries in one shot, which needs no window buffer: the highest levels ask for larger windows than streaming allows.
+            // Retries in one shot, which needs no window buffer: the highest levels ask for larger windows than
+            // streaming allows.
             Err(error @ RecordsError::Compressed { .. }) => {
                 let whole = zstd::bulk::decompress(records, limits::RECORDS_BYTES_MAX as usize);
                 whole.map(Bytes::from).map_err(|_| error)
@@ -149,10 +150,11 @@ fn zstd_stream(records: &Bytes) -> Result<Bytes, RecordsError> {
     read_all(decoder, corrupt)
 }
 
-/// Magic bytes that begin the snappy framing of Java clients; two version numbers and length-prefixed blocks follow. Other clients write
-/// one raw block without framing.
+/// Magic bytes that begin the snappy framing of Java clients; two version numbers and length-prefixed blocks follow.
+/// Other clients write one raw block without framing.
 const SNAPPY_BLOCKS: &[u8] = b"\x82SNAPPY\0";
-/// Upper bound of the factor by which snappy data grows when decompressed: three bytes of input give at most 64 of output.
+/// Upper bound of the factor by which snappy data grows when decompressed: three bytes of input give at most 64 of
+/// output.
 const SNAPPY_LARGER_MAX: usize = 32;
 
 fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {

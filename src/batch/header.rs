@@ -11,7 +11,8 @@ use crate::types::ProducerId;
 
 /// Length of a batch's header, in bytes.
 pub const HEADER_LEN: usize = 61;
-/// Length in bytes of the header's first fields, which are rewritten when a batch is served: base offset, batch length, leader epoch.
+/// Length in bytes of the header's first fields, which are rewritten when a batch is served: base offset, batch length,
+/// leader epoch.
 pub const PREFIX_LEN: usize = 16;
 /// Bytes of base offset and batch length, which the length field does not count.
 pub(super) const LENGTH_BASE: usize = 12;
@@ -128,7 +129,8 @@ impl Header {
         Codec::from_id(id).ok_or(BatchError::Codec { id })
     }
 
-    /// Returns the records' compression. Fails for gzip and snappy, which only Kafka's clients write; such records can still be read.
+    /// Returns the records' compression. Fails for gzip and snappy, which only Kafka's clients write; such records can
+    /// still be read.
     pub fn compression(&self) -> Result<Compression, BatchError> {
         let id = (self.attributes & CODEC_MASK) as u8;
         Compression::from_id(id).ok_or(BatchError::Codec { id })
@@ -149,7 +151,8 @@ impl Header {
         self.attributes & CONTROL != 0
     }
 
-    /// Returns the attribute bits that are set although stored batches must not have them: all but codec and timestamp type.
+    /// Returns the attribute bits that are set although stored batches must not have them: all but codec and timestamp
+    /// type.
     pub(super) const fn foreign_attributes(&self) -> u16 {
         self.attributes & !(CODEC_MASK | LOG_APPEND_TIME)
     }

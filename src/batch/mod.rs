@@ -5,9 +5,10 @@
 //! front of the checksum, so that [`place`] sets them for each reader and shares the rest.
 //!
 //! **Invariants**
-//! - A [`Batch`] is whole and intact: magic 2, its length, CRC-32C, `1 ≤ count == last_offset_delta + 1`, no more records than its
-//!   bytes can hold, at most [`limits::BATCH_BYTES_MAX`] bytes, a codec that is served.
-//! - Reading records never yields more than [`limits::RECORDS_BYTES_MAX`] bytes and never panics, whatever a producer sent.
+//! - A [`Batch`] is whole and intact: magic 2, its length, CRC-32C, `1 ≤ count == last_offset_delta + 1`, no more
+//!   records than its bytes can hold, at most [`limits::BATCH_BYTES_MAX`] bytes, a codec that is served.
+//! - Reading records never yields more than [`limits::RECORDS_BYTES_MAX`] bytes and never panics, whatever a producer
+//!   sent.
 //!
 //! Sequence checks and the assignment of offsets are not here: the partition's state machine does them.
 
@@ -64,8 +65,8 @@ impl Batch {
         Ok(batch)
     }
 
-    /// Checks only magic and length, unlike [`parse`](Self::parse). Meant for bytes that were validated at admission and have been
-    /// protected by another checksum since (the log's or a frame's).
+    /// Checks only magic and length, unlike [`parse`](Self::parse). Meant for bytes that were validated at admission
+    /// and have been protected by another checksum since (the log's or a frame's).
     pub fn trusted(bytes: Bytes) -> Result<Self, BatchError> {
         let (header, len) = measure(&bytes)?;
         match bytes.len() - len {
@@ -74,8 +75,8 @@ impl Batch {
         }
     }
 
-    /// Checks the rules for produced batches that [`parse`](Self::parse) leaves out: no attributes but codec and timestamp type, and
-    /// producer id, epoch and sequence all given or all absent.
+    /// Checks the rules for produced batches that [`parse`](Self::parse) leaves out: no attributes but codec and
+    /// timestamp type, and producer id, epoch and sequence all given or all absent.
     pub fn check_produced(&self) -> Result<(), BatchError> {
         let header = &self.header;
         if header.foreign_attributes() != 0 {
@@ -134,7 +135,8 @@ impl Batch {
         Self { header, bytes: bytes.into() }
     }
 
-    /// Validates all records without keeping any, and returns their largest timestamp. Consumers can read a batch that passes.
+    /// Validates all records without keeping any, and returns their largest timestamp. Consumers can read a batch that
+    /// passes.
     pub fn check_records(&self) -> Result<i64, RecordsError> {
         records::newest(self)
     }
@@ -144,8 +146,8 @@ impl Batch {
         self.with_header(Header { max_timestamp, ..self.header })
     }
 
-    /// Returns the batch with `time` (the broker's append time, in milliseconds since 1970) as the timestamp of all records. Only header
-    /// and checksum change.
+    /// Returns the batch with `time` (the broker's append time, in milliseconds since 1970) as the timestamp of all
+    /// records. Only header and checksum change.
     pub fn with_log_append_time(&self, time: i64) -> Self {
         let attributes = self.header.attributes | header::LOG_APPEND_TIME;
         self.with_header(Header { attributes, max_timestamp: time, ..self.header })
@@ -156,7 +158,8 @@ impl Batch {
         self.with_header(Header { producer_id: -1, producer_epoch: -1, base_sequence: -1, ..self.header })
     }
 
-    /// Iterates over the records, which are decompressed when the first one is read. Offsets count from the header's base offset.
+    /// Iterates over the records, which are decompressed when the first one is read. Offsets count from the header's
+    /// base offset.
     pub fn records(&self) -> Records {
         Records::new(self.clone())
     }
@@ -168,7 +171,8 @@ impl std::fmt::Debug for Batch {
     }
 }
 
-/// Returns the header and the size in bytes of the first batch in `bytes`, if that batch is complete and within the size limit.
+/// Returns the header and the size in bytes of the first batch in `bytes`, if that batch is complete and within the
+/// size limit.
 fn measure(bytes: &[u8]) -> Result<(Header, usize), BatchError> {
     let header = Header::read(bytes)?;
     if header.magic != 2 {
@@ -207,7 +211,8 @@ fn pieces(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
     })
 }
 
-/// Sets a stored batch's base offset and leader epoch for a reader. Returns the rewritten first 16 bytes, and the rest without a copy.
+/// Sets a stored batch's base offset and leader epoch for a reader. Returns the rewritten first 16 bytes, and the rest
+/// without a copy.
 ///
 /// # Panics
 /// When `batch` is shorter than a header, or offset or epoch are beyond Kafka's signed types: programming errors.

@@ -1,5 +1,5 @@
-//! The mapping of keys to partitions. It equals Kafka's default partitioner, so that Highwater's and Kafka's producers can share a topic
-//! and keep the order of each key's records.
+//! The mapping of keys to partitions. It equals Kafka's default partitioner, so that Highwater's and Kafka's producers
+//! can share a topic and keep the order of each key's records.
 
 /// Returns the partition for records with this key, in a topic that has `partitions` partitions.
 ///

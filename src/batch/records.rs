@@ -149,7 +149,8 @@ impl Cursor<'_> {
         let mut headers = Vec::new();
         for _ in 0..self.header_count()? {
             let name = self.field("a header's name")?.ok_or_else(|| self.malformed("a header has no name"))?;
-            // Kafka's clients may write any bytes as a name; invalid UTF-8 is replaced on reading, as Java's client does.
+            // Kafka's clients may write any bytes as a name; invalid UTF-8 is replaced on reading, as Java's client
+            // does.
             let name = String::from_utf8_lossy(&name).into_owned();
             headers.push(RecordHeader { name, value: self.field("a header's value")? });
         }

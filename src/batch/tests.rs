@@ -10,7 +10,8 @@ macro_rules! golden {
 
 type Fields = (i64, Option<Vec<u8>>, Option<Vec<u8>>, Vec<RecordHeader>);
 
-/// Returns the records that each fixture in `tests/golden/batch` holds. The fixtures were written by kafka-python 3.0.12.
+/// Returns the records that each fixture in `tests/golden/batch` holds. The fixtures were written by kafka-python
+/// 3.0.12.
 fn golden_records() -> Vec<Fields> {
     let key = |text: &str| Some(text.as_bytes().to_vec());
     let headers = vec![RecordHeader::new("trace", &b"\x01\x02"[..]), RecordHeader::new("empty", &b""[..])];
@@ -57,7 +58,8 @@ fn reads_what_kafka_clients_write() {
 
 #[test]
 fn writes_the_same_bytes_as_kafka_clients() {
-    // kafka-python writes leader epoch 0, the builder −1 like Java's client. The field is outside the checksum, and set when served.
+    // kafka-python writes leader epoch 0, the builder −1 like Java's client. The field is outside the checksum, and set
+    // when served.
     for (golden, producer) in [(golden!("plain"), None), (golden!("idempotent"), Some(PRODUCER))] {
         let built = build(&golden_records(), Compression::None, producer);
         assert_eq!(place(built.bytes(), 0, 0), place(&golden, 0, 0));

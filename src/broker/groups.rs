@@ -1,8 +1,9 @@
-//! Requests about consumer groups that need the cluster's metadata or the caller's identity, in addition to the group's coordinator.
+//! Requests about consumer groups that need the cluster's metadata or the caller's identity, in addition to the group's
+//! coordinator.
 //!
-//! **Invariant:** the id of a Kafka member that joined with a client certificate ends in a digest of the certificate's name, and only
-//! callers with that name can use the id. Ids of native members must stay valid through an upgrade, so they have no such suffix: their
-//! coordinator stores the owner separately.
+//! **Invariant:** the id of a Kafka member that joined with a client certificate ends in a digest of the certificate's
+//! name, and only callers with that name can use the id. Ids of native members must stay valid through an upgrade, so
+//! they have no such suffix: their coordinator stores the owner separately.
 
 use super::Broker;
 use crate::{
@@ -17,9 +18,11 @@ use std::time::Duration;
 /// Longest time that listing groups waits for coordinators to elect a leader, and the pause between two checks.
 const COORDINATORS_WAIT: Duration = Duration::from_secs(3);
 const COORDINATORS_AGAIN: Duration = Duration::from_millis(100);
-/// Longest wait for the controller to raise the cluster's feature level, which decides what kinds of log entry may be written.
+/// Longest wait for the controller to raise the cluster's feature level, which decides what kinds of log entry may be
+/// written.
 const RAISE_WAIT: Duration = Duration::from_secs(2);
-/// Separator between a member's id and the digest of its owner's certificate name; `OWNER_BYTES` is the length of that digest.
+/// Separator between a member's id and the digest of its owner's certificate name; `OWNER_BYTES` is the length of that
+/// digest.
 const OWNER_MARK: &str = ".of-";
 const OWNER_BYTES: usize = 12;
 
@@ -29,7 +32,8 @@ fn has_owner(member: &str) -> bool {
 }
 
 impl Broker {
-    /// Returns the suffix that marks member ids as owned by the caller's certificate; `None` for a caller without a certificate.
+    /// Returns the suffix that marks member ids as owned by the caller's certificate; `None` for a caller without a
+    /// certificate.
     pub fn owner_suffix(&self) -> Option<String> {
         let digest = ring::digest::digest(&ring::digest::SHA256, self.caller.certificate.as_ref()?.as_bytes());
         let hex: String = digest.as_ref()[..OWNER_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -49,8 +53,8 @@ impl Broker {
         join
     }
 
-    /// Returns a refusal if the group's name is that of a work queue of one of the join's topics. As an ordinary consumer, the member would
-    /// read all records and take none out of the queue.
+    /// Returns a refusal if the group's name is that of a work queue of one of the join's topics. As an ordinary
+    /// consumer, the member would read all records and take none out of the queue.
     pub(super) fn is_queue(&self, join: &api::Join) -> Option<Refused> {
         let has_queue = |topic: &&TopicName| {
             self.topic_named(topic.as_str()).is_some_and(|topic| self.has_queue(topic, &join.group))
@@ -83,9 +87,9 @@ impl Broker {
         self.groups.uncommit_classic(who, partitions).await
     }
 
-    /// Raises the cluster to the feature level of [`limits::KAFKA_COMMANDS_SINCE`], which permits the log entries that only Kafka's clients
-    /// need. A raise needs a report from every node, so ordinary requests call this too and ignore a refusal: the level is then raised
-    /// before a node goes down.
+    /// Raises the cluster to the feature level of [`limits::KAFKA_COMMANDS_SINCE`], which permits the log entries that
+    /// only Kafka's clients need. A raise needs a report from every node, so ordinary requests call this too and ignore
+    /// a refusal: the level is then raised before a node goes down.
     pub async fn enable_kafka_commands(&self) -> Result<(), Refused> {
         self.controller.require_level(limits::KAFKA_COMMANDS_SINCE, RAISE_WAIT).await
     }
@@ -103,8 +107,8 @@ impl Broker {
         api::GroupFound { node, address: address.unwrap_or_default() }
     }
 
-    /// Lists the groups whose coordinators are led by this node. Waits for coordinators that are electing a leader: an empty list means
-    /// that there are no groups here, which is certain only once every coordinator's leader is known.
+    /// Lists the groups whose coordinators are led by this node. Waits for coordinators that are electing a leader: an
+    /// empty list means that there are no groups here, which is certain only once every coordinator's leader is known.
     pub(super) async fn list_groups(&self) -> Result<api::GroupList, Refused> {
         let until = clock::now() + COORDINATORS_WAIT;
         let is_elsewhere =

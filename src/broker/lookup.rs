@@ -1,5 +1,5 @@
-//! Look-ups for gateways: topics by name, watermarks of partitions that this node leads, addresses for Kafka's clients, and defaults from
-//! the node's config.
+//! Look-ups for gateways: topics by name, watermarks of partitions that this node leads, addresses for Kafka's clients,
+//! and defaults from the node's config.
 
 use super::Broker;
 use crate::{
@@ -42,8 +42,8 @@ impl Broker {
         }
     }
 
-    /// Returns a partition's watermarks, if this node is its leader, or a follower that can reach the leader. A follower that is cut off
-    /// would leave its readers waiting for records that other replicas have.
+    /// Returns a partition's watermarks, if this node is its leader, or a follower that can reach the leader. A
+    /// follower that is cut off would leave its readers waiting for records that other replicas have.
     pub fn replicated(&self, partition: TopicPartition) -> Result<Marks, Refused> {
         let marks = self.find(partition)?.marks();
         let follows =
@@ -87,13 +87,14 @@ impl Broker {
         metadata.topic(topic)?.settings.iter().find(|(set, _)| *set == name).map(|(_, value)| value.to_owned())
     }
 
-    /// Finds the newest leader epoch at or below `epoch` that wrote to a partition, and the offset at which that epoch ended.
+    /// Finds the newest leader epoch at or below `epoch` that wrote to a partition, and the offset at which that epoch
+    /// ended.
     pub async fn end_of_epoch(&self, partition: TopicPartition, epoch: u64) -> Result<Option<(u64, u64)>, Refused> {
         self.find(partition)?.end_of_epoch(epoch).await.map_err(|error| error.refused())
     }
 
-    /// Lists the idempotent producers that a partition's leader remembers, each with the time of its last append in milliseconds since
-    /// 1970.
+    /// Lists the idempotent producers that a partition's leader remembers, each with the time of its last append in
+    /// milliseconds since 1970.
     pub async fn producers(&self, partition: TopicPartition) -> Result<Vec<(Producer, u64)>, Refused> {
         self.find(partition)?.producers().await.map_err(|error| error.refused())
     }
@@ -117,8 +118,8 @@ impl Broker {
         self.controller.metadata().nodes.keys().copied().collect()
     }
 
-    /// Returns the addresses at which Kafka's clients reach the live nodes. `listener` is an index into the Kafka listeners of each node's
-    /// config.
+    /// Returns the addresses at which Kafka's clients reach the live nodes. `listener` is an index into the Kafka
+    /// listeners of each node's config.
     pub fn kafka_nodes(&self, listener: usize) -> BTreeMap<NodeId, String> {
         let address = |node| {
             let addresses = self.controller.replica_health().kafka_of(node);

@@ -1,8 +1,8 @@
-//! Requests that a node answers for clients, whatever their protocol: produce and offsets; topics, groups, work queues and the state of the
-//! cluster.
+//! Requests that a node answers for clients, whatever their protocol: produce and offsets; topics, groups, work queues
+//! and the state of the cluster.
 //!
-//! [`Broker`] is a handle that all gateways share. A gateway translates its protocol to `api`, and back. Fetches wait in a `session`.
-//! The controller is the Raft group that keeps the cluster's metadata.
+//! [`Broker`] is a handle that all gateways share. A gateway translates its protocol to `api`, and back. Fetches wait
+//! in a `session`. The controller is the Raft group that keeps the cluster's metadata.
 
 mod groups;
 mod lookup;
@@ -37,14 +37,15 @@ use std::{
     time::Duration,
 };
 
-/// Timeout for a controller command, including the wait for its effects. It is shorter than the clients' request timeout, so that they do
-/// not give up on a command that succeeds.
+/// Timeout for a controller command, including the wait for its effects. It is shorter than the clients' request
+/// timeout, so that they do not give up on a command that succeeds.
 const COMMAND_WAIT: Duration = Duration::from_secs(8);
 // The extra second allows for the round trip between client and node.
 #[cfg(test)]
 const _: () = assert!(COMMAND_WAIT.as_secs() + 1 < crate::client::REQUEST_TIMEOUT.as_secs());
 
-/// Handle through which clients' requests reach a node. Clones share all state; each connection has a clone that names its [`Caller`].
+/// Handle through which clients' requests reach a node. Clones share all state; each connection has a clone that names
+/// its [`Caller`].
 #[derive(Clone)]
 pub struct Broker {
     /// Client on whose behalf all calls of this handle are made.
@@ -62,14 +63,16 @@ pub struct Broker {
     pub(super) peer_client: Arc<dyn PeerClient>,
     /// Pool that bounds the memory held by answers.
     pub(super) responses: BytePool,
-    /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of waiting fetches.
+    /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of
+    /// waiting fetches.
     pub(super) tokens: Arc<AtomicU64>,
     /// Number of clients that are long-polling for a metadata change.
     pub(super) waiting: Arc<AtomicU32>,
 }
 
 impl Broker {
-    /// Creates the handle from this node's components. Until `for_caller` is used, its calls count as those of a client in this process.
+    /// Creates the handle from this node's components. Until `for_caller` is used, its calls count as those of a client
+    /// in this process.
     pub fn new(
         env: Env,
         config: &Config,
@@ -138,7 +141,8 @@ impl Broker {
         }
     }
 
-    /// Builds the refusal that explains why this node does not serve a partition; it names the leader where that is known.
+    /// Builds the refusal that explains why this node does not serve a partition; it names the leader where that is
+    /// known.
     pub(super) fn elsewhere(&self, partition: TopicPartition) -> Refused {
         let metadata = self.controller.metadata();
         if metadata.version == 0 {
@@ -172,8 +176,8 @@ impl Broker {
 }
 
 impl Broker {
-    /// Returns the `Offline` refusal if most of the partition's replicas are damaged: no leader can be elected, and waiting does not help.
-    /// Returns `None` otherwise, and also while `leader` is another node that is reachable.
+    /// Returns the `Offline` refusal if most of the partition's replicas are damaged: no leader can be elected, and
+    /// waiting does not help. Returns `None` otherwise, and also while `leader` is another node that is reachable.
     pub(super) fn offline(&self, partition: TopicPartition, leader: Option<NodeId>) -> Option<Refused> {
         if leader.is_some_and(|leader| leader != self.node() && self.is_alive(leader)) {
             return None;
@@ -193,8 +197,8 @@ impl Broker {
 }
 
 impl Broker {
-    /// Answers a control request: metadata, topics, groups, queue administration or cluster status. Dropping the future cancels it.
-    /// The caller's rights are checked, and an administrative request leaves a line in the log.
+    /// Answers a control request: metadata, topics, groups, queue administration or cluster status. Dropping the future
+    /// cancels it. The caller's rights are checked, and an administrative request leaves a line in the log.
     pub async fn ask(self, request: Message) -> Result<Message, Refused> {
         self.allow(&request)?;
         if Right::needed_for(request.kind()) != Some(Right::Manage) {

@@ -11,12 +11,13 @@ use futures_util::{FutureExt, future::join_all};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Maximum offsets that one request looks up concurrently: each look-up may read from the disk, on threads that all requests share.
+/// Maximum offsets that one request looks up concurrently: each look-up may read from the disk, on threads that all
+/// requests share.
 const LOOK_UPS_AT_ONCE: usize = 16;
 
 impl Broker {
-    /// Finds the first record at or after `timestamp`; with `None`, the first record that has the partition's largest timestamp. Returns
-    /// the record's offset and timestamp. The leader first confirms that it still leads.
+    /// Finds the first record at or after `timestamp`; with `None`, the first record that has the partition's largest
+    /// timestamp. Returns the record's offset and timestamp. The leader first confirms that it still leads.
     pub async fn record_at(
         &self,
         partition: TopicPartition,

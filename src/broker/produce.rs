@@ -1,5 +1,5 @@
-//! Produce requests: checks batches, hands them to the partition's leader, and waits for the acknowledgement. Batches pass through no
-//! intermediate actor.
+//! Produce requests: checks batches, hands them to the partition's leader, and waits for the acknowledgement. Batches
+//! pass through no intermediate actor.
 
 use super::Broker;
 use crate::{
@@ -19,7 +19,8 @@ use tokio::time::{Instant, timeout_at};
 const PRODUCE_WAIT_DEFAULT: Duration = Duration::from_secs(30);
 /// Longest timeout that a produce request may specify.
 const PRODUCE_WAIT_MAX: Duration = Duration::from_secs(300);
-/// Interval at which a produce that waits for its acknowledgement checks whether the partition is offline (most replicas damaged).
+/// Interval at which a produce that waits for its acknowledgement checks whether the partition is offline (most
+/// replicas damaged).
 const STRANDED_LOOK: Duration = Duration::from_secs(1);
 
 /// Start time and size of a produce request, for metrics.
@@ -59,8 +60,8 @@ impl Load {
 }
 
 impl Broker {
-    /// Hands batches to the partition's leader before returning, so that calls keep their order. The future resolves to the answer;
-    /// `permit`, which reserves the batches' memory, is held until then.
+    /// Hands batches to the partition's leader before returning, so that calls keep their order. The future resolves to
+    /// the answer; `permit`, which reserves the batches' memory, is held until then.
     pub fn produce(
         &self,
         produce: &api::Produce,
@@ -70,13 +71,15 @@ impl Broker {
         self.produce_at(produce, batches, permit, self.log_append_time(produce.topic))
     }
 
-    /// Returns the timestamp for records appended now to a `LogAppendTime` topic, in milliseconds since 1970; `None` for other topics.
+    /// Returns the timestamp for records appended now to a `LogAppendTime` topic, in milliseconds since 1970; `None`
+    /// for other topics.
     pub fn log_append_time(&self, topic: TopicId) -> Option<i64> {
         let stamps = self.controller.metadata().topic(topic)?.settings.has_log_append_time();
         stamps.then(|| i64::try_from(self.env.now_ms()).unwrap_or(i64::MAX))
     }
 
-    /// Like [`produce`](Self::produce), for a caller that reports the [`log_append_time`](Self::log_append_time) to its client.
+    /// Like [`produce`](Self::produce), for a caller that reports the [`log_append_time`](Self::log_append_time) to its
+    /// client.
     pub fn produce_at(
         &self,
         produce: &api::Produce,
@@ -101,8 +104,8 @@ impl Broker {
         .boxed()
     }
 
-    /// Like [`produce_at`](Self::produce_at), but accepts any sequence number if the partition does not know the batch's idempotent
-    /// producer. [`enable_kafka_commands`](Self::enable_kafka_commands) must have succeeded.
+    /// Like [`produce_at`](Self::produce_at), but accepts any sequence number if the partition does not know the
+    /// batch's idempotent producer. [`enable_kafka_commands`](Self::enable_kafka_commands) must have succeeded.
     pub fn resume(
         &self,
         produce: &api::Produce,
@@ -116,12 +119,13 @@ impl Broker {
         if let Ok(handle) = checked.and_then(|()| self.find(partition)) {
             handle.propose(machine::resume(stamped[0].bytes().clone()));
         }
-        // The ordinary produce that follows is a duplicate, so it is answered with the batch's offset, or else with the refusal.
+        // The ordinary produce that follows is a duplicate, so it is answered with the batch's offset, or else with the
+        // refusal.
         self.produce_at(produce, vec![batch], permit, log_append_time)
     }
 
-    /// Whether this node leads the partition but can never commit, because most replicas are damaged. A newly elected leader of a healthy
-    /// partition is not ready either, but soon will be.
+    /// Whether this node leads the partition but can never commit, because most replicas are damaged. A newly elected
+    /// leader of a healthy partition is not ready either, but soon will be.
     fn is_stranded(&self, partition: TopicPartition, marks: &Marks) -> bool {
         marks.role == Role::Leader && !marks.ready && self.offline(partition, marks.leader).is_some()
     }
@@ -150,8 +154,8 @@ impl Broker {
         self.metrics.produce_refused.get_or_create(&Reason { reason: refused.code.name() }).inc();
     }
 
-    /// Refuses a record's timestamp that is further ahead of this node's clock than the topic allows. Such a timestamp comes from a wrong
-    /// clock, and would make retention keep the record for too long.
+    /// Refuses a record's timestamp that is further ahead of this node's clock than the topic allows. Such a timestamp
+    /// comes from a wrong clock, and would make retention keep the record for too long.
     pub fn check_timestamp(&self, topic: TopicId, timestamp: i64) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let most = metadata.topic(topic).and_then(|topic| topic.settings.timestamp_after_max_ms());

@@ -1,7 +1,7 @@
 //! Work queue requests: leasing records to a connection's workers, and settling them.
 //!
-//! A lease gives a record to one worker for a limited time. Settling applies a verdict, such as processed, failed or rejected, to the
-//! record.
+//! A lease gives a record to one worker for a limited time. Settling applies a verdict, such as processed, failed or
+//! rejected, to the record.
 
 use super::Broker;
 use crate::{
@@ -27,12 +27,12 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Maximum attempts of one request to lease from one partition before it moves on to the next. An attempt is repeated when it only read the
-/// records' keys, or found only expired records.
+/// Maximum attempts of one request to lease from one partition before it moves on to the next. An attempt is repeated
+/// when it only read the records' keys, or found only expired records.
 const ROUNDS_MAX: usize = 32;
 
-/// Owner of a connection's leases. Records that are still leased when the connection ends go to other workers. Clones share the same
-/// leases.
+/// Owner of a connection's leases. Records that are still leased when the connection ends go to other workers. Clones
+/// share the same leases.
 #[derive(Clone)]
 pub struct Leaseholder(Arc<Holds>);
 
@@ -107,7 +107,8 @@ impl Broker {
         self.or_offline(queue.handle.partition(), unavailable.refused())
     }
 
-    /// Leases records of a queue, waiting up to the requested time for the first one. Dropping the future cancels the request.
+    /// Leases records of a queue, waiting up to the requested time for the first one. Dropping the future cancels the
+    /// request.
     pub async fn acquire(self, holder: Leaseholder, acquire: api::Acquire) -> Result<Acquired, Refused> {
         check_count(acquire.partitions.len())?;
         let wait = Duration::from_millis(acquire.wait_ms.min(limits::FETCH_WAIT_MS_MAX).into());
@@ -146,8 +147,8 @@ impl Broker {
         }
     }
 
-    /// Waits until a queue reports available records or an error, or until the deadline. Returns all reports that have arrived by then,
-    /// each with its index in `queues`.
+    /// Waits until a queue reports available records or an error, or until the deadline. Returns all reports that have
+    /// arrived by then, each with its index in `queues`.
     async fn heard(
         &self,
         holder: &Leaseholder,
@@ -225,7 +226,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Leases and reads records of one partition. Also returns the bytes that they count against the request's `bytes_max`.
+    /// Leases and reads records of one partition. Also returns the bytes that they count against the request's
+    /// `bytes_max`.
     async fn take(
         &self,
         holder: &Leaseholder,
@@ -271,7 +273,8 @@ impl Broker {
         Ok(None)
     }
 
-    /// Submits a worker's verdicts on records. The verdicts are sent to the partitions before this returns, so that calls keep their order.
+    /// Submits a worker's verdicts on records. The verdicts are sent to the partitions before this returns, so that
+    /// calls keep their order.
     pub fn settle(
         &self,
         holder: &Leaseholder,
@@ -329,7 +332,8 @@ impl Broker {
         Ok(api::QueueDescription { partitions: told.collect() })
     }
 
-    /// Refuses records that a queue in `Schedule` mode would never deliver: unreadable records, and those with an invalid delivery time.
+    /// Refuses records that a queue in `Schedule` mode would never deliver: unreadable records, and those with an
+    /// invalid delivery time.
     pub(super) fn check_schedule(&self, topic: TopicId, batches: &[Batch]) -> Result<(), Refused> {
         let metadata = self.controller.metadata();
         let mut queues = metadata.topic(topic).into_iter().flat_map(|topic| topic.settings.queues());

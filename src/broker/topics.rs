@@ -21,8 +21,9 @@ use std::{
 
 /// Longest time that a metadata request waits for a change.
 const NEWS_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Delay between a metadata change and the answer to a long poll, so that one answer covers several changes. Each answer is built
-/// separately, so the delay grows by `NEWS_GATHER_EACH` for each other waiting client, up to `NEWS_GATHER_MAX`.
+/// Delay between a metadata change and the answer to a long poll, so that one answer covers several changes. Each
+/// answer is built separately, so the delay grows by `NEWS_GATHER_EACH` for each other waiting client, up to
+/// `NEWS_GATHER_MAX`.
 const NEWS_GATHER: Duration = Duration::from_millis(3);
 const NEWS_GATHER_EACH: Duration = Duration::from_micros(20);
 const NEWS_GATHER_MAX: Duration = Duration::from_millis(100);

@@ -27,7 +27,8 @@ pub(super) enum Command {
         /// A node's id; may be given many times
         #[arg(long = "node", value_name = "ID", required = true, value_parser = clap::value_parser!(u32).range(1..NODE_ID_END))]
         nodes: Vec<u32>,
-        /// A host name or IP address by which clients reach the node (localhost and 127.0.0.1 always work); may be given many times
+        /// A host name or IP address by which clients reach the node (localhost and 127.0.0.1 always work); may be
+        /// given many times
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
     },
@@ -126,8 +127,8 @@ fn make(command: Command) -> Result<Vec<Made>, TlsError> {
     Ok(made)
 }
 
-/// Creates the certificates for a local cluster of nodes 1 to `nodes`, signed by the existing CA if there is one. `host` gives the name by
-/// which clients reach a node, in addition to this machine's own names.
+/// Creates the certificates for a local cluster of nodes 1 to `nodes`, signed by the existing CA if there is one.
+/// `host` gives the name by which clients reach a node, in addition to this machine's own names.
 ///
 /// # Errors
 /// When the folder cannot be written, or the CA in it belongs to another cluster.

@@ -113,7 +113,8 @@ pub(super) fn load(path: &Path) -> anyhow::Result<Config> {
     Config::load(path).map_err(|problems: Problems| anyhow::anyhow!("{problems}"))
 }
 
-/// Derives a `ClusterFile` (addresses and CA for a client) from one node's config; the client discovers the other nodes from that node.
+/// Derives a `ClusterFile` (addresses and CA for a client) from one node's config; the client discovers the other nodes
+/// from that node.
 pub(super) fn cluster_of(path: &Path) -> anyhow::Result<ClusterFile> {
     let config = load(path)?;
     let node = cluster_node(&config, path.to_owned());

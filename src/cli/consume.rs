@@ -1,5 +1,5 @@
-//! `highwater consume`: prints records to stdout, with or without a consumer group. Ends at the high watermarks that it found at its start,
-//! after `--count` records, or never (`--follow`).
+//! `highwater consume`: prints records to stdout, with or without a consumer group. Ends at the high watermarks that it
+//! found at its start, after `--count` records, or never (`--follow`).
 
 mod member;
 mod print;
@@ -38,12 +38,13 @@ use unseen::Unseen;
 pub(super) struct Args {
     /// The topic
     topic: TopicName,
-    /// Read as a member of this group: members share the partitions and resume at its committed offsets. A record counts as consumed once
-    /// printed, unless the next program exits and leaves it in the pipe; `highwater work` confirms each record
+    /// Read as a member of this group: members share the partitions and resume at its committed offsets. A record
+    /// counts as consumed once printed, unless the next program exits and leaves it in the pipe; `highwater work`
+    /// confirms each record
     #[arg(short, long, value_name = "GROUP")]
     group: Option<GroupName>,
-    /// Where to begin: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970) or an age (2h, 7d). An
-    /// existing group resumes where it stopped
+    /// Where to begin: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970) or
+    /// an age (2h, 7d). An existing group resumes where it stopped
     #[arg(long, value_name = "POSITION", value_parser = super::time::position, allow_hyphen_values = true)]
     from: Option<Position>,
     /// Only this partition (not with a group)
@@ -67,7 +68,8 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 
 /// The time without records after which the user is told about the wait.
 const QUIET: Duration = Duration::from_secs(1);
-/// Timeout of each step of shutting down after a signal: printing the last lines, waiting for the pipe's reader, committing the offsets.
+/// Timeout of each step of shutting down after a signal: printing the last lines, waiting for the pipe's reader,
+/// committing the offsets.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Time that a group member may take to process polled records: a person may be reading them in a pager.
 const READING_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -117,7 +119,8 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
     Ok(first_error(ended, closed)?.map_or(ExitCode::SUCCESS, stopped))
 }
 
-/// Combines the results of reading and closing. If both failed, the read error is returned and the close error is printed.
+/// Combines the results of reading and closing. If both failed, the read error is returned and the close error is
+/// printed.
 fn first_error<T>(ended: anyhow::Result<T>, closed: anyhow::Result<()>) -> anyhow::Result<T> {
     match (ended, closed) {
         (Ok(ended), Ok(())) => Ok(ended),
@@ -167,9 +170,11 @@ struct Reader<'a> {
     consumer: Consumer,
     printer: Printer,
     bar: ProgressBar,
-    /// End offset of each partition that is not fully read yet, as found when the command started. Empty with `--follow` or `--count`.
+    /// End offset of each partition that is not fully read yet, as found when the command started. Empty with
+    /// `--follow` or `--count`.
     left: BTreeMap<u32, u64>,
-    /// Counts, by topic and partition, of records that retention removed unread and that the user was told of when the group was joined.
+    /// Counts, by topic and partition, of records that retention removed unread and that the user was told of when the
+    /// group was joined.
     reported: BTreeMap<(String, u32), u64>,
     quiet: Rc<Quiet>,
     unseen: Unseen,
@@ -292,7 +297,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Seeks a group member back to the records left unread in the stdout pipe. Returns whether the pipe's reader quit early.
+    /// Seeks a group member back to the records left unread in the stdout pipe. Returns whether the pipe's reader quit
+    /// early.
     async fn leave_unread(&mut self, ended: &mut anyhow::Result<Option<u8>>, signals: &mut Signals) -> bool {
         let unread = match ended {
             Err(error) if super::is_broken_pipe(error) => unseen::PIPE_BYTES,

@@ -1,6 +1,6 @@
 //! `highwater dev`: a cluster of real node processes on this machine. Makes certificates and config files, starts and
-//! supervises `highwater serve` for each node, and says what to type next. Ctrl-C stops all cleanly; however the supervisor
-//! ends, its nodes end with it.
+//! supervises `highwater serve` for each node, and says what to type next. Ctrl-C stops all cleanly; however the
+//! supervisor ends, its nodes end with it.
 //!
 //! ```text
 //! highwater-dev/
@@ -47,8 +47,8 @@ pub(super) struct Args {
     /// First port of a new cluster; each node takes four, starting ten above the previous node's [default: 7420]
     #[arg(long)]
     port: Option<u16>,
-    /// First Kafka port of a new cluster; each further node takes the next one [default: 9092, or if taken 9192, 9292, …; with --port the
-    /// port after each node's four]
+    /// First Kafka port of a new cluster; each further node takes the next one [default: 9092, or if taken 9192, 9292,
+    /// …; with --port the port after each node's four]
     #[arg(long)]
     kafka_port: Option<u16>,
     /// Do not restart nodes that die
@@ -131,8 +131,8 @@ impl Trouble {
     }
 }
 
-/// Creates the folder, certificates and configs, where missing. Writes nothing until all ports are found free. Writes `dev.toml` last, so
-/// that a half-made folder lacks that file and is set up again.
+/// Creates the folder, certificates and configs, where missing. Writes nothing until all ports are found free. Writes
+/// `dev.toml` last, so that a half-made folder lacks that file and is set up again.
 fn prepare(args: &Args) -> anyhow::Result<ClusterFile> {
     let dir = &args.data_dir;
     let path = dir.join("dev.toml");
@@ -224,8 +224,8 @@ fn pid_of(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
-/// Checks that a process is this node, by its folder and arguments: the id of one that ended may be another program's by now. Without
-/// `/proc` the result is always false.
+/// Checks that a process is this node, by its folder and arguments: the id of one that ended may be another program's
+/// by now. Without `/proc` the result is always false.
 fn runs(pid: u32, node: &ClusterNode) -> bool {
     let Some(name) = node.config.file_name() else { return false };
     let Ok(config) = Path::new(&format!("/proc/{pid}/cwd")).join(name).canonicalize() else { return false };
@@ -258,8 +258,8 @@ fn start(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
     let log = std::fs::File::options().create(true).append(true).mode(0o600).open(&path);
     let log = log.with_context(|| format!("could not write {}", path.display()))?;
     let config = node.config.file_name().context("a config file has a name")?;
-    // The node gets its own process group, so that Ctrl-C in the terminal reaches only the supervisor. Its stdin pipe closes when the
-    // supervisor ends, even by SIGKILL, and the node then stops.
+    // The node gets its own process group, so that Ctrl-C in the terminal reaches only the supervisor. Its stdin pipe
+    // closes when the supervisor ends, even by SIGKILL, and the node then stops.
     Command::new(std::env::current_exe()?)
         .arg("serve")
         .arg("--config")
@@ -359,7 +359,8 @@ pub async fn is_ready(address: &str) -> bool {
     matches!(tokio::time::timeout(Duration::from_secs(1), ask).await, Ok(Ok(true)))
 }
 
-/// Stops all nodes at once, without moving leaderships, since no node stays to take them. Returns whether all exited by themselves.
+/// Stops all nodes at once, without moving leaderships, since no node stays to take them. Returns whether all exited by
+/// themselves.
 async fn stop(nodes: Vec<Node>) -> bool {
     let mut children: Vec<(u32, Child)> =
         nodes.into_iter().filter_map(|n| n.child.map(|child| (n.node.id, child))).collect();

@@ -1,5 +1,5 @@
-//! `highwater dlq`: lists, shows, replays and purges *dead* records: those that a work queue gave up and copied to its dead-letter topic.
-//! The *list* holds the dead records that are not yet replayed or purged.
+//! `highwater dlq`: lists, shows, replays and purges *dead* records: those that a work queue gave up and copied to its
+//! dead-letter topic. The *list* holds the dead records that are not yet replayed or purged.
 
 use super::{
     Context,
@@ -102,7 +102,8 @@ pub(super) struct Letter {
 }
 
 impl Letter {
-    /// Whether the record was given up by the queue of `group` on `topic`: several queues may share a dead-letter topic.
+    /// Whether the record was given up by the queue of `group` on `topic`: several queues may share a dead-letter
+    /// topic.
     pub(super) fn is_from(&self, topic: &TopicName, group: &GroupName) -> bool {
         self.group == group.as_str() && self.from.split('/').next() == Some(topic.as_str())
     }

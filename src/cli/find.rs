@@ -1,5 +1,6 @@
-//! Finding the *cluster file*, which tells a client how to reach the cluster: `--cluster FILE`, then `$HIGHWATER_CLUSTER`, then
-//! `./highwater-dev/dev.toml`. The file is either one that `highwater dev` wrote, or a node's config.
+//! Finding the *cluster file*, which tells a client how to reach the cluster: `--cluster FILE`, then
+//! `$HIGHWATER_CLUSTER`, then `./highwater-dev/dev.toml`. The file is either one that `highwater dev` wrote, or a
+//! node's config.
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
@@ -106,8 +107,8 @@ pub fn find(given: Option<&Path>) -> anyhow::Result<ClusterFile> {
     Ok(cluster)
 }
 
-/// Locates the CA certificate that a node's config names: relative to the working directory, else to the config file. The node resolves
-/// the path from its own working directory, which may be neither of these.
+/// Locates the CA certificate that a node's config names: relative to the working directory, else to the config file.
+/// The node resolves the path from its own working directory, which may be neither of these.
 fn authority(ca: &Path, config: &Path) -> anyhow::Result<PathBuf> {
     let beside = config.parent().unwrap_or(Path::new(".")).join(ca);
     if let Some(found) = [ca, &beside].into_iter().find(|path| path.exists()) {

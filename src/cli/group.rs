@@ -37,7 +37,8 @@ pub(super) enum Command {
     Reset {
         /// The group's name
         group: GroupName,
-        /// New position: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970) or an age (2h, 7d)
+        /// New position: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970)
+        /// or an age (2h, 7d)
         #[arg(long, value_name = "POSITION", value_parser = time::position, allow_hyphen_values = true)]
         to: Position,
         /// Only this topic; may be given many times [default: all topics of the group]
@@ -78,7 +79,8 @@ impl Row for GroupRow {
     }
 }
 
-/// Returns the names of the work queues, without the internal ones that track scheduled records and dead-lettered records.
+/// Returns the names of the work queues, without the internal ones that track scheduled records and dead-lettered
+/// records.
 fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
     let queues = topics.iter().flat_map(queues_in).filter(|(_, queue)| queue.mode != QueueMode::Schedule);
     let dead: BTreeSet<_> = queues.filter_map(|(_, queue)| queue.dead_letter).collect();
@@ -95,14 +97,16 @@ fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
     names
 }
 
-/// Returns the topics of the consumer group that has a work queue's name; `None` if there is none, or its coordinator does not answer soon.
+/// Returns the topics of the consumer group that has a work queue's name; `None` if there is none, or its coordinator
+/// does not answer soon.
 pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<BTreeSet<String>> {
     let group = timeout(NAMESAKE_WAIT, admin.group_description(queue)).await.ok()?.ok()?;
     Some(group.partitions.into_iter().map(|partition| partition.name).collect())
 }
 
-/// Returns the result of a group's reset `to` a position, or of its deletion. Neither affects a work queue, which is a topic's setting: if
-/// a queue has that name (in one of the topics of `only`, unless that is empty), the user is told the commands that do the same to it.
+/// Returns the result of a group's reset `to` a position, or of its deletion. Neither affects a work queue, which is a
+/// topic's setting: if a queue has that name (in one of the topics of `only`, unless that is empty), the user is told
+/// the commands that do the same to it.
 async fn explained<T>(
     admin: &Admin,
     group: &GroupName,
@@ -194,8 +198,8 @@ struct QueueRow {
     dead: u64,
     expired: u64,
     purged: u64,
-    /// Number of keys blocked by a failed record. `blocked_records` counts the records that wait behind such records, and `blocked_most_by`
-    /// is the offset of the failed record that blocks the most.
+    /// Number of keys blocked by a failed record. `blocked_records` counts the records that wait behind such records,
+    /// and `blocked_most_by` is the offset of the failed record that blocks the most.
     blocked_keys: u64,
     blocked_records: u64,
     blocked_most_by: Option<u64>,
@@ -306,7 +310,8 @@ impl Row for MovedRow {
     }
 }
 
-/// Subtracts from a group's lag the records that retention removed unread, and returns their number by topic and partition.
+/// Subtracts from a group's lag the records that retention removed unread, and returns their number by topic and
+/// partition.
 pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeMap<(String, u32), u64> {
     let topics: BTreeSet<_> = details.partitions.iter().filter_map(|p| p.topic.parse::<TopicName>().ok()).collect();
     let mut starts = BTreeMap::new();

@@ -1,5 +1,6 @@
-//! Logging to stderr that never blocks or panics. Lines that stderr does not take at once are dropped, and their number is reported as soon
-//! as it takes output again. The reader of stderr may be gone (`| tee`, a closed session) or stalled (`less`), or a disk may be full.
+//! Logging to stderr that never blocks or panics. Lines that stderr does not take at once are dropped, and their number
+//! is reported as soon as it takes output again. The reader of stderr may be gone (`| tee`, a closed session) or
+//! stalled (`less`), or a disk may be full.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::{

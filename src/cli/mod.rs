@@ -1,5 +1,5 @@
-//! The `highwater` command line. Its commands use the public client, as any program could; only `serve`, `dev`, `cert` and `config` work
-//! directly with nodes, certificates and config files.
+//! The `highwater` command line. Its commands use the public client, as any program could; only `serve`, `dev`, `cert`
+//! and `config` work directly with nodes, certificates and config files.
 //!
 //! Output is a table or lines for people, or JSON (`-o json`) for machines; hints about the next step go to stderr.
 
@@ -8,6 +8,7 @@
 
 mod bench;
 mod cert;
+mod chaos;
 mod cluster;
 mod config;
 mod consume;
@@ -41,13 +42,13 @@ use crate::{
 };
 use clap::{Parser, Subcommand};
 use output::Output;
-use std::{os::unix::process::CommandExt as _, path::PathBuf, process::ExitCode};
+use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 /// Help heading that separates the global options from a command's own.
 const EVERY: &str = "Options of every command";
 
-/// Environment variable with the path of the client's private key inside a command that `highwater work` runs. The usual `HIGHWATER_KEY`
-/// holds the record's key there.
+/// Environment variable with the path of the client's private key inside a command that `highwater work` runs. The
+/// usual `HIGHWATER_KEY` holds the record's key there.
 const KEY_IN_JOB: &str = "HIGHWATER_CLIENT_KEY";
 
 fn key_variable() -> &'static str {
@@ -112,13 +113,8 @@ enum Command {
     /// Measure a cluster: produce, consume, latency
     #[command(subcommand)]
     Bench(bench::Command),
-    /// Kill nodes under load and count what is lost (runs `highwater-chaos`)
-    #[command(disable_help_flag = true)]
-    Chaos {
-        /// Arguments that are passed unchanged to `highwater-chaos run`
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        args: Vec<std::ffi::OsString>,
-    },
+    /// Kill nodes under load, and check that no acknowledged record is lost
+    Chaos(Box<crate::chaos::real::Args>),
 }
 
 /// The options common to all client commands.
@@ -178,7 +174,12 @@ impl Context {
 
 /// Runs the command line; the exit code is 0 when all was done, 1 when something failed, 2 for a usage error.
 pub fn main() -> ExitCode {
-    let args = Args::try_parse().unwrap_or_else(|error| foreign::explained(error).exit());
+    run(std::env::args_os())
+}
+
+/// Like [`main`], with the given arguments. The first is the program's name.
+pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let args = Args::try_parse_from(args).unwrap_or_else(|error| foreign::explained(error).exit());
     let context = Context { cluster: args.cluster, certificate: args.certificate, key: args.key, output: args.output };
     let result = match args.command {
         Command::Dev(args) => block_on(dev::run(args)),
@@ -195,7 +196,7 @@ pub fn main() -> ExitCode {
         Command::Group(command) => block_on(group::run(context, command)),
         Command::Cluster(command) => block_on(cluster::run(context, command)),
         Command::Bench(command) => block_on(bench::run(context, command)),
-        Command::Chaos { args } => chaos(context, &args),
+        Command::Chaos(args) => chaos::run(context, *args),
     };
     match result {
         Ok(code) => code,
@@ -213,7 +214,8 @@ fn pair(text: &str) -> Result<(String, String), String> {
     Ok((name.into(), value.into()))
 }
 
-/// Appends an error's advice (what to do about it) to its message. A broker's refusal already has its advice, after a semicolon.
+/// Appends an error's advice (what to do about it) to its message. A broker's refusal already has its advice, after a
+/// semicolon.
 pub(crate) fn advise(error: impl Advice + std::error::Error) -> anyhow::Error {
     match (error.to_string(), error.advice()) {
         (text, _) if text.contains("; ") => anyhow::anyhow!(text),
@@ -239,31 +241,6 @@ fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::
 /// Awaits a request to the cluster, telling the user if it takes long.
 async fn answered<T>(command: impl Future<Output = T>) -> T {
     waiting::told(|| Some("waits for the cluster's answer".into()), command).await
-}
-
-/// Executes `highwater-chaos run …` for `highwater chaos …`. That program is a separate crate, because it needs the test kit.
-fn chaos(context: Context, args: &[std::ffi::OsString]) -> anyhow::Result<ExitCode> {
-    let name = "highwater-chaos";
-    let beside = std::env::current_exe()?.with_file_name(name);
-    let program = if beside.exists() { beside } else { PathBuf::from(name) };
-    let mut command = std::process::Command::new(&program);
-    command.arg("run").args(args);
-    if context.output == Output::Json && !args.iter().any(|arg| arg == "--json") {
-        command.arg("--json");
-    }
-    let files = [("--cluster", context.cluster), ("--certificate", context.certificate), ("--key", context.key)];
-    for (name, file) in files.into_iter().filter_map(|(name, file)| Some((name, file?))) {
-        command.arg(name).arg(file);
-    }
-    // `exec` replaces this process, so that signals sent to it reach `highwater-chaos`.
-    let error = command.exec();
-    if error.kind() == std::io::ErrorKind::NotFound {
-        anyhow::bail!(
-            "{name} is neither beside this program nor on PATH; build it in a checkout with `cargo build --release -p {name}`, or \
-             install it from where this program came: `cargo install --git URL {name}`"
-        );
-    }
-    Err(anyhow::Error::from(error).context(format!("could not start {}", program.display())))
 }
 
 #[cfg(test)]

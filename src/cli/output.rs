@@ -1,5 +1,6 @@
-//! Output of the same rows as tables for people or JSON for machines. A closed pipe (`| head`) is an error here, which `main`
-//! treats as a normal end; `println!` would panic. Messages other than results go to stderr, whether or not it is read.
+//! Output of the same rows as tables for people or JSON for machines. A closed pipe (`| head`) is an error here, which
+//! `main` treats as a normal end; `println!` would panic. Messages other than results go to stderr, whether or not it
+//! is read.
 
 use serde::Serialize;
 use std::{

@@ -1,5 +1,6 @@
-//! `highwater produce`: sends each input line as a record. The summary claims only as much as `--ack` guarantees: by default, that a
-//! majority of replicas has the records on disk. An invalid line is reported and does not stop the others.
+//! `highwater produce`: sends each input line as a record. The summary claims only as much as `--ack` guarantees: by
+//! default, that a majority of replicas has the records on disk. An invalid line is reported and does not stop the
+//! others.
 
 mod lines;
 mod scheduled;
@@ -129,7 +130,8 @@ impl From<Codec> for Compression {
     }
 }
 
-/// Maximum number of receipts (futures of a record's acknowledgement) that are pending; the producer's buffer bounds the records' bytes.
+/// Maximum number of receipts (futures of a record's acknowledgement) that are pending; the producer's buffer bounds
+/// the records' bytes.
 const OPEN_MAX: usize = 100_000;
 /// Time without an acknowledgement after which the user is told why the command waits.
 const SLOW: Duration = Duration::from_secs(1);

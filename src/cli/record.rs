@@ -1,5 +1,5 @@
-//! Text forms of a record: a line with the key, a separator and the value; or a line of JSON, which `consume -o json` prints and
-//! `produce --json` reads.
+//! Text forms of a record: a line with the key, a separator and the value; or a line of JSON, which `consume -o json`
+//! prints and `produce --json` reads.
 
 use crate::{
     batch::RecordHeader,

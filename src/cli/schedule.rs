@@ -104,7 +104,8 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
             let Some(schedule) = schedule_of(&admin, &topic).await? else {
                 anyhow::bail!("nothing is scheduled for topic {topic}");
             };
-            // A partition without a reachable leader has no known end offset; that must not fail the ids of other partitions.
+            // A partition without a reachable leader has no known end offset; that must not fail the ids of other
+            // partitions.
             let ends = admin.list_known_offsets(&schedule, Position::Latest).await.map_err(super::advise)?;
             let partitions = admin.describe_topic(&schedule).await.map_err(super::advise)?.partitions.len();
             for (partition, offset) in &ids {

@@ -1,6 +1,6 @@
-//! `highwater serve`: runs one node from its config file. SIGTERM drains it (leaderships move to other nodes, requests in flight are
-//! answered), SIGINT stops it at once; both close the log cleanly and give exit code 0. A failure of the node, even during shutdown, gives
-//! exit code 1.
+//! `highwater serve`: runs one node from its config file. SIGTERM drains it (leaderships move to other nodes, requests
+//! in flight are answered), SIGINT stops it at once; both close the log cleanly and give exit code 0. A failure of the
+//! node, even during shutdown, gives exit code 1.
 
 use crate::{
     config::Config,
@@ -28,12 +28,16 @@ pub(super) struct Args {
     /// The node's config file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Accept nodes whose data directory went back to an older copy; use for one start after restoring the cluster from backups
+    /// Accept nodes whose data directory went back to an older copy; use for one start after restoring the cluster from
+    /// backups
     #[arg(long)]
     accept_older_copies: bool,
     /// Stop at once when stdin closes; the supervisor holds that pipe open while it lives
     #[arg(long, hide = true)]
     supervised: bool,
+    /// Record the node's internal events in this file, for `highwater chaos`
+    #[arg(long, hide = true, value_name = "FILE")]
+    facts: Option<PathBuf>,
 }
 
 /// Runs a node from its config file until a signal or a failure ends it.
@@ -41,12 +45,15 @@ pub(super) struct Args {
 /// # Errors
 /// When the config file is invalid, the node cannot start, or the node fails while running.
 pub fn serve(config: &Path) -> anyhow::Result<ExitCode> {
-    run(&Args { config: config.into(), accept_older_copies: false, supervised: false })
+    run(&Args { config: config.into(), accept_older_copies: false, supervised: false, facts: None })
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let config = super::config::load(&args.config)?;
-    super::logs::start(LOGS);
+    match &args.facts {
+        Some(path) => crate::chaos::recorder::record(path, LOGS)?,
+        None => super::logs::start(LOGS),
+    }
     // Supervised nodes get no warning: those of `dev` share one machine and one folder of certificates.
     if let Some(keys) = strange_keys(&config).filter(|_| !args.supervised) {
         tracing::warn!(
@@ -103,7 +110,8 @@ fn strange_keys(config: &Config) -> Option<String> {
     (!others.is_empty()).then(|| others.join(", "))
 }
 
-/// Opens stdin as a pipe whose closing shows that the supervisor has ended. This way needs neither a parent-death signal nor a thread.
+/// Opens stdin as a pipe whose closing shows that the supervisor has ended. This way needs neither a parent-death
+/// signal nor a thread.
 fn lifeline() -> anyhow::Result<pipe::Receiver> {
     let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
     pipe::Receiver::from_owned_fd(stdin).context("with --supervised, stdin has to be a pipe")

@@ -1,15 +1,15 @@
-//! Parsing and formatting of times: dates, ages, and Unix times whose unit is inferred from their magnitude. A *position* is a place in a
-//! partition: earliest, latest, an offset or a time.
+//! Parsing and formatting of times: dates, ages, and Unix times whose unit is inferred from their magnitude. A
+//! *position* is a place in a partition: earliest, latest, an offset or a time.
 
 use crate::types::Position;
 use highwater_raft::env::Env;
 use jiff::{Span, SpanRelativeTo, Timestamp, civil, tz::TimeZone};
 
-/// Range of the numbers after `@` that are read as seconds since 1970; it begins in 2001. Smaller numbers are read as milliseconds: in
-/// either unit they lie before any of today's records.
+/// Range of the numbers after `@` that are read as seconds since 1970; it begins in 2001. Smaller numbers are read as
+/// milliseconds: in either unit they lie before any of today's records.
 const SECONDS: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
-/// Exclusive upper bound of the numbers that are read as milliseconds since 1970 (the year 5138). Larger ones are refused: they are
-/// probably microseconds or nanoseconds.
+/// Exclusive upper bound of the numbers that are read as milliseconds since 1970 (the year 5138). Larger ones are
+/// refused: they are probably microseconds or nanoseconds.
 const MILLISECONDS_END: i64 = 100_000_000_000_000;
 
 /// The hint that lists the accepted forms of a position.
@@ -78,7 +78,8 @@ pub(super) fn to_come(text: &str) -> Result<u64, String> {
     Ok(at.unsigned_abs())
 }
 
-/// Converts a topic setting's value to the broker's form: for a `.ms` setting, a duration such as `7d` becomes milliseconds.
+/// Converts a topic setting's value to the broker's form: for a `.ms` setting, a duration such as `7d` becomes
+/// milliseconds.
 pub(super) fn setting(name: &str, value: &str) -> Result<String, String> {
     let is_time = name.ends_with(".ms") && value.starts_with(|c: char| c.is_ascii_digit());
     if !is_time || value.parse::<u64>().is_ok() {

@@ -26,21 +26,22 @@ pub(super) enum Command {
         /// Copies of each partition; the cluster's default when 0
         #[arg(long, default_value_t = 0)]
         replication_factor: u32,
-        /// A setting: retention.ms (or a time: 7d), retention.bytes (-1: no limit), max.batch.bytes, message.timestamp.after.max.ms,
-        /// compression; may be given many times
+        /// A setting: retention.ms (or a time: 7d), retention.bytes (-1: no limit), max.batch.bytes,
+        /// message.timestamp.after.max.ms, compression; may be given many times
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, String)>,
         /// Add a work queue for this group; may be given many times
         #[arg(long = "queue", value_name = "GROUP")]
         queues: Vec<GroupName>,
-        /// Records that may be worked on at the same time: any, one per key (keyed), one per partition (exclusive), or one per partition
-        /// and always by the same worker while others stand by (failover)
+        /// Records that may be worked on at the same time: any, one per key (keyed), one per partition (exclusive), or
+        /// one per partition and always by the same worker while others stand by (failover)
         #[arg(long, value_name = "MODE", requires = "queues", help_heading = "Options of its queues")]
         mode: Option<QueueMode>,
         /// Attempts at a record before it goes to the dead-letter topic [default: 5]
         #[arg(long, value_name = "N", requires = "queues", help_heading = "Options of its queues")]
         attempts: Option<u32>,
-        /// Pause after a record's first failure, such as 500ms or 1s; it doubles with each further failure [default: 1s]
+        /// Pause after a record's first failure, such as 500ms or 1s; it doubles with each further failure [default:
+        /// 1s]
         #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Options of its queues")]
         backoff: Option<String>,
         /// How long a silent worker keeps a record before it is given out again, such as 30s or 5m [default: 30s]
@@ -59,8 +60,8 @@ pub(super) enum Command {
     Alter {
         /// The topic's name
         topic: TopicName,
-        /// A setting, e.g. retention.ms=7d, or queue.GROUP='attempts=3 lease=5m', which keeps the queue's other options (an empty value, as
-        /// in ttl=, restores the default); may be given many times
+        /// A setting, e.g. retention.ms=7d, or queue.GROUP='attempts=3 lease=5m', which keeps the queue's other options
+        /// (an empty value, as in ttl=, restores the default); may be given many times
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, String)>,
         /// Reset this setting to its default; queue.GROUP removes that queue; may be given many times
@@ -311,8 +312,8 @@ pub(super) fn queues_in(topic: &TopicMetadata) -> impl Iterator<Item = (GroupNam
     })
 }
 
-/// Returns notices for the user after a topic is deleted: its dead-letter topics stay, and the topic that held its scheduled records is
-/// gone. `before` lists all topics as they were before the deletion.
+/// Returns notices for the user after a topic is deleted: its dead-letter topics stay, and the topic that held its
+/// scheduled records is gone. `before` lists all topics as they were before the deletion.
 fn left_behind(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
     let own = before.iter().filter(|known| known.name == *topic).flat_map(queues_in);
     let own = own.filter(|(_, queue)| queue.mode != QueueMode::Schedule);

@@ -1,5 +1,6 @@
-//! `highwater why`: shows what happened to one record, in each consumer group and work queue that reads its topic. A record is *settled*
-//! once it has left a queue: completed, dead-lettered, expired or purged. A *dead letter* is its copy in the dead-letter topic.
+//! `highwater why`: shows what happened to one record, in each consumer group and work queue that reads its topic. A
+//! record is *settled* once it has left a queue: completed, dead-lettered, expired or purged. A *dead letter* is its
+//! copy in the dead-letter topic.
 
 use super::{
     Context,
@@ -138,7 +139,8 @@ async fn in_queue(
         }
         Stage::Failed => life("failed", attempts, format!("{}; it is given again {}", last(), ago(not_before_ms))),
         Stage::Dying => life("dead", attempts, format!("{}; on its way to the dead letters", last())),
-        // This queue has no dead records, so a dead letter that names this record is from an earlier topic or queue of the same name.
+        // This queue has no dead records, so a dead letter that names this record is from an earlier topic or queue of
+        // the same name.
         Stage::Settled if queue.dead == 0 => settled(),
         Stage::Settled => match dead(client, record, &group).await? {
             Some(dead) => {
@@ -157,7 +159,8 @@ async fn in_queue(
     })
 }
 
-/// Describes how a record without a dead letter was settled. A queue keeps only totals, so all outcomes seen in the partition are named.
+/// Describes how a record without a dead letter was settled. A queue keeps only totals, so all outcomes seen in the
+/// partition are named.
 fn way_out(queue: &QueuePartition, offset: u64) -> String {
     let counted = queue.unsettled + queue.accepted + queue.dead + queue.expired + queue.purged;
     let began = queue.end.saturating_sub(counted);

@@ -1,5 +1,5 @@
-//! `highwater work`: runs a command for each record (*job*) of a work queue. The command's exit code decides whether the record is done,
-//! retried, or *dead*: given up, and copied to the dead-letter topic.
+//! `highwater work`: runs a command for each record (*job*) of a work queue. The command's exit code decides whether
+//! the record is done, retried, or *dead*: given up, and copied to the dead-letter topic.
 
 use super::{
     Context,
@@ -44,8 +44,8 @@ const GIVE_BACK: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which a worker without `--drain` checks whether the queue is stalled.
 const LOOK_SELDOM: Duration = Duration::from_secs(10);
-/// Number of consecutive checks that must find dead records not yet copied to the dead-letter topic before the user is told: a new
-/// dead-letter topic first has to elect a leader.
+/// Number of consecutive checks that must find dead records not yet copied to the dead-letter topic before the user is
+/// told: a new dead-letter topic first has to elect a leader.
 const LOOKS_STUCK: u64 = 5;
 
 /// Arguments of `work`: the queue, and the command to run for each record.
@@ -113,13 +113,15 @@ enum Ended {
 struct Task<'a> {
     args: &'a Args,
     attempts_max: u32,
-    /// Environment variables with the paths of cluster file, certificate and key, so that the command can itself run `highwater`.
+    /// Environment variables with the paths of cluster file, certificate and key, so that the command can itself run
+    /// `highwater`.
     files: Vec<(&'static str, PathBuf)>,
     bar: ProgressBar,
 }
 
 pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    // The client's tasks and sockets have a thread of their own, so that leases are renewed even while unread output blocks this thread.
+    // The client's tasks and sockets have a thread of their own, so that leases are renewed even while unread output
+    // blocks this thread.
     let network = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let mut working = std::pin::pin!(connect_and_work(context, args));
     let ended = std::future::poll_fn(|cx| {
@@ -199,7 +201,8 @@ impl Task<'_> {
                 drained = &mut drained => break drained,
             }
         };
-        // A queue check left suspended while it connects to a node would block the reports of job outcomes to that node.
+        // A queue check left suspended while it connects to a node would block the reports of job outcomes to that
+        // node.
         drop(drained);
         // No more jobs are taken; those buffered in the client go to other workers.
         let closed = jobs.close();
@@ -363,7 +366,8 @@ impl Task<'_> {
         }
         // The command's output would garble the progress line on a terminal.
         let stdout = if io::stdout().is_terminal() { Stdio::piped() } else { Stdio::inherit() };
-        // The command gets its own process group, so that Ctrl-C reaches only the worker, which lets the command finish.
+        // The command gets its own process group, so that Ctrl-C reaches only the worker, which lets the command
+        // finish.
         command.process_group(0).stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
         command.spawn().map_err(|error| {
             let program = Path::new(program);

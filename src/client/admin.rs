@@ -1,7 +1,7 @@
 //! Administration: creates, changes and describes topics and groups, and asks for the state of the cluster.
 //!
-//! A group's coordinator is the Raft group that stores its members and offsets; a cluster has a fixed number of them, which its groups
-//! share.
+//! A group's coordinator is the Raft group that stores its members and offsets; a cluster has a fixed number of them,
+//! which its groups share.
 
 use super::{
     Inner, LookupError, RequestError,
@@ -41,7 +41,8 @@ pub struct NewTopic {
 }
 
 impl NewTopic {
-    /// Starts the description of a topic with this name, and with the cluster's defaults for partitions, replicas and settings.
+    /// Starts the description of a topic with this name, and with the cluster's defaults for partitions, replicas and
+    /// settings.
     pub fn new(name: TopicName) -> Self {
         Self { name, partitions: 0, replication_factor: 0, settings: Vec::new() }
     }
@@ -70,10 +71,11 @@ impl NewTopic {
 pub struct GroupListing {
     /// Groups that were found, sorted by name.
     pub groups: Vec<GroupSummary>,
-    /// Nodes that returned no list, each with its error. Groups whose coordinators these nodes lead are missing in `groups`.
+    /// Nodes that returned no list, each with its error. Groups whose coordinators these nodes lead are missing in
+    /// `groups`.
     pub missing: BTreeMap<NodeId, RequestError>,
-    /// Numbers (from 1) of the coordinators that have no responsive leader, according to a node that answered. Their groups are missing in
-    /// `groups`, too.
+    /// Numbers (from 1) of the coordinators that have no responsive leader, according to a node that answered. Their
+    /// groups are missing in `groups`, too.
     pub homes_missing: BTreeSet<u64>,
 }
 
@@ -95,7 +97,8 @@ pub struct GroupDetails {
 }
 
 impl GroupDetails {
-    /// Returns the total lag of all partitions, except those of deleted topics; `None` when the lag of any partition is unknown.
+    /// Returns the total lag of all partitions, except those of deleted topics; `None` when the lag of any partition is
+    /// unknown.
     pub fn lag(&self) -> Option<u64> {
         self.partitions.iter().filter(|partition| !partition.topic.is_empty()).map(|partition| partition.lag).sum()
     }
@@ -114,8 +117,8 @@ pub struct GroupLag {
     pub committed: Option<u64>,
     /// High watermark of the partition; absent when its leader did not answer.
     pub high_watermark: Option<u64>,
-    /// Number of retained records between the committed offset and the high watermark; without a committed offset, counted from the group's
-    /// start position. Absent when the offsets for it could not be looked up.
+    /// Number of retained records between the committed offset and the high watermark; without a committed offset,
+    /// counted from the group's start position. Absent when the offsets for it could not be looked up.
     pub lag: Option<u64>,
     /// Member that the partition is assigned to.
     pub member: Option<MemberId>,
@@ -222,8 +225,8 @@ impl Admin {
         Ok(self.created(name).await?)
     }
 
-    /// Looks up a topic that was just created, and retries until the request time-out: nodes that lag behind or have restarted may not know
-    /// the topic yet.
+    /// Looks up a topic that was just created, and retries until the request time-out: nodes that lag behind or have
+    /// restarted may not know the topic yet.
     async fn created(&self, topic: TopicName) -> Result<Arc<super::Topic>, LookupError> {
         let begun = clock::now();
         loop {
@@ -255,8 +258,8 @@ impl Admin {
         }
     }
 
-    /// Changes settings of a topic; a value of `None` resets a setting to its default. Also grows the topic to `partitions` partitions,
-    /// unless that number is 0.
+    /// Changes settings of a topic; a value of `None` resets a setting to its default. Also grows the topic to
+    /// `partitions` partitions, unless that number is 0.
     pub async fn alter_topic(
         &self,
         name: &TopicName,
@@ -281,8 +284,8 @@ impl Admin {
         found.ok_or_else(|| LookupError::UnknownTopic { topic: name.clone() }.into())
     }
 
-    /// Requests topic metadata until an answer is at least as new as this client's own view; after the request time-out, returns the last
-    /// answer.
+    /// Requests topic metadata until an answer is at least as new as this client's own view; after the request
+    /// time-out, returns the last answer.
     async fn metadata(&self, topics: Option<Vec<TopicName>>) -> Result<Vec<TopicMetadata>, AdminError> {
         let cluster = &self.inner.cluster;
         let begun = clock::now();
@@ -300,14 +303,15 @@ impl Admin {
         }
     }
 
-    /// Looks up the offset at a position in each partition of a topic. Leaders answer, so offsets are up to date; the call fails if any
-    /// leader does not answer.
+    /// Looks up the offset at a position in each partition of a topic. Leaders answer, so offsets are up to date; the
+    /// call fails if any leader does not answer.
     pub async fn list_offsets(&self, name: &TopicName, at: Position) -> Result<BTreeMap<u32, u64>, AdminError> {
         let (found, failed) = self.offsets_of(name, at).await?;
         failed.map_or(Ok(found), Err)
     }
 
-    /// Looks up offsets like [`list_offsets`](Self::list_offsets), but leaves out partitions whose leaders do not answer.
+    /// Looks up offsets like [`list_offsets`](Self::list_offsets), but leaves out partitions whose leaders do not
+    /// answer.
     pub async fn list_known_offsets(&self, name: &TopicName, at: Position) -> Result<BTreeMap<u32, u64>, AdminError> {
         Ok(self.offsets_of(name, at).await?.0)
     }
@@ -324,8 +328,8 @@ impl Admin {
         Ok((found.into_iter().map(|(partition, offset)| (partition.partition, offset)).collect(), failed))
     }
 
-    /// Asks each leader for its partitions' offsets, and retries those without an answer. Returns the offsets that were found, and the
-    /// first error.
+    /// Asks each leader for its partitions' offsets, and retries those without an answer. Returns the offsets that were
+    /// found, and the first error.
     async fn offsets(
         &self,
         mut open: Vec<(TopicPartition, String, Position)>,
@@ -473,7 +477,8 @@ impl Admin {
         })
     }
 
-    /// Adds to `description` those partitions of the group's topics that have no committed offset: their records count as lag too.
+    /// Adds to `description` those partitions of the group's topics that have no committed offset: their records count
+    /// as lag too.
     async fn add_untouched(&self, description: &mut GroupDescription) {
         let there: BTreeSet<_> = description.partitions.iter().map(|p| (p.topic, p.partition)).collect();
         let names: BTreeSet<_> =
@@ -501,8 +506,8 @@ impl Admin {
         }
     }
 
-    /// Moves the group's committed offsets in these topics, or in all of the group's topics when `topics` is empty. The group must have no
-    /// members. Returns the new offsets.
+    /// Moves the group's committed offsets in these topics, or in all of the group's topics when `topics` is empty. The
+    /// group must have no members. Returns the new offsets.
     pub async fn reset_group(
         &self,
         group: &GroupName,
@@ -526,8 +531,8 @@ impl Admin {
         self.reset_partitions(group, &places, to).await
     }
 
-    /// Moves the group's committed offsets in these partitions, all or none of them; the group must have no members. Returns the new
-    /// offsets.
+    /// Moves the group's committed offsets in these partitions, all or none of them; the group must have no members.
+    /// Returns the new offsets.
     pub async fn reset_partitions(
         &self,
         group: &GroupName,
@@ -603,7 +608,8 @@ impl Admin {
         loop {
             if let Some(route) = self.inner.cluster.route(at) {
                 let live = self.inner.cluster.connection(route.node).await;
-                // A request that timed out may have taken effect, and its error says so; a dial that timed out is tried again.
+                // A request that timed out may have taken effect, and its error says so; a dial that timed out is tried
+                // again.
                 let is_sent = live.is_ok();
                 match async { live?.call(request.clone(), self.inner.request_timeout).await }.await {
                     Ok(frame) => return Ok(frame),

@@ -1,5 +1,6 @@
-//! Browsing: reads the records that a topic has now, and then ends. It reads either all of them, or only those that a work queue has not
-//! settled. A record is settled once it has left the queue: accepted by a worker, dead-lettered, expired or purged.
+//! Browsing: reads the records that a topic has now, and then ends. It reads either all of them, or only those that a
+//! work queue has not settled. A record is settled once it has left the queue: accepted by a worker, dead-lettered,
+//! expired or purged.
 
 use super::{Client, ConsumeError, Consumer, Delivery, WorkError};
 use crate::types::{GroupName, Position, TopicName};
@@ -8,8 +9,8 @@ use std::{collections::BTreeMap, time::Duration};
 /// Longest time that one poll waits for records.
 const POLL: Duration = Duration::from_millis(500);
 
-/// Reader of the records that were in a topic when the reader was created. It belongs to no group and settles nothing, so workers still get
-/// these records.
+/// Reader of the records that were in a topic when the reader was created. It belongs to no group and settles nothing,
+/// so workers still get these records.
 #[derive(Debug)]
 pub struct Browse {
     consumer: Consumer,
@@ -57,7 +58,8 @@ impl Client {
 }
 
 impl Browse {
-    /// Reads some more records, in the order of each partition; `None` at the end. The future may be dropped without loss.
+    /// Reads some more records, in the order of each partition; `None` at the end. The future may be dropped without
+    /// loss.
     pub async fn next(&mut self) -> Result<Option<Vec<Delivery>>, WorkError> {
         loop {
             let Self { consumer, topic, left } = self;

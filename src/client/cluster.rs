@@ -2,12 +2,13 @@
 //!
 //! Invariants:
 //! - a partition's leader epoch never goes back, whatever node is asked;
-//! - after a node refused a request as a partition's leader of epoch e, other than for lack of memory or disk space, that node is banned:
-//!   the partition has no route (leader to send to) until a later epoch, or another node of at least e, is known ([`Cluster::refused`]).
-//!   The client may have learned of an election before the winner did, so the ban expires after a time that doubles with each refusal;
+//! - after a node refused a request as a partition's leader of epoch e, other than for lack of memory or disk space,
+//!   that node is banned: the partition has no route (leader to send to) until a later epoch, or another node of at
+//!   least e, is known ([`Cluster::refused`]). The client may have learned of an election before the winner did, so the
+//!   ban expires after a time that doubles with each refusal;
 //! - a deleted topic is forgotten completely, and metadata of a lagging node do not bring it back;
-//! - one metadata refresh is under way at a time, in a task called the refresher ([`super::refresher`]); a caller that waits for a refresh
-//!   gets one that began after its call.
+//! - one metadata refresh is under way at a time, in a task called the refresher ([`super::refresher`]); a caller that
+//!   waits for a refresh gets one that began after its call.
 
 use super::{
     error::{LookupError, RequestError},
@@ -37,22 +38,26 @@ use tokio::{
     time::Instant,
 };
 
-/// Time without an answer after which a request without side effects, such as one for metadata, is also sent to the next node.
+/// Time without an answer after which a request without side effects, such as one for metadata, is also sent to the
+/// next node.
 pub(super) const HEDGE_AFTER: Duration = Duration::from_millis(200);
-/// Time without an answer after which a request that changes something is also sent to the next node. It is long because such a request may
-/// take seconds, and not every node should carry it out.
+/// Time without an answer after which a request that changes something is also sent to the next node. It is long
+/// because such a request may take seconds, and not every node should carry it out.
 const NEXT_AFTER: Duration = Duration::from_secs(2);
 /// Longest wait for metadata from the node that has just carried out a change for this client.
 const LEARN_MAX: Duration = Duration::from_secs(1);
 /// Shortest and longest pause between two attempts at a request that any node can answer.
 pub(super) const PACE_MIN: Duration = Duration::from_millis(20);
 pub(super) const PACE_MAX: Duration = Duration::from_millis(250);
-/// Shortest and longest ban on a leader that refused a request. The ban doubles with each further refusal by the same leader.
+/// Shortest and longest ban on a leader that refused a request. The ban doubles with each further refusal by the same
+/// leader.
 const BAN_MIN: Duration = Duration::from_millis(50);
 const BAN_MAX: Duration = Duration::from_secs(3);
-/// Time for which the client trusts metadata that call a partition offline; while requests wait, the metadata are refreshed sooner.
+/// Time for which the client trusts metadata that call a partition offline; while requests wait, the metadata are
+/// refreshed sooner.
 const OFFLINE_FRESH: Duration = Duration::from_secs(1);
-/// Time for which the look-up of an unknown topic is repeated before it fails: a node that lags behind may not have heard of the topic yet.
+/// Time for which the look-up of an unknown topic is repeated before it fails: a node that lags behind may not have
+/// heard of the topic yet.
 const UNKNOWN_TOPIC_PATIENCE: Duration = Duration::from_millis(600);
 
 /// Topic as clients see it.
@@ -108,9 +113,11 @@ impl Known {
         self.ban.filter(|ban| route == ban.banned || route.epoch < ban.banned.epoch)
     }
 
-    /// Bans a leader that refused a request: for longer with each refusal, and for `BAN_MAX` at once if the node shuts down.
+    /// Bans a leader that refused a request: for longer with each refusal, and for `BAN_MAX` at once if the node shuts
+    /// down.
     fn refuse(&mut self, by: Route, code: Code) {
-        // A node that is short of memory or disk still leads, and a ban would hold up this client's other requests for the partition.
+        // A node that is short of memory or disk still leads, and a ban would hold up this client's other requests for
+        // the partition.
         if matches!(code, Code::Overloaded | Code::DiskFull) {
             return;
         }
@@ -130,13 +137,14 @@ impl Known {
         self.ban = Some(LeaderBan { banned: by, until: now + lasts, lasts, again: before.is_some() });
     }
 
-    /// Whether requests to this leader are retries after an expired ban. They still count as such when a newer leader has become known
-    /// before their answer comes.
+    /// Whether requests to this leader are retries after an expired ban. They still count as such when a newer leader
+    /// has become known before their answer comes.
     fn is_retried(&self, route: Route) -> bool {
         self.ban(route).is_some_and(|ban| ban.again || ban.until <= clock::now())
     }
 
-    /// Stores a leader and its epoch unless they are older than the known ones; returns whether the known leader or epoch changed.
+    /// Stores a leader and its epoch unless they are older than the known ones; returns whether the known leader or
+    /// epoch changed.
     fn learn(&mut self, leader: Option<NodeId>, epoch: u64) -> bool {
         let news = leader.is_some() && (epoch > self.epoch || self.leader.is_none() && epoch == self.epoch);
         // A first leader may be known before its epoch is.
@@ -254,13 +262,14 @@ impl Cluster {
         self.changed.subscribe()
     }
 
-    /// Returns the leader that requests for the partition go to now; `None` while no leader is known, or the known one is banned.
+    /// Returns the leader that requests for the partition go to now; `None` while no leader is known, or the known one
+    /// is banned.
     pub(super) fn route(&self, partition: TopicPartition) -> Option<Route> {
         lock(&self.state).routes.get(&partition).and_then(Known::route)
     }
 
-    /// Whether requests for the partition go to this leader as retries: it refused before, and its ban expired while no other leader was
-    /// known.
+    /// Whether requests for the partition go to this leader as retries: it refused before, and its ban expired while no
+    /// other leader was known.
     pub(super) fn is_retried(&self, partition: TopicPartition, route: Route) -> bool {
         lock(&self.state).routes.get(&partition).is_some_and(|known| known.is_retried(route))
     }
@@ -270,8 +279,8 @@ impl Cluster {
         lock(&self.state).has(topic)
     }
 
-    /// Returns the refusal to report for a partition that is deleted, or offline (a majority of its replicas is damaged). Returns `None`
-    /// for a partition that is only between two leaders, where waiting helps.
+    /// Returns the refusal to report for a partition that is deleted, or offline (a majority of its replicas is
+    /// damaged). Returns `None` for a partition that is only between two leaders, where waiting helps.
     pub(super) fn offline(&self, partition: TopicPartition) -> Option<Refused> {
         let state = lock(&self.state);
         if !state.routes.contains_key(&partition) && !state.has(partition.topic) {
@@ -283,8 +292,8 @@ impl Cluster {
         (since.elapsed() < OFFLINE_FRESH).then(|| refused.clone())
     }
 
-    /// Handles a leader's refusal of a partition: bans that leader until the ban expires or a newer leader is known, and follows the
-    /// refusal's leader hint if it has one.
+    /// Handles a leader's refusal of a partition: bans that leader until the ban expires or a newer leader is known,
+    /// and follows the refusal's leader hint if it has one.
     pub(super) fn refused(&self, partition: TopicPartition, by: Route, refused: &Refused) {
         let changed = {
             let mut state = lock(&self.state);
@@ -304,7 +313,8 @@ impl Cluster {
         }
     }
 
-    /// Asks the refresher to watch for metadata changes for a while. A caller that is still waiting after that asks again.
+    /// Asks the refresher to watch for metadata changes for a while. A caller that is still waiting after that asks
+    /// again.
     pub(super) fn ask(&self) {
         self.asked.fetch_add(1, Relaxed);
         *lock(&self.wanted_until) = Some(clock::now() + NEWS_WAIT);
@@ -312,7 +322,8 @@ impl Cluster {
         let _ = self.wake.try_send(());
     }
 
-    /// Requests an immediate refresh; returns a ticket number, which the number in `answered` reaches when that refresh is done.
+    /// Requests an immediate refresh; returns a ticket number, which the number in `answered` reaches when that refresh
+    /// is done.
     fn hurry(&self) -> u64 {
         let ticket = self.asked.fetch_add(1, Relaxed) + 1;
         self.hurried.notify_one();
@@ -359,7 +370,8 @@ impl Cluster {
         }
     }
 
-    /// Looks up a topic. If the cached topic lacks this partition, refreshes the metadata once, as partitions may have been added.
+    /// Looks up a topic. If the cached topic lacks this partition, refreshes the metadata once, as partitions may have
+    /// been added.
     pub(super) async fn topic_with(&self, name: &TopicName, partition: u32) -> Result<Arc<Topic>, LookupError> {
         let topic = self.topic(name).await?;
         if partition < topic.partitions {
@@ -391,14 +403,16 @@ impl Cluster {
         (0..topic.partitions).filter(led).collect()
     }
 
-    /// Sends a request without side effects to any node, and to further nodes when that one is slow; retries until the request time-out.
+    /// Sends a request without side effects to any node, and to further nodes when that one is slow; retries until the
+    /// request time-out.
     pub(super) async fn any(&self, message: impl Into<Message>) -> Result<(NodeId, Frame), RequestError> {
         let (live, frame) = self.insist(HEDGE_AFTER, message.into()).await?;
         Ok((live.node(), frame))
     }
 
-    /// Sends a request that changes something to one node, and to another when the first does not answer, so the request may be carried out
-    /// twice. Then refreshes the cached metadata from the node that answered, so that the cache contains the change.
+    /// Sends a request that changes something to one node, and to another when the first does not answer, so the
+    /// request may be carried out twice. Then refreshes the cached metadata from the node that answered, so that the
+    /// cache contains the change.
     pub(super) async fn one(&self, message: impl Into<Message>) -> Result<Frame, RequestError> {
         let (live, frame) = self.insist(NEXT_AFTER, message.into()).await?;
         self.learn_from(&live).await;
@@ -426,7 +440,8 @@ impl Cluster {
         }
     }
 
-    /// Merges the metadata of the node that made a change, so that older metadata of other nodes are recognized as stale.
+    /// Merges the metadata of the node that made a change, so that older metadata of other nodes are recognized as
+    /// stale.
     async fn learn_from(&self, live: &Live) {
         let (topics, _) = self.heard();
         let asked = live.call(Metadata { topics: Some(topics.clone()), ..Metadata::default() }, LEARN_MAX).await;
@@ -441,8 +456,8 @@ impl Cluster {
         lock(&self.state).version
     }
 
-    /// Sends a hedged request: asks one more node after each `pause` or failure, and returns the first answer. A node with a retriable
-    /// refusal is asked again while others have still to answer.
+    /// Sends a hedged request: asks one more node after each `pause` or failure, and returns the first answer. A node
+    /// with a retriable refusal is asked again while others have still to answer.
     pub(super) async fn hedged(
         &self,
         targets: Vec<Target>,
@@ -511,7 +526,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the nodes to ask, starting with a different one each time, so that a node that lags or hangs is not always first.
+    /// Returns the nodes to ask, starting with a different one each time, so that a node that lags or hangs is not
+    /// always first.
     pub(super) fn targets(&self) -> Vec<Target> {
         self.targets_from(self.turn.fetch_add(1, Relaxed))
     }
@@ -524,7 +540,8 @@ impl Cluster {
         nodes.into_iter().map(Target::Node).chain(self.bootstrap.iter().cloned().map(Target::Address)).collect()
     }
 
-    /// Returns the topics that a metadata request should name, and the last value of each node's metadata change counter.
+    /// Returns the topics that a metadata request should name, and the last value of each node's metadata change
+    /// counter.
     pub(super) fn heard(&self) -> (Vec<TopicName>, BTreeMap<NodeId, u64>) {
         let state = lock(&self.state);
         (state.interest.iter().chain(state.sought.keys()).cloned().collect(), state.heard.clone())
@@ -604,7 +621,8 @@ impl Cluster {
         self.pool.connection(node).await
     }
 
-    /// Sends a request to a node and waits for the answer, as [`Live::call`] does; dials the node when there is no connection.
+    /// Sends a request to a node and waits for the answer, as [`Live::call`] does; dials the node when there is no
+    /// connection.
     pub(super) async fn call(
         &self,
         node: NodeId,

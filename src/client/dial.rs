@@ -15,18 +15,19 @@ const NEXT_DIAL: Duration = Duration::from_millis(250);
 
 /// Transport that makes connections to nodes. The caller applies the time-out, and keeps the connections for reuse.
 pub trait Dialer: Send + Sync + 'static {
-    /// Connects to the node at `address` (`host:port`). `node` is absent for a bootstrap address, as its node is not known yet. `address`
-    /// is empty for a node without a listener, which only a dialer in the same process reaches.
+    /// Connects to the node at `address` (`host:port`). `node` is absent for a bootstrap address, as its node is not
+    /// known yet. `address` is empty for a node without a listener, which only a dialer in the same process reaches.
     fn dial(&self, node: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>>;
 
-    /// Waits until the nodes have been notified of all closed connections. Returns at once unless the dialer's network needs time for that.
+    /// Waits until the nodes have been notified of all closed connections. Returns at once unless the dialer's network
+    /// needs time for that.
     fn told(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Dials addresses in order and returns the first connection, or all errors. An address that does not answer delays the next one only by
-/// `NEXT_DIAL`; then both attempts run in parallel (RFC 8305).
+/// Dials addresses in order and returns the first connection, or all errors. An address that does not answer delays the
+/// next one only by `NEXT_DIAL`; then both attempts run in parallel (RFC 8305).
 pub(super) async fn first_of<A, T, E, F: Future<Output = Result<T, E>>>(
     addresses: impl IntoIterator<Item = A>,
     dial: impl Fn(A) -> F,
@@ -54,8 +55,8 @@ mod tests {
     use super::*;
     use tokio::time::Instant;
 
-    /// A silent address delays the next one only by `NEXT_DIAL`. Over UDP an address at which nobody listens is silent, and does not
-    /// refuse.
+    /// A silent address delays the next one only by `NEXT_DIAL`. Over UDP an address at which nobody listens is silent,
+    /// and does not refuse.
     #[tokio::test(start_paused = true)]
     async fn a_silent_address_holds_up_the_next_one_for_a_moment() {
         let begun = Instant::now();

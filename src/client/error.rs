@@ -214,8 +214,8 @@ impl Advice for SendError {
 /// Error of a record that a producer took into its buffer, but that was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProduceError {
-    /// The broker refused the batch with an error that a retry cannot cure. `maybe_appended` says whether the batch may be in the log all
-    /// the same.
+    /// The broker refused the batch with an error that a retry cannot cure. `maybe_appended` says whether the batch may
+    /// be in the log all the same.
     #[error("{topic}/{partition} refused the batch: {}", refused.message)]
     Refused {
         /// Topic of the batch.
@@ -227,7 +227,8 @@ pub enum ProduceError {
         /// Whether the batch may be in the log, because an earlier attempt to send it has an unknown outcome.
         maybe_appended: bool,
     },
-    /// The record was not acknowledged within the delivery time-out. `maybe_appended` says whether it may be in the log all the same.
+    /// The record was not acknowledged within the delivery time-out. `maybe_appended` says whether it may be in the log
+    /// all the same.
     #[error(
         "{topic}/{partition} did not acknowledge within {} ms (sent {sends} times; last: {last})",
         waited.as_millis()
@@ -246,8 +247,8 @@ pub enum ProduceError {
         /// Whether the record may be in the log, because an attempt to send it has an unknown outcome.
         maybe_appended: bool,
     },
-    /// An attempt may have succeeded, and sending again could store the batch twice: the producer is not idempotent, or the partition has
-    /// forgotten the producer.
+    /// An attempt may have succeeded, and sending again could store the batch twice: the producer is not idempotent, or
+    /// the partition has forgotten the producer.
     #[error("a batch for {topic}/{partition} may or may not be in the log (last: {last})")]
     OutcomeUnknown {
         /// Topic of the batch.
@@ -257,7 +258,8 @@ pub enum ProduceError {
         /// Description of the last failed attempt.
         last: String,
     },
-    /// A majority of the partition's replicas is damaged: the partition takes no records until an operator has repaired it.
+    /// A majority of the partition's replicas is damaged: the partition takes no records until an operator has repaired
+    /// it.
     #[error("{topic}/{partition} takes no records: {}", refused.message)]
     Offline {
         /// Topic of the record.
@@ -329,7 +331,8 @@ pub enum ConsumeError {
         /// Number of the missing partition.
         partition: u32,
     },
-    /// The consumer's position is below the log start or above the end of the log, and its policy for that case is `OutOfRange::Error`.
+    /// The consumer's position is below the log start or above the end of the log, and its policy for that case is
+    /// `OutOfRange::Error`.
     #[error("{topic}/{partition} {}", not_there(*offset, *nearest))]
     OutOfRange {
         /// Topic of the partition.

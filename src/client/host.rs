@@ -1,5 +1,5 @@
-//! Wall clock, randomness and tasks of a client; timers are those of `tokio::time`. A simulation hands in its own [`Host`], so that the
-//! same seed gives the same run.
+//! Wall clock, randomness and tasks of a client; timers are those of `tokio::time`. A simulation hands in its own
+//! [`Host`], so that the same seed gives the same run.
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -15,7 +15,8 @@ pub trait Host: Send + Sync + 'static {
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }
 
-/// `Host` that uses the operating system's clock and entropy, and runs tasks on the tokio runtime that it was created on.
+/// `Host` that uses the operating system's clock and entropy, and runs tasks on the tokio runtime that it was created
+/// on.
 #[derive(Debug)]
 pub struct TokioHost {
     runtime: tokio::runtime::Handle,

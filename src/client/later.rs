@@ -1,5 +1,5 @@
-//! Scheduled records: they wait in a topic of their own, `TOPIC.later` (called the schedule), and are moved to their destination topic when
-//! they are due. A work queue on the schedule tracks which records still wait.
+//! Scheduled records: they wait in a topic of their own, `TOPIC.later` (called the schedule), and are moved to their
+//! destination topic when they are due. A work queue on the schedule tracks which records still wait.
 
 use super::{Admin, AdminError, NewTopic, RequestError, Stage};
 use crate::{
@@ -13,9 +13,9 @@ use crate::{
 const SCHEDULE: &str = "schedule";
 
 impl Record {
-    /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its destination topic.
-    /// `schedule` is the topic that [`Admin::ensure_schedule`] returned for that topic. A time in the past means at once; the broker
-    /// refuses a time that is more than ten years ahead.
+    /// Schedules the record for the time `at_ms`, in milliseconds since 1970; until then it has no offset in its
+    /// destination topic. `schedule` is the topic that [`Admin::ensure_schedule`] returned for that topic. A time in
+    /// the past means at once; the broker refuses a time that is more than ten years ahead.
     pub fn deliver_at(mut self, schedule: &TopicName, at_ms: u64) -> Self {
         self.topic = schedule.clone();
         self.headers.retain(|header| header.name != SCHEDULE_HEADER);
@@ -25,13 +25,14 @@ impl Record {
 }
 
 impl Admin {
-    /// Returns the group whose work queue tracks the waiting records of a schedule, for [`Client::browse`](super::Client::browse).
+    /// Returns the group whose work queue tracks the waiting records of a schedule, for
+    /// [`Client::browse`](super::Client::browse).
     pub fn schedule_group() -> GroupName {
         SCHEDULE.parse().expect("a good name")
     }
 
-    /// Returns the schedule of `topic`, in which its scheduled records wait. Creates the schedule if it does not exist, and adds partitions
-    /// to it if `topic` has more by now.
+    /// Returns the schedule of `topic`, in which its scheduled records wait. Creates the schedule if it does not exist,
+    /// and adds partitions to it if `topic` has more by now.
     pub async fn ensure_schedule(&self, topic: &TopicName) -> Result<TopicName, AdminError> {
         let described = self.describe_topic(topic).await?;
         let invalid = |error: crate::types::NameError| {
@@ -77,8 +78,9 @@ impl Admin {
         Ok(schedule)
     }
 
-    /// Cancels the scheduled record at this partition and offset of `schedule`. Returns `false` when the record was delivered, is about to
-    /// be, or was cancelled before, possibly by an earlier attempt of this call whose answer got lost.
+    /// Cancels the scheduled record at this partition and offset of `schedule`. Returns `false` when the record was
+    /// delivered, is about to be, or was cancelled before, possibly by an earlier attempt of this call whose answer got
+    /// lost.
     pub async fn cancel(&self, schedule: &TopicName, partition: u32, offset: u64) -> Result<bool, AdminError> {
         let group = Self::schedule_group();
         let cancelled =

@@ -65,12 +65,14 @@
 //!  Worker ─ jobs ───────────────────┤
 //!  Admin ───────────────────────────┘                        └ link per push subscription
 //! ```
-//! The rules are in state machines without a runtime ([`producer`]'s window, [`consumer`]'s cursors); tasks only carry out their decisions.
+//! The rules are in state machines without a runtime ([`producer`]'s window, [`consumer`]'s cursors); tasks only carry
+//! out their decisions.
 //!
 //! **Invariants**
-//! - A request in flight is refused at most once per change of leader, and after the first refusal nothing new goes to the
-//!   old node; [`Stats`] counts violations.
-//! - Records of one producer to one partition are acknowledged in the order in which they were sent, and never twice in the log.
+//! - A request in flight is refused at most once per change of leader, and after the first refusal nothing new goes to
+//!   the old node; [`Stats`] counts violations.
+//! - Records of one producer to one partition are acknowledged in the order in which they were sent, and never twice in
+//!   the log.
 //! - A consumer holds no more than its prefetch budget, a subscription no more than its credit.
 //!
 //! Deliberately not here: storage, Raft, actors (`embed` connects actix actors).
@@ -125,20 +127,22 @@ use dial::first_of;
 use pool::Pool;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
-/// Default time that a request waits for its answer. A node that has to ask other nodes to serve a request gives up sooner than this
-/// (asserted in `broker/mod.rs`).
+/// Default time that a request waits for its answer. A node that has to ask other nodes to serve a request gives up
+/// sooner than this (asserted in `broker/mod.rs`).
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time-out of one offset look-up at one node. After it the partition's leader is looked up again, as the leader may have changed.
+/// Time-out of one offset look-up at one node. After it the partition's leader is looked up again, as the leader may
+/// have changed.
 const OFFSETS_WAIT: Duration = Duration::from_secs(2);
 /// Default time in which a connection must be made.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Upper limit (one year) of the client's time-outs and other durations; longer settings are reduced to it.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(limits::PATIENCE_MS_MAX);
-/// Longest wait for nodes to be notified of closed connections. A node that misses the notification finds out when the connection stays
-/// silent.
+/// Longest wait for nodes to be notified of closed connections. A node that misses the notification finds out when the
+/// connection stays silent.
 const GOODBYE_MAX: Duration = Duration::from_millis(100);
 
-/// Client of a cluster, from which producers, consumers and workers are made. Clones share connections, metadata and counters.
+/// Client of a cluster, from which producers, consumers and workers are made. Clones share connections, metadata and
+/// counters.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
@@ -189,7 +193,8 @@ impl Builder {
         self
     }
 
-    /// Uses this `Host` for the wall clock, randomness and background tasks, instead of the operating system and the current tokio runtime.
+    /// Uses this `Host` for the wall clock, randomness and background tasks, instead of the operating system and the
+    /// current tokio runtime.
     pub fn host(mut self, host: Arc<dyn Host>) -> Self {
         self.host = Some(host);
         self
@@ -215,9 +220,9 @@ impl Builder {
 
     /// Connects to the cluster; returns when one node has answered.
     ///
-    /// The client's background tasks run on the current tokio runtime, unless the client has a [`host`](Self::host). While that runtime
-    /// does not run, as between two `block_on` calls on a single-threaded runtime, nothing is sent, and consumer groups may drop the
-    /// client's members. The client is closed when the runtime is dropped.
+    /// The client's background tasks run on the current tokio runtime, unless the client has a [`host`](Self::host).
+    /// While that runtime does not run, as between two `block_on` calls on a single-threaded runtime, nothing is sent,
+    /// and consumer groups may drop the client's members. The client is closed when the runtime is dropped.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         if self.bootstrap.is_empty() {
             return Err(ConnectError::NoBootstrap);
@@ -296,14 +301,14 @@ impl Client {
         producer::Builder::new(self.inner.clone())
     }
 
-    /// Returns a builder for a consumer of this client; [`consumer::Builder::assign`] or [`consumer::Builder::subscribe`] starts the
-    /// consumer.
+    /// Returns a builder for a consumer of this client; [`consumer::Builder::assign`] or
+    /// [`consumer::Builder::subscribe`] starts the consumer.
     pub fn consumer(&self) -> consumer::Builder {
         consumer::Builder::new(self.inner.clone())
     }
 
-    /// Returns a builder for a worker, which processes records of this group's work queues; [`Worker::run`] or [`Worker::jobs`] starts the
-    /// worker.
+    /// Returns a builder for a worker, which processes records of this group's work queues; [`Worker::run`] or
+    /// [`Worker::jobs`] starts the worker.
     pub fn worker(&self, group: GroupName) -> Worker {
         Worker::new(self.inner.clone(), group)
     }
@@ -329,8 +334,9 @@ impl Client {
         self.inner.counters.snapshot()
     }
 
-    /// Closes all connections. Producers and consumers of this client fail from now on, as do their pending requests, so close them first.
-    /// If the process exits right after this call, the nodes may not be notified; [`disconnect`](Self::disconnect) waits for that.
+    /// Closes all connections. Producers and consumers of this client fail from now on, as do their pending requests,
+    /// so close them first. If the process exits right after this call, the nodes may not be notified;
+    /// [`disconnect`](Self::disconnect) waits for that.
     pub fn close(&self) {
         self.inner.cluster.close();
     }

@@ -1,10 +1,10 @@
-//! Pipelined requests: they follow each other on one link (an ordered stream of frames within a connection) without waiting for answers,
-//! and the answers come in the same order.
+//! Pipelined requests: they follow each other on one link (an ordered stream of frames within a connection) without
+//! waiting for answers, and the answers come in the same order.
 //!
 //! Invariants:
 //! - each request's answer is given exactly once: the broker's, or [`Lost`] when the pipeline ends before it;
-//! - a pipeline that gets no answer times out, but not because the network is slow: the time counts from its last answer, and is
-//!   extended by the time needed to transmit the bytes in flight on the connection.
+//! - a pipeline that gets no answer times out, but not because the network is slow: the time counts from its last
+//!   answer, and is extended by the time needed to transmit the bytes in flight on the connection.
 
 use super::pool::lock;
 use crate::{
@@ -31,8 +31,8 @@ use tokio::{
 const TOGETHER_MAX: usize = 32;
 /// Bandwidth of the slowest expected network path, in bytes per millisecond (half a megabit per second).
 const LINE_BYTES_PER_MS: usize = 64;
-/// Upper limit of the transmission time that is added to a pipeline's time-out for the bytes in flight. After a longer wait a record could
-/// not be sent again within the producer's default delivery time-out.
+/// Upper limit of the transmission time that is added to a pipeline's time-out for the bytes in flight. After a longer
+/// wait a record could not be sent again within the producer's default delivery time-out.
 const LINE_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Failure of a request whose connection ended before the answer came: its outcome is unknown.
@@ -45,18 +45,21 @@ struct Outgoing {
     answer: oneshot::Sender<Result<Frame, Lost>>,
 }
 
-/// Handle for sending requests into a pipeline. The pipeline ends when all clones are dropped and all requests are answered.
+/// Handle for sending requests into a pipeline. The pipeline ends when all clones are dropped and all requests are
+/// answered.
 #[derive(Clone)]
 pub(super) struct Pipeline {
-    // The channel is unbounded in number but not in bytes: each partition has a window of batches, whose bytes hold permits.
+    // The channel is unbounded in number but not in bytes: each partition has a window of batches, whose bytes hold
+    // permits.
     queue: mpsc::UnboundedSender<Outgoing>,
     /// Bytes of unanswered requests in all pipelines of the connection.
     unanswered: Arc<AtomicUsize>,
 }
 
 impl Pipeline {
-    /// Makes a pipeline over a link of `connection`, and the task that drives it. `patience` is the time that a node has to answer, not
-    /// counting transmission; `unanswered` counts the bytes in flight on the connection; `ended` is called with the reason for the end.
+    /// Makes a pipeline over a link of `connection`, and the task that drives it. `patience` is the time that a node
+    /// has to answer, not counting transmission; `unanswered` counts the bytes in flight on the connection; `ended` is
+    /// called with the reason for the end.
     pub(super) fn new(
         connection: Arc<dyn Connection>,
         patience: Duration,
@@ -116,8 +119,8 @@ struct Waiting {
 struct Pending {
     next_correlation: u32,
     waiting: VecDeque<Waiting>,
-    /// Start of the current wait (the last answer, or the first request after an idle time), with the bytes that were in flight on the
-    /// connection then.
+    /// Start of the current wait (the last answer, or the first request after an idle time), with the bytes that were
+    /// in flight on the connection then.
     heard: Option<(Instant, usize)>,
     no_more: bool,
 }
@@ -192,8 +195,8 @@ async fn read(mut receiver: Box<dyn LinkReceiver>, pending: &Mutex<Pending>, una
     }
 }
 
-/// Waits until requests have gone unanswered for longer than `patience` plus the time to transmit the bytes in flight; returns the reason
-/// for ending the pipeline.
+/// Waits until requests have gone unanswered for longer than `patience` plus the time to transmit the bytes in flight;
+/// returns the reason for ending the pipeline.
 async fn silence(pending: &Mutex<Pending>, begun: &Notify, patience: Duration, unanswered: &AtomicUsize) -> String {
     loop {
         let since = {
@@ -210,7 +213,8 @@ async fn silence(pending: &Mutex<Pending>, begun: &Notify, patience: Duration, u
         if clock::now() >= until {
             return "a produce request stays without an answer".into();
         }
-        // Bytes in flight on other pipelines may be answered meanwhile, which shortens the deadline, so it is computed again.
+        // Bytes in flight on other pipelines may be answered meanwhile, which shortens the deadline, so it is computed
+        // again.
         sleep_until(until.min(clock::now() + patience)).await;
     }
 }

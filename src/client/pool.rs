@@ -1,12 +1,13 @@
 //! Connections of a client, one per node, which are made again with back-off when they break.
 //!
-//! A link is one ordered stream of frames within a connection. A pipeline is a link on which produce requests follow each other without
-//! waiting for their answers.
+//! A link is one ordered stream of frames within a connection. A pipeline is a link on which produce requests follow
+//! each other without waiting for their answers.
 //!
 //! Invariants:
-//! - at most one dial per node is under way, and the next one waits for its back-off: a request that needs the connection during the
-//!   back-off fails at once;
-//! - a link is used by one request at a time, except by pipelines; the link of a cancelled request is dropped, not reused;
+//! - at most one dial per node is under way, and the next one waits for its back-off: a request that needs the
+//!   connection during the back-off fails at once;
+//! - a link is used by one request at a time, except by pipelines; the link of a cancelled request is dropped, not
+//!   reused;
 //! - a request's time-out covers only the start of its answer: an answer that is arriving is not given up;
 //! - all connections are to one cluster, the first that answered;
 //! - a connection on which anything broke is never used again.
@@ -35,12 +36,13 @@ use tokio::{
 
 /// Oldest version of the native protocol that this client speaks.
 const PROTOCOL_MIN: u16 = 1;
-/// Newest version of the native protocol that this client speaks. From version 2 on, answers may carry longer lists, such as those of all
-/// topics.
+/// Newest version of the native protocol that this client speaks. From version 2 on, answers may carry longer lists,
+/// such as those of all topics.
 const PROTOCOL_MAX: u16 = 2;
 /// Maximum number of idle links that a connection keeps for reuse.
 const IDLE_LINKS_MAX: usize = 8;
-/// Maximum number of pipelines per connection. Partitions are spread over them, so that a slow partition holds up few others.
+/// Maximum number of pipelines per connection. Partitions are spread over them, so that a slow partition holds up few
+/// others.
 const PIPELINES: usize = 16;
 /// Shortest and longest pause after a failed attempt to connect to a node.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -98,8 +100,8 @@ impl Pool {
         self.keep(&peer, live)
     }
 
-    /// Stores a new connection and returns the one to use, which is an older connection to the node if that still works. If the client was
-    /// closed meanwhile, closes the new connection and fails.
+    /// Stores a new connection and returns the one to use, which is an older connection to the node if that still
+    /// works. If the client was closed meanwhile, closes the new connection and fails.
     fn keep(&self, peer: &Peer, live: Arc<Live>) -> Result<Arc<Live>, RequestError> {
         let mut current = lock(&peer.live);
         if self.is_closed() {
@@ -296,8 +298,8 @@ impl Live {
         if self.ended.load(Relaxed) { RequestError::Closed } else { unreachable(&self.node(), why) }
     }
 
-    /// Sends a request on a link of its own and waits for the answer. `wait` limits the time until the answer's first byte; the rest may
-    /// take longer, as long as bytes keep coming. The future may be dropped at any point.
+    /// Sends a request on a link of its own and waits for the answer. `wait` limits the time until the answer's first
+    /// byte; the rest may take longer, as long as bytes keep coming. The future may be dropped at any point.
     pub(super) async fn call(&self, message: impl Into<Message>, wait: Duration) -> Result<Frame, RequestError> {
         let message = message.into();
         let until = clock::now() + wait;
@@ -337,7 +339,8 @@ impl Live {
         }
     }
 
-    /// Waits for the answer on a link, and keeps the link for reuse; `None` when no byte of the answer has come by `until`.
+    /// Waits for the answer on a link, and keeps the link for reuse; `None` when no byte of the answer has come by
+    /// `until`.
     async fn answer(&self, mut link: Link, until: Instant) -> Result<Option<Frame>, LinkClosed> {
         let answer = match timeout_at(until, link.receiver.receive()).await {
             Ok(answer) => answer?,
@@ -358,8 +361,8 @@ impl Live {
         self.connection.open().await.map_err(|closed| self.lost(&closed))
     }
 
-    /// Returns the pipeline for produce requests that `key` maps to, and starts it if needed. `patience` is the time that the node has for
-    /// an answer.
+    /// Returns the pipeline for produce requests that `key` maps to, and starts it if needed. `patience` is the time
+    /// that the node has for an answer.
     pub(super) fn pipeline(self: &Arc<Self>, key: usize, patience: Duration) -> Pipeline {
         let mut pipelines = lock(&self.pipelines);
         if let Some(pipeline) = pipelines.get(&(key % PIPELINES)).filter(|pipeline| !pipeline.is_closed()) {

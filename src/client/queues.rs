@@ -1,7 +1,7 @@
 //! Administration of work queues: creates, describes and purges them.
 //!
-//! A work queue leases each record of a topic to one worker of a group, and again after each failed attempt. A record is settled once it
-//! has left the queue: accepted by a worker, dead-lettered, expired or purged.
+//! A work queue leases each record of a topic to one worker of a group, and again after each failed attempt. A record
+//! is settled once it has left the queue: accepted by a worker, dead-lettered, expired or purged.
 
 use super::{Admin, AdminError, cluster::Route, pool::unexpected};
 use crate::{
@@ -26,8 +26,8 @@ pub struct NewQueue {
 }
 
 impl NewQueue {
-    /// Describes a queue with the defaults: five attempts per record, a lease of 30 s, and a back-off of 1 s that doubles. The queue begins
-    /// at the earliest record of each partition.
+    /// Describes a queue with the defaults: five attempts per record, a lease of 30 s, and a back-off of 1 s that
+    /// doubles. The queue begins at the earliest record of each partition.
     pub fn new(group: GroupName, topics: impl IntoIterator<Item = TopicName>) -> Self {
         Self { group, topics: topics.into_iter().collect(), spec: QueueSpec::default() }
     }
@@ -44,7 +44,8 @@ impl NewQueue {
         self
     }
 
-    /// Sets the pause before a record is delivered again after its first failure; the pause doubles with each further failure.
+    /// Sets the pause before a record is delivered again after its first failure; the pause doubles with each further
+    /// failure.
     pub fn backoff(mut self, pause: Duration) -> Self {
         self.spec.backoff_ms = ms(pause);
         self
@@ -62,7 +63,8 @@ impl NewQueue {
         self
     }
 
-    /// Sets where the queue begins in each partition: at the earliest record, at the next record to be produced, or at an offset.
+    /// Sets where the queue begins in each partition: at the earliest record, at the next record to be produced, or at
+    /// an offset.
     pub fn start(mut self, start: Position) -> Self {
         self.spec.start = start;
         self
@@ -74,7 +76,8 @@ impl NewQueue {
         self
     }
 
-    /// Returns the name and value of the topic setting that creates this queue, for [`NewTopic::setting`](super::NewTopic::setting).
+    /// Returns the name and value of the topic setting that creates this queue, for
+    /// [`NewTopic::setting`](super::NewTopic::setting).
     pub fn setting(&self) -> (String, String) {
         (format!("{QUEUE_SETTING}{}", self.group), self.spec.to_string())
     }
@@ -96,8 +99,8 @@ pub struct QueueState {
 }
 
 impl Admin {
-    /// Creates the work queue in each of its topics, unless that topic already has a queue for the group. Existing queues are left
-    /// unchanged.
+    /// Creates the work queue in each of its topics, unless that topic already has a queue for the group. Existing
+    /// queues are left unchanged.
     pub async fn ensure_queue(&self, queue: NewQueue) -> Result<(), AdminError> {
         let (name, spec) = queue.setting();
         for topic in &queue.topics {
@@ -119,7 +122,8 @@ impl Admin {
         Ok(self.topics().await?.into_iter().filter_map(of).collect())
     }
 
-    /// Describes a work queue in each partition of these topics; with `record`, also the state of the record at that offset.
+    /// Describes a work queue in each partition of these topics; with `record`, also the state of the record at that
+    /// offset.
     pub async fn describe_queue(
         &self,
         group: &GroupName,
@@ -129,8 +133,8 @@ impl Admin {
         self.queue_states(group, topics, record, false).await
     }
 
-    /// Removes ranges of offsets, each `first .. end`, from a work queue: no worker gets those records any more. They stay in the topic.
-    /// Returns the number removed.
+    /// Removes ranges of offsets, each `first .. end`, from a work queue: no worker gets those records any more. They
+    /// stay in the topic. Returns the number removed.
     pub async fn purge_queue(
         &self,
         group: &GroupName,

@@ -39,7 +39,8 @@ struct Ways {
 }
 
 impl Ways {
-    /// Connects to the first of these socket addresses that answers; `name` is the server name that its certificate must have.
+    /// Connects to the first of these socket addresses that answers; `name` is the server name that its certificate
+    /// must have.
     async fn connect(
         &self,
         addresses: impl IntoIterator<Item = SocketAddr>,
@@ -59,8 +60,8 @@ impl Ways {
 }
 
 impl QuicDialer {
-    /// Makes a dialer with these TLS settings (trusted roots, and a client certificate where the cluster asks for one), on the current
-    /// tokio runtime.
+    /// Makes a dialer with these TLS settings (trusted roots, and a client certificate where the cluster asks for one),
+    /// on the current tokio runtime.
     pub fn new(tls: rustls::ClientConfig) -> Result<Self, ConnectError> {
         let setup = |why: String| ConnectError::Setup { why };
         let config = |way| quic::client_config(tls.clone(), way).map_err(|e| setup(e.to_string()));
@@ -76,8 +77,8 @@ impl QuicDialer {
         Ok(Self { ways, server_name: None })
     }
 
-    /// Makes a dialer over an existing QUIC endpoint, such as that of a simulated network. `prepare` may change the QUIC settings; it is
-    /// called once for loopback addresses and once for all others.
+    /// Makes a dialer over an existing QUIC endpoint, such as that of a simulated network. `prepare` may change the
+    /// QUIC settings; it is called once for loopback addresses and once for all others.
     pub fn over(
         endpoint: Endpoint,
         tls: rustls::ClientConfig,
@@ -136,8 +137,8 @@ mod tests {
     use crate::tls::{self, Authority, ClientCertificates};
     use std::{net::UdpSocket, time::Duration};
 
-    /// A host name connects through its second address when the first is silent. UDP does not report that nobody listens, and `localhost`
-    /// may resolve to `::1` first.
+    /// A host name connects through its second address when the first is silent. UDP does not report that nobody
+    /// listens, and `localhost` may resolve to `::1` first.
     #[tokio::test]
     async fn a_name_is_reached_by_its_second_address_when_the_first_is_silent() {
         let now_ms = highwater_raft::env::Env::real().now_ms();

@@ -12,7 +12,8 @@ use bytes::Bytes;
 pub struct Record {
     /// Topic that the record is for.
     pub topic: TopicName,
-    /// Partition to produce to. If absent, the key's hash chooses it; without a key, a random partition is chosen for each batch.
+    /// Partition to produce to. If absent, the key's hash chooses it; without a key, a random partition is chosen for
+    /// each batch.
     pub partition: Option<u32>,
     /// Timestamp in milliseconds since 1970; if absent, the producer uses the time of sending.
     pub timestamp: Option<i64>,
@@ -54,8 +55,8 @@ impl Record {
         self
     }
 
-    /// Sets the record's expiry time, in milliseconds since 1970. From then on work queues give the record to no worker, and count it as
-    /// expired. Ordinary consumers of the topic still get it.
+    /// Sets the record's expiry time, in milliseconds since 1970. From then on work queues give the record to no
+    /// worker, and count it as expired. Ordinary consumers of the topic still get it.
     pub fn expires_at(mut self, at_ms: u64) -> Self {
         self.headers.retain(|header| header.name != EXPIRY_HEADER);
         self.header(EXPIRY_HEADER, at_ms.to_string())

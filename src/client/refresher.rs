@@ -1,9 +1,11 @@
 //! Refreshes a client's metadata: decides when nodes are asked, which ones, and how long they may hold back the answer.
 //!
 //! Invariants:
-//! - while a client waits for a leader, nodes hold its request until their metadata change (a long poll), so it does not ask in a loop;
+//! - while a client waits for a leader, nodes hold its request until their metadata change (a long poll), so it does
+//!   not ask in a loop;
 //! - a caller that needs the current metadata, not a change, gets them without delay;
-//! - immediate answers lengthen the pause between requests: a little when many in a row bring changes, much when they bring none.
+//! - immediate answers lengthen the pause between requests: a little when many in a row bring changes, much when they
+//!   bring none.
 
 use super::{
     cluster::{Cluster, HEDGE_AFTER, PACE_MAX, PACE_MIN, Target},
@@ -22,11 +24,11 @@ use std::{
 };
 use tokio::{sync::mpsc, time::timeout};
 
-/// Longest time that a node holds a metadata request while nothing changes. It is shorter than `OFFLINE_FRESH` in `cluster.rs`, so that the
-/// client's knowledge of an offline partition is renewed before it expires.
+/// Longest time that a node holds a metadata request while nothing changes. It is shorter than `OFFLINE_FRESH` in
+/// `cluster.rs`, so that the client's knowledge of an offline partition is renewed before it expires.
 pub(super) const NEWS_WAIT: Duration = Duration::from_millis(750);
-/// Number of consecutive quick answers above which an answer with changes is followed by a pause of `NEWS_PACE`. While many leaders move,
-/// every answer has changes, and each costs the node work for all topics that the client uses.
+/// Number of consecutive quick answers above which an answer with changes is followed by a pause of `NEWS_PACE`. While
+/// many leaders move, every answer has changes, and each costs the node work for all topics that the client uses.
 const NEWS_MANY: u32 = 4;
 const NEWS_PACE: Duration = Duration::from_millis(80);
 /// Age at which metadata are refreshed without any other reason, as partitions may have been added.
@@ -37,7 +39,8 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 enum First {
     /// The present metadata, without delay.
     Answer,
-    /// A long poll for changes that node `of` has not reported yet. A second node is asked too, as `of` may lag behind or be dead.
+    /// A long poll for changes that node `of` has not reported yet. A second node is asked too, as `of` may lag behind
+    /// or be dead.
     News { of: NodeId },
 }
 
@@ -79,8 +82,8 @@ impl Cluster {
     }
 }
 
-/// Guard that closes the client when the refreshing task ends, even by a panic or because its runtime is dropped: otherwise callers would
-/// wait for metadata for ever.
+/// Guard that closes the client when the refreshing task ends, even by a panic or because its runtime is dropped:
+/// otherwise callers would wait for metadata for ever.
 struct Served(Weak<Cluster>);
 
 impl Drop for Served {
@@ -107,7 +110,8 @@ async fn refresh(cluster: &Weak<Cluster>, mut asked: mpsc::Receiver<()>) {
         if rested.elapsed() > PACE_MAX {
             (pace, first, quick) = (PACE_MIN, First::Answer, 0);
         }
-        // The flag is taken before the ticket is read, so that this answer counts for all callers that have hurried by now.
+        // The flag is taken before the ticket is read, so that this answer counts for all callers that have hurried by
+        // now.
         if cluster.hurried.notified().now_or_never().is_some() {
             first = First::Answer;
         }
@@ -121,7 +125,8 @@ async fn refresh(cluster: &Weak<Cluster>, mut asked: mpsc::Receiver<()>) {
                 cluster.fetch_metadata(First::Answer).await
             }
         };
-        // Quick answers slow the pace: a node with many changes, or one that does not hold requests, would be asked in a tight loop.
+        // Quick answers slow the pace: a node with many changes, or one that does not hold requests, would be asked in
+        // a tight loop.
         let is_quick = begun.elapsed() < PACE_MAX;
         let failed = match fetched {
             Ok((of, news)) => {

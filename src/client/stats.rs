@@ -1,5 +1,5 @@
-//! Counters of a client. Tests use them to check that requests go to the right nodes. "The program" is the application that uses the
-//! client.
+//! Counters of a client. Tests use them to check that requests go to the right nodes. "The program" is the application
+//! that uses the client.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -41,15 +41,16 @@ counters! {
     duplicates,
     /// Produce requests that were refused because the node does not lead the partition, or shuts down.
     produce_refused_not_leader,
-    /// Requests (a batch, or a request for a partition's records or offsets) that the same leader refused twice in one epoch, not counting
-    /// deliberate retries after a back-off. Any value above 0 means a bug in the client's routing.
+    /// Requests (a batch, or a request for a partition's records or offsets) that the same leader refused twice in one
+    /// epoch, not counting deliberate retries after a back-off. Any value above 0 means a bug in the client's routing.
     refused_twice,
-    /// Requests that a producer or consumer sent to a leader that had already refused the same partition in the same epoch, not counting
-    /// deliberate retries after a back-off. Any value above 0 means a bug in the client's routing.
+    /// Requests that a producer or consumer sent to a leader that had already refused the same partition in the same
+    /// epoch, not counting deliberate retries after a back-off. Any value above 0 means a bug in the client's routing.
     sent_after_refusal,
     /// Fetch requests (long polls for records) that were sent.
     fetch_requests,
-    /// Refusals of a partition in a fetch, offset look-up or push subscription, because the node does not lead the partition or shuts down.
+    /// Refusals of a partition in a fetch, offset look-up or push subscription, because the node does not lead the
+    /// partition or shuts down.
     fetch_refused_not_leader,
     /// Push subscriptions started.
     subscriptions,

@@ -62,7 +62,8 @@ impl Config {
         Self::parse(text, &name)
     }
 
-    /// Validates a config that was built in code: returns the problems for which [`parse`](Self::parse) would refuse it.
+    /// Validates a config that was built in code: returns the problems for which [`parse`](Self::parse) would refuse
+    /// it.
     pub fn problems(&self) -> Vec<String> {
         let mut report = Report { text: "", problems: Vec::new(), lines: BTreeMap::new() };
         check::check(self, &mut report);
@@ -105,7 +106,8 @@ impl Config {
         report.finish(name, config)
     }
 
-    /// Makes a config in which every key has a value, even the optional ones. Serialized, it lists all keys that a file may have.
+    /// Makes a config in which every key has a value, even the optional ones. Serialized, it lists all keys that a file
+    /// may have.
     pub(super) fn with_every_key() -> Self {
         let mut config = Self::default();
         let address: super::Address = config.node.peer_bind.into();
@@ -171,7 +173,8 @@ pub(super) struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Reports a problem at the line of the key `path`; if the file lacks that key, at the line of the nearest enclosing table.
+    /// Reports a problem at the line of the key `path`; if the file lacks that key, at the line of the nearest
+    /// enclosing table.
     pub(super) fn about(&mut self, path: &str, message: &str) {
         let mut path = path;
         let span = loop {
@@ -238,7 +241,8 @@ impl KnownKeys {
         Self(known)
     }
 
-    /// Returns the message for an unknown key. It suggests the most similar known key, or the table that the key belongs in.
+    /// Returns the message for an unknown key. It suggests the most similar known key, or the table that the key
+    /// belongs in.
     fn advise(&self, path: &str) -> String {
         // In these paths `?` stands for an `Option` and a number for a list index; an unknown key may be a number too.
         let path = path.trim_end_matches(".?");

@@ -9,10 +9,10 @@
 //! ```
 //!
 //! **Invariants**
-//! - A [`Config`] that [`Config::parse`] returned has passed the rules in `check`: no port twice, no listener open to the
-//!   network by accident, timings that can work.
-//! - Every key has a default ([`Config::default`], for listeners [`Listeners::of_a_file`]) and stands in `config/highwater.toml`; a test
-//!   compares the two.
+//! - A [`Config`] that [`Config::parse`] returned has passed the rules in `check`: no port twice, no listener open to
+//!   the network by accident, timings that can work.
+//! - Every key has a default ([`Config::default`], for listeners [`Listeners::of_a_file`]) and stands in
+//!   `config/highwater.toml`; a test compares the two.
 //! - Once syntax and types are right, all problems of a file are found at once, each with its line;
 //!   an unknown key is a problem, never ignored.
 //!
@@ -67,7 +67,8 @@ pub struct Config {
 pub struct Cluster {
     /// Name of the cluster; certificates carry it.
     pub name: String,
-    /// Nodes that bootstrap the cluster and are the first voters of its controller. Other nodes join later and list the same seeds.
+    /// Nodes that bootstrap the cluster and are the first voters of its controller. Other nodes join later and list the
+    /// same seeds.
     pub seeds: Vec<Seed>,
     /// Number of coordinators (Raft groups) that share the consumer groups between them.
     pub home_groups: u64,
@@ -106,17 +107,19 @@ pub struct Node {
     pub control_advertised: Option<Address>,
     /// Time that a stopping node waits for its clients, in milliseconds.
     pub drain_ms: u64,
-    /// Rack or zone of the node; empty for none. Kafka consumers with the same `client.rack` read from this node's replicas.
+    /// Rack or zone of the node; empty for none. Kafka consumers with the same `client.rack` read from this node's
+    /// replicas.
     pub rack: String,
 }
 
-/// All `[[listener]]` tables. None by default: a node that a program embeds opens no port unless it is told to. A file that
-/// names none gets [`Listeners::of_a_file`].
+/// All `[[listener]]` tables. None by default: a node that a program embeds opens no port unless it is told to. A file
+/// that names none gets [`Listeners::of_a_file`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Listeners(pub Vec<Listener>);
 
-/// `[[listener]]`: an address at which clients reach the node. It gains fields in later releases: begin with [`Listener::new`].
+/// `[[listener]]`: an address at which clients reach the node. It gains fields in later releases: begin with
+/// [`Listener::new`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
     /// Protocol of the listener.
@@ -126,7 +129,8 @@ pub struct Listener {
     /// Address that clients are told to connect to. Default: `bind`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertised: Option<Address>,
-    /// Whether clients are admitted without a certificate. A loopback listener admits them anyway, unless `client_certificates` is set.
+    /// Whether clients are admitted without a certificate. A loopback listener admits them anyway, unless
+    /// `client_certificates` is set.
     #[serde(default)]
     pub anonymous: bool,
     /// Whether clients must show a certificate for this cluster (native and Kafka).
@@ -135,7 +139,8 @@ pub struct Listener {
     /// Certificate of a separate CA that signs only clients' certificates. Default: the cluster's CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
-    /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete groups, move leaderships.
+    /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete groups, move
+    /// leaderships.
     #[serde(default = "yes", skip_serializing_if = "is_yes")]
     pub manage: bool,
 }
@@ -155,8 +160,8 @@ const fn is_yes(value: &bool) -> bool {
 pub enum ListenerKind {
     /// Highwater's native protocol, over QUIC (UDP).
     Native,
-    /// Health and metrics only, for monitors (TCP, without TLS). It is often open to anybody, so nothing that shows records or changes the
-    /// cluster is ever served on this kind: the name `console` is reserved for that.
+    /// Health and metrics only, for monitors (TCP, without TLS). It is often open to anybody, so nothing that shows
+    /// records or changes the cluster is ever served on this kind: the name `console` is reserved for that.
     Http,
     /// Apache Kafka's protocol, over TCP. A connection is encrypted if the client opens it with a TLS handshake.
     Kafka,
@@ -195,8 +200,8 @@ pub struct Log {
     pub free_bytes_min: u64,
 }
 
-/// `[pools]`: limits on the bytes of requests in flight and on connections. Above a byte limit requests are refused as overloaded, and
-/// clients retry.
+/// `[pools]`: limits on the bytes of requests in flight and on connections. Above a byte limit requests are refused as
+/// overloaded, and clients retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pools {
@@ -210,8 +215,8 @@ pub struct Pools {
     pub connections: u32,
 }
 
-/// `[raft]`: timings of failure detection and elections. They must be the same on all nodes, because a leader's lease relies on how long
-/// the other nodes wait before they elect; so they are part of [`Config::digest`].
+/// `[raft]`: timings of failure detection and elections. They must be the same on all nodes, because a leader's lease
+/// relies on how long the other nodes wait before they elect; so they are part of [`Config::digest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Raft {
@@ -221,9 +226,11 @@ pub struct Raft {
     pub suspicion_ms: u64,
     /// Shortest election timeout, in milliseconds.
     pub election_ms_min: u64,
-    /// Longest election timeout, in milliseconds. It is also the leader's lease, during which no other leader is elected.
+    /// Longest election timeout, in milliseconds. It is also the leader's lease, during which no other leader is
+    /// elected.
     pub election_ms_max: u64,
-    /// Stagger of elections, in milliseconds: each voter becomes a candidate this much later than the voter ranked before it.
+    /// Stagger of elections, in milliseconds: each voter becomes a candidate this much later than the voter ranked
+    /// before it.
     pub rank_step_ms: u64,
     /// Timeout of a leadership transfer, in milliseconds.
     pub transfer_ms: u64,
@@ -407,8 +414,8 @@ impl Default for Groups {
 }
 
 impl Config {
-    /// Makes the config of node `id` (from 1) in a cluster of `nodes` nodes on this machine, as in `config/node-N.toml` and as `dev` starts
-    /// them: ports 7420 and up, ten apart.
+    /// Makes the config of node `id` (from 1) in a cluster of `nodes` nodes on this machine, as in `config/node-N.toml`
+    /// and as `dev` starts them: ports 7420 and up, ten apart.
     ///
     /// # Panics
     /// When `id` is not in `1..=nodes`, or there are more nodes than ports for them.
@@ -452,7 +459,8 @@ impl Config {
         )
     }
 
-    /// Returns a hash of the sections that must be the same on all nodes: `[cluster]` in the upper 32 bits, `[raft]` in the lower 32.
+    /// Returns a hash of the sections that must be the same on all nodes: `[cluster]` in the upper 32 bits, `[raft]` in
+    /// the lower 32.
     pub fn digest(&self) -> u64 {
         (self.cluster.digest() & !LOWER_HALF) | (self.raft.digest() & LOWER_HALF)
     }
@@ -483,8 +491,8 @@ impl Cluster {
         self.seeds.len() == 1 && self.seeds[0].id == node
     }
 
-    /// Returns a hash of the section that ignores the order of the seeds; nodes with equal hashes are configured for the same cluster. It
-    /// detects mistakes, not attacks: nodes authenticate by certificate.
+    /// Returns a hash of the section that ignores the order of the seeds; nodes with equal hashes are configured for
+    /// the same cluster. It detects mistakes, not attacks: nodes authenticate by certificate.
     pub fn digest(&self) -> u64 {
         let mut seeds: Vec<_> = self.seeds.iter().collect();
         seeds.sort_by_key(|seed| seed.id);
@@ -559,7 +567,8 @@ mod digests {
             }),
             Some("[cluster] and [raft]")
         );
-        // Nodes of different releases exchange the digest: it may change only with the version number that leads the hashed text.
+        // Nodes of different releases exchange the digest: it may change only with the version number that leads the
+        // hashed text.
         assert_eq!(format!("{:016x}", Config::local(1, 3).digest()), "fb289f62ae30d267");
     }
 }

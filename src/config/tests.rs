@@ -242,7 +242,8 @@ fn the_digest_is_of_the_cluster_alone() {
     let same = digest(|_| ());
     assert_eq!(same, Config::local(3, 3).cluster.digest());
     assert_eq!(same, digest(|c| c.cluster.seeds.reverse()));
-    // The digest is stored, and exchanged between releases: it may change only with the version number that leads the hashed text.
+    // The digest is stored, and exchanged between releases: it may change only with the version number that leads the
+    // hashed text.
     assert_eq!(format!("{same:016x}"), "fb289f62f9f94185");
     for other in [
         digest(|c| c.cluster.name.push('x')),

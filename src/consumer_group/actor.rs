@@ -1,17 +1,17 @@
-//! The leader's side of a consumer group coordinator, outside the state machine. Members' timers and parked heartbeats live here
-//! and are dropped when the term ends.
+//! The leader's side of a consumer group coordinator, outside the state machine. Members' timers and parked heartbeats
+//! live here and are dropped when the term ends.
 //!
-//! A *native* member speaks Highwater's protocol; a *Kafka* (or classic) member speaks Kafka's, and a *roster* is the stored copy of such
-//! members' last stable generation. A *barrier* is a read-index round, in which a quorum confirms that this replica still leads. A *turn*
-//! is one pass of the actor over its pending messages.
+//! A *native* member speaks Highwater's protocol; a *Kafka* (or classic) member speaks Kafka's, and a *roster* is the
+//! stored copy of such members' last stable generation. A *barrier* is a read-index round, in which a quorum confirms
+//! that this replica still leads. A *turn* is one pass of the actor over its pending messages.
 //!
-//! **Invariant:** a heartbeat is answered at once if the member does not know its current assignment; else it is parked until
-//! an entry changes the assignment, its wait has passed, or the term ends.
-//! **Invariant:** a heartbeat succeeds only if leadership was confirmed after it arrived, by an applied entry or a barrier.
-//! So no other leader started the member's session timer before the heartbeat was sent, and the member may count its
-//! session from the time of sending.
-//! **Invariant:** a member expires only by an entry, which is proposed after the member was silent for a whole session timeout
-//! *at this leader*, during all of which the leader was able to receive heartbeats.
+//! **Invariant:** a heartbeat is answered at once if the member does not know its current assignment; else it is parked
+//! until an entry changes the assignment, its wait has passed, or the term ends.
+//! **Invariant:** a heartbeat succeeds only if leadership was confirmed after it arrived, by an applied entry or a
+//! barrier. So no other leader started the member's session timer before the heartbeat was sent, and the member may
+//! count its session from the time of sending.
+//! **Invariant:** a member expires only by an entry, which is proposed after the member was silent for a whole session
+//! timeout *at this leader*, during all of which the leader was able to receive heartbeats.
 
 use super::{
     classic::{self, Classic},
@@ -40,9 +40,11 @@ mod tests;
 
 type Key = (GroupName, MemberId);
 
-/// Pause before a failed proposal is repeated. A leader that cannot commit refuses at once, so an immediate retry would spin.
+/// Pause before a failed proposal is repeated. A leader that cannot commit refuses at once, so an immediate retry would
+/// spin.
 const PROPOSE_AGAIN: Duration = Duration::from_millis(200);
-/// How late a turn may be before the coordinator counts as stalled. It could not receive heartbeats then, so all sessions restart.
+/// How late a turn may be before the coordinator counts as stalled. It could not receive heartbeats then, so all
+/// sessions restart.
 const LATE_MAX: Duration = Duration::from_millis(500);
 
 /// Messages to a coordinator's replica on this node.
@@ -68,8 +70,8 @@ pub(super) enum Request {
     /// Removes groups that have been unused since `before_ms`, in milliseconds since 1970.
     ForgetIdle {
         before_ms: u64,
-        /// The time, in milliseconds since 1970, before which a recorded use needs renewing. Kafka members may write no entries for long,
-        /// so their group gets an entry that records its use if the last such entry is older.
+        /// The time, in milliseconds since 1970, before which a recorded use needs renewing. Kafka members may write no
+        /// entries for long, so their group gets an entry that records its use if the last such entry is older.
         renew_ms: u64,
     },
 }
@@ -80,7 +82,8 @@ pub(super) enum Slot {
     Done(AnswerSlot<api::Done>),
     Start(AnswerSlot<api::Started>),
     Commit(AnswerSlot<api::Committed>),
-    /// A heartbeat, which is answered or parked once leadership is confirmed and any change that it reports is in the log.
+    /// A heartbeat, which is answered or parked once leadership is confirmed and any change that it reports is in the
+    /// log.
     Heard(Beat),
     /// A request to describe a group. It carries the group's Kafka members, which the machine does not have.
     Describe(GroupName, Option<classic::Description>, AnswerSlot<api::GroupDescription>),
@@ -93,7 +96,8 @@ pub(super) enum Slot {
     Topics,
     /// This leader's proposal to store or remove a group's roster.
     Roster(GroupName),
-    /// A proposal for which no request waits, such as a member's expiry. Its outcome is ignored; timers propose it again if needed.
+    /// A proposal for which no request waits, such as a member's expiry. Its outcome is ignored; timers propose it
+    /// again if needed.
     Own,
 }
 
@@ -108,22 +112,26 @@ pub(super) struct Beat {
 #[derive(Default)]
 pub(super) struct Term {
     watches: BTreeMap<Key, Watch>,
-    /// Each member's certificate name (`None` without a certificate), taken from its first request in this term after it joined.
+    /// Each member's certificate name (`None` without a certificate), taken from its first request in this term after
+    /// it joined.
     owners: BTreeMap<Key, Option<Arc<str>>>,
     expiries: BTreeSet<(Instant, Key)>,
     parked: BTreeMap<Key, Beat>,
     waits: BTreeSet<(Instant, Key)>,
-    /// Members whose parked heartbeats must be checked in this turn, because their assignment changed or they were removed.
+    /// Members whose parked heartbeats must be checked in this turn, because their assignment changed or they were
+    /// removed.
     news: BTreeSet<Key>,
     topics_proposed: u64,
-    /// Groups with a recent reset, or a commit that came from no native member. That entry may not be applied yet, so the next
-    /// `forget_idle` skips these groups.
+    /// Groups with a recent reset, or a commit that came from no native member. That entry may not be applied yet, so
+    /// the next `forget_idle` skips these groups.
     told: BTreeSet<GroupName>,
     /// Members that speak Kafka's protocol.
     classic: Classic,
-    /// Whether this leader was ready to receive heartbeats in its last turn. When it becomes ready again, all sessions restart.
+    /// Whether this leader was ready to receive heartbeats in its last turn. When it becomes ready again, all sessions
+    /// restart.
     hears: bool,
-    /// The earliest deadline of a session, a parked heartbeat or a Kafka group, as of the last turn. Used to notice a stall.
+    /// The earliest deadline of a session, a parked heartbeat or a Kafka group, as of the last turn. Used to notice a
+    /// stall.
     due: Option<Instant>,
 }
 
@@ -178,8 +186,8 @@ impl Term {
         }
     }
 
-    /// Returns a refusal if the request names a member that belongs to a client with another certificate. The member id alone proves
-    /// nothing, since `group describe` lists it.
+    /// Returns a refusal if the request names a member that belongs to a client with another certificate. The member id
+    /// alone proves nothing, since `group describe` lists it.
     fn impersonates(&mut self, request: &Request, certificate: Option<Arc<str>>) -> Option<Refused> {
         let (Request::Join(api::Join { group, member: Some(member), .. }, _)
         | Request::Commit(api::Commit { group, member: Some(member), .. }, _)
@@ -214,7 +222,8 @@ pub(super) struct CoordinatorLogic {
     last_coordinator: observe::LastCoordinator,
 }
 
-/// The numbers of groups and members that this coordinator adds to the node's gauges while it leads; subtracted on drop.
+/// The numbers of groups and members that this coordinator adds to the node's gauges while it leads; subtracted on
+/// drop.
 struct Census {
     metrics: Metrics,
     groups: i64,
@@ -250,8 +259,8 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Proposes to delete groups unused since `before_ms`. Records a use now for groups that have no recorded use, and for groups with
-    /// Kafka members whose last recorded use is before `renew_ms`.
+    /// Proposes to delete groups unused since `before_ms`. Records a use now for groups that have no recorded use, and
+    /// for groups with Kafka members whose last recorded use is before `renew_ms`.
     fn forget_idle(
         term: &mut Term,
         machine: &CoordinatorMachine,
@@ -261,7 +270,8 @@ impl CoordinatorLogic {
     ) {
         let told = std::mem::take(&mut term.told);
         for (group, state) in machine.groups().iter().filter(|(group, _)| !told.contains(*group)) {
-            // Kafka members may have no stored roster; the next leader then judges the group by its last time of use in the log.
+            // Kafka members may have no stored roster; the next leader then judges the group by its last time of use in
+            // the log.
             let is_used = term.classic.members(group) > 0;
             let command = match state.idle_since_ms() {
                 Some(since) if since == 0 || (is_used && since < renew_ms) => {
@@ -277,8 +287,9 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Proposes the differences between the cluster's topics and the machine's. The first update is proposed even if there are no topics:
-    /// otherwise the machine would take the first topic for one that predates its groups, and they would skip that topic's first records.
+    /// Proposes the differences between the cluster's topics and the machine's. The first update is proposed even if
+    /// there are no topics: otherwise the machine would take the first topic for one that predates its groups, and they
+    /// would skip that topic's first records.
     fn propose_topics(&self, term: &mut Term, machine: &CoordinatorMachine, out: &mut Outbox<Self>) {
         let known = machine.topics_version().max(term.topics_proposed);
         if self.view.version() <= known {
@@ -299,8 +310,8 @@ impl CoordinatorLogic {
         out.propose(Command::TopicsChanged(command).encode(), Slot::Topics);
     }
 
-    /// Returns a refusal if the group has Kafka members and the request is a native join, or a non-member's change to the group or its
-    /// offsets. Native and Kafka members cannot share partitions.
+    /// Returns a refusal if the group has Kafka members and the request is a native join, or a non-member's change to
+    /// the group or its offsets. Native and Kafka members cannot share partitions.
     fn mixes(term: &Term, machine: &CoordinatorMachine, request: &Request) -> Option<Refused> {
         let (group, is_join) = match request {
             Request::Join(join, _) => (&join.group, true),
@@ -390,7 +401,8 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Answers a heartbeat if the member's assignment has changed, the member is gone, or the wait is over; else returns it for parking.
+    /// Answers a heartbeat if the member's assignment has changed, the member is gone, or the wait is over; else
+    /// returns it for parking.
     fn try_answer(machine: &CoordinatorMachine, beat: Beat, now: Instant) -> Option<Beat> {
         let (name, member) = &beat.key;
         let group = machine.group(name);
@@ -412,7 +424,8 @@ impl CoordinatorLogic {
         }
     }
 
-    /// Handles the deadlines of Kafka members, proposes changed rosters, and records the time of use of groups that lost their last member.
+    /// Handles the deadlines of Kafka members, proposes changed rosters, and records the time of use of groups that
+    /// lost their last member.
     fn settle_classic(
         &mut self,
         classic: &mut Classic,
@@ -446,7 +459,8 @@ impl CoordinatorLogic {
             match Self::try_answer(machine, beat, now) {
                 None => term.touch(&key, now),
                 Some(waits) => {
-                    // A member's second heartbeat replaces its parked one, which is answered with the current assignment.
+                    // A member's second heartbeat replaces its parked one, which is answered with the current
+                    // assignment.
                     if let Some(mut older) = term.unpark(&key) {
                         older.until = now;
                         Self::try_answer(machine, older, now);
@@ -459,7 +473,8 @@ impl CoordinatorLogic {
     }
 }
 
-/// Strips client metadata from offsets about to be committed, once the coordinator stores `limits::COORDINATOR_METADATA_BYTES_MAX` of it.
+/// Strips client metadata from offsets about to be committed, once the coordinator stores
+/// `limits::COORDINATOR_METADATA_BYTES_MAX` of it.
 fn spare(machine: &CoordinatorMachine, offsets: &mut [machine::CommitOffset]) {
     if machine.metadata_bytes() >= limits::COORDINATOR_METADATA_BYTES_MAX {
         offsets.iter_mut().for_each(|offset| offset.metadata.clear());
@@ -638,7 +653,8 @@ impl ReplicaLogic for CoordinatorLogic {
             return None;
         };
         if !status.ready {
-            // This leader cannot serve and may have been replaced: tell waiting members to look up their coordinator again.
+            // This leader cannot serve and may have been replaced: tell waiting members to look up their coordinator
+            // again.
             term.hears = false;
             term.classic = Classic::default();
             term.waits.clear();
@@ -665,7 +681,8 @@ impl ReplicaLogic for CoordinatorLogic {
             let session = term.watches.get(&key).map_or(0, |watch| watch.session);
             let command = machine::Expire { group: key.0.clone(), member: key.1.clone(), session };
             out.propose(Command::Expire(command).encode(), Slot::Own);
-            // Restart the timer, so that the expiry is proposed again after another session timeout if this proposal is lost.
+            // Restart the timer, so that the expiry is proposed again after another session timeout if this proposal is
+            // lost.
             term.touch(&key, now);
         }
         let expiry = term.expiries.first().filter(|_| status.ready).map(|(at, _)| *at);

@@ -21,8 +21,9 @@ pub(super) fn unknown_member(group: &GroupName, member: &MemberId) -> Refused {
     refused(&Refusal::UnknownMember { group: group.clone(), member: member.clone() })
 }
 
-/// Returns the group's name if the request would create a group with a reserved name; such groups that exist keep working. The check is
-/// made before proposing and not in apply, because replicas of different releases must apply an entry alike.
+/// Returns the group's name if the request would create a group with a reserved name; such groups that exist keep
+/// working. The check is made before proposing and not in apply, because replicas of different releases must apply an
+/// entry alike.
 pub(super) fn makes_reserved(machine: &CoordinatorMachine, request: &Request) -> Option<String> {
     let group = match request {
         Request::Join(api::Join { group, .. }, _)
@@ -192,7 +193,8 @@ pub(super) fn as_classic(machine: &CoordinatorMachine, name: &GroupName) -> Opti
     Some(classic::Description { state, kind: "consumer".into(), protocol: String::new(), members })
 }
 
-/// Lists a group's Kafka members for native clients: characters not allowed in a member id become `_`, and no topics are given.
+/// Lists a group's Kafka members for native clients: characters not allowed in a member id become `_`, and no topics
+/// are given.
 pub(super) fn members_of(description: &classic::Description) -> Vec<(MemberId, Vec<crate::types::TopicName>)> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let id = |member: &classic::Member| member.id.replace(|c| !is_allowed(c), "_").parse().ok();

@@ -1,7 +1,7 @@
 //! Consumer groups as the broker sees them: requests in, answers out, at the node that is the group's coordinator.
 //!
-//! A *coordinator* is a Raft group that keeps the members and offsets of some consumer groups; its leader serves them. *Native* members
-//! speak Highwater's protocol, *Kafka* members speak Kafka's classic group protocol.
+//! A *coordinator* is a Raft group that keeps the members and offsets of some consumer groups; its leader serves them.
+//! *Native* members speak Highwater's protocol, *Kafka* members speak Kafka's classic group protocol.
 
 use super::{
     actor::{CoordinatorLogic, Request},
@@ -24,13 +24,15 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Timeout of a request at the coordinator, added to the time for which the request may wait there by design, as a heartbeat does.
+/// Timeout of a request at the coordinator, added to the time for which the request may wait there by design, as a
+/// heartbeat does.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// The longest time that a Kafka member's sync request waits for the group's leader to assign partitions.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// A handle to the coordinators of consumer groups on this node. Clones refer to the same ones, and may be used from any thread.
+/// A handle to the coordinators of consumer groups on this node. Clones refer to the same ones, and may be used from
+/// any thread.
 #[derive(Clone)]
 pub struct Groups {
     shared: Arc<Shared>,
@@ -38,7 +40,8 @@ pub struct Groups {
     certificate: Option<Arc<str>>,
 }
 
-/// A coordinator's view of the cluster. Its methods read local snapshots of the metadata, and never send a message or wait.
+/// A coordinator's view of the cluster. Its methods read local snapshots of the metadata, and never send a message or
+/// wait.
 pub trait ClusterView: Send + Sync + 'static {
     /// Returns this node's id.
     fn node(&self) -> NodeId;
@@ -131,21 +134,21 @@ impl Groups {
         Self { shared: Arc::new(shared), certificate: None }
     }
 
-    /// Returns a handle for a client with this certificate name. A native member that is used through it then refuses requests from clients
-    /// with another name.
+    /// Returns a handle for a client with this certificate name. A native member that is used through it then refuses
+    /// requests from clients with another name.
     #[must_use]
     pub fn for_certificate(&self, name: Option<&str>) -> Self {
         Self { shared: self.shared.clone(), certificate: name.map(Arc::from) }
     }
 
-    /// Sets how long unused groups without members are kept, in milliseconds; `None`, the default, keeps them for ever. Later calls are
-    /// ignored.
+    /// Sets how long unused groups without members are kept, in milliseconds; `None`, the default, keeps them for ever.
+    /// Later calls are ignored.
     pub fn keep_for(&self, retention_ms: Option<u64>) {
         let _ = self.shared.retention_ms.set(retention_ms);
     }
 
-    /// Tells this node's coordinators to remove groups that were unused for longer than `keep_for` allows. `now_ms` is the wall-clock time
-    /// in milliseconds since 1970, and the caller must be sure that it is right.
+    /// Tells this node's coordinators to remove groups that were unused for longer than `keep_for` allows. `now_ms` is
+    /// the wall-clock time in milliseconds since 1970, and the caller must be sure that it is right.
     pub fn forget_idle(&self, now_ms: u64) {
         if let Some(retention_ms) = self.shared.retention_ms.get().copied().flatten() {
             let before_ms = now_ms.saturating_sub(retention_ms);
@@ -236,7 +239,8 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Join(join, slot)).await
     }
 
-    /// Reports that a member is alive and which partitions it holds. Answered when its assignment changes or its wait has passed.
+    /// Reports that a member is alive and which partitions it holds. Answered when its assignment changes or its wait
+    /// has passed.
     pub async fn heartbeat(&self, beat: api::Heartbeat) -> Result<api::HeartbeatAnswer, Refused> {
         let group = beat.group.clone();
         let wait = Duration::from_millis(beat.wait_ms.into());
@@ -261,7 +265,8 @@ impl Groups {
         self.ask(&group, Duration::ZERO, |slot| Request::Commit(commit, slot)).await
     }
 
-    /// Describes a group's members and offsets. The coordinator confirms its leadership first, so the answer is never stale.
+    /// Describes a group's members and offsets. The coordinator confirms its leadership first, so the answer is never
+    /// stale.
     pub async fn describe(&self, describe: api::DescribeGroup) -> Result<api::GroupDescription, Refused> {
         let group = describe.group;
         self.ask(&group.clone(), Duration::ZERO, |slot| Request::Describe(group, slot)).await
@@ -352,7 +357,8 @@ impl Groups {
         answers.into_values().flatten().flatten().collect()
     }
 
-    /// Returns the committed offsets of the groups that this node coordinates. Leadership is not confirmed first, so they may be stale.
+    /// Returns the committed offsets of the groups that this node coordinates. Leadership is not confirmed first, so
+    /// they may be stale.
     pub async fn positions(&self) -> Vec<Committed> {
         self.ask_all(Request::Positions).await.into_values().flatten().flatten().collect()
     }
@@ -371,8 +377,8 @@ impl Groups {
         Listed { groups, elsewhere }
     }
 
-    /// Sends a request to all coordinators that have a replica on this node, concurrently. The answer is `None` for a coordinator that this
-    /// node does not lead, or that does not answer in time.
+    /// Sends a request to all coordinators that have a replica on this node, concurrently. The answer is `None` for a
+    /// coordinator that this node does not lead, or that does not answer in time.
     async fn ask_all<T: Send + 'static>(&self, request: fn(AnswerSlot<T>) -> Request) -> BTreeMap<GroupId, Option<T>> {
         let coordinators = self.shared.coordinators.load_full();
         let ask = |address: &ActorAddress<Request>| {

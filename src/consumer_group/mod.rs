@@ -1,7 +1,7 @@
 //! Consumer groups: members, assignment and offsets, at each group's coordinator.
 //!
-//! Entry points: [`Groups`] for client sessions; [`machine`] for the replicated state machine; [`classic`] for members that speak Kafka's
-//! protocol.
+//! Entry points: [`Groups`] for client sessions; [`machine`] for the replicated state machine; [`classic`] for members
+//! that speak Kafka's protocol.
 
 mod actor;
 pub mod classic;

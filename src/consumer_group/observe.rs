@@ -19,8 +19,8 @@ pub(super) use highwater_raft::observe::reached;
 pub(super) struct LastCoordinator(Option<NodeId>);
 
 impl LastCoordinator {
-    /// Whether leadership has just moved here from another node. False if this node is re-elected, or has just started and knows no
-    /// earlier leader.
+    /// Whether leadership has just moved here from another node. False if this node is re-elected, or has just started
+    /// and knows no earlier leader.
     pub(super) fn moves_here(&mut self, status: &Status) -> bool {
         let Some(leader) = status.leader else { return false };
         self.0.replace(leader).is_some_and(|last| last != leader) && status.leading

@@ -1,4 +1,5 @@
-//! This node's replica of the controller group: it publishes the metadata that it has applied and, as leader, proposes commands.
+//! This node's replica of the controller group: it publishes the metadata that it has applied and, as leader, proposes
+//! commands.
 
 use super::{
     answer::{Answer, ExecuteError, Executed, refused},
@@ -17,7 +18,8 @@ use highwater_raft::machine::Command as Raw;
 use std::{collections::VecDeque, sync::Arc};
 use tokio::time::Instant;
 
-/// Maximum number of remembered ids of deleted or refused topics: as many as can accumulate while a delayed request is in flight.
+/// Maximum number of remembered ids of deleted or refused topics: as many as can accumulate while a delayed request is
+/// in flight.
 const OVER_MAX: usize = 1024;
 
 /// Messages to the controller's replica on this node.
@@ -31,8 +33,8 @@ pub(super) type Slot = ReplySlot<Result<Executed, ExecuteError>>;
 
 pub(super) struct ControllerLogic {
     shared: Arc<Shared>,
-    /// Ids of deleted topics and of refused creations. A client that gets no answer retries at another node; its delayed first
-    /// request must not create a topic that was deleted meanwhile, or whose creation was refused.
+    /// Ids of deleted topics and of refused creations. A client that gets no answer retries at another node; its
+    /// delayed first request must not create a topic that was deleted meanwhile, or whose creation was refused.
     over: VecDeque<TopicId>,
 }
 
@@ -48,7 +50,8 @@ impl ControllerLogic {
         Some(if exists { Refusal::TopicExists { name } } else { Refusal::TopicDeleted { name } })
     }
 
-    /// Remembers a topic's id as soon as its deletion is proposed, because a delayed creation of the topic may follow right behind.
+    /// Remembers a topic's id as soon as its deletion is proposed, because a delayed creation of the topic may follow
+    /// right behind.
     fn note_deletion(&mut self, machine: &ControllerMachine, command: &Raw) {
         if let Some(Ok(Command::DeleteTopic(DeleteTopic { name, id }))) = Command::decode(command) {
             let id = id.or_else(|| machine.metadata().topics.get(&name).map(|topic| topic.id));
@@ -92,8 +95,8 @@ impl ReplicaLogic for ControllerLogic {
         };
         let objection = || machine.objection(&command, |node| replica_health.room_of(node), level);
         match self.came_late(machine, &command).or_else(objection) {
-            // A node that has just started has not reported its feature level (the commands that its release knows) yet, so the refusal is
-            // retriable.
+            // A node that has just started has not reported its feature level (the commands that its release knows)
+            // yet, so the refusal is retriable.
             Some(refusal @ Refusal::OlderNode { node, .. }) if replica_health.level_of(node).is_none() => {
                 slot.answer(Err(ExecuteError::Refused(Refused { code: Code::NotReady, ..refused(&refusal) })));
             }
@@ -130,7 +133,8 @@ impl ReplicaLogic for ControllerLogic {
     }
 
     fn publish(&mut self, machine: &ControllerMachine, _: &Status) {
-        // The assertion fails a replica of too old a release before its state is used: it would refuse commands that others apply.
+        // The assertion fails a replica of too old a release before its state is used: it would refuse commands that
+        // others apply.
         let level = machine.feature_level();
         assert!(level <= limits::FEATURE_LEVEL, "the cluster uses feature level {level}: run a release that knows it");
         self.shared.publish_level(level);

@@ -46,7 +46,8 @@ pub enum Answer {
         /// The deleted topic's id.
         id: TopicId,
     },
-    /// The report (about a replica, a group's voters or the cluster's feature level) was recorded, or was already known.
+    /// The report (about a replica, a group's voters or the cluster's feature level) was recorded, or was already
+    /// known.
     #[serde(rename = "n")]
     Noted,
     /// A block of producer ids, `first .. first + count`, was reserved for the node that asked.

@@ -1,7 +1,7 @@
 //! A node's handle to the controller: a metadata snapshot to read, and commands that are routed to the leader.
 //!
-//! The *feature level* is a number that says which commands and settings the cluster may use. Each release knows them up to some level, and
-//! the cluster's level is raised only when the releases of all nodes know the new one.
+//! The *feature level* is a number that says which commands and settings the cluster may use. Each release knows them
+//! up to some level, and the cluster's level is raised only when the releases of all nodes know the new one.
 
 use super::{
     actor::{ControllerLogic, Request},
@@ -103,13 +103,14 @@ impl Controller {
         self.0.feature_level.load(Relaxed)
     }
 
-    /// Raises the cluster's feature level to `level` if it is lower. A raise is refused unless all nodes have reported that they know
-    /// `level`; if no raise is needed, their reports do not matter.
+    /// Raises the cluster's feature level to `level` if it is lower. A raise is refused unless all nodes have reported
+    /// that they know `level`; if no raise is needed, their reports do not matter.
     pub async fn require_level(&self, level: u32, deadline: Duration) -> Result<(), Refused> {
         if self.feature_level() >= level {
             return Ok(());
         }
-        // The check cannot be left to the leader: a leader that runs Highwater's first release proposes any command unchecked.
+        // The check cannot be left to the leader: a leader that runs Highwater's first release proposes any command
+        // unchecked.
         let is_older = |node: &NodeId| *node != self.0.node && self.0.replica_health.level_of(*node) < Some(level);
         if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
             let said =
@@ -166,8 +167,8 @@ impl Controller {
             match attempt {
                 Ok(Executed { answer, version }) => {
                     let mut seen = self.changed();
-                    // If this node's metadata lags past the deadline, the answer still holds: the command's effect is just not visible here
-                    // yet.
+                    // If this node's metadata lags past the deadline, the answer still holds: the command's effect is
+                    // just not visible here yet.
                     let _ = tokio::time::timeout_at(until, seen.wait_for(|seen| *seen >= version)).await;
                     return Ok(answer);
                 }
@@ -197,8 +198,8 @@ impl Controller {
         decode(&bytes).unwrap_or(Err(ExecuteError::TimedOut))
     }
 
-    /// Serves [`Service::Execute`], a command that node `from` has forwarded. A node may register, or take producer ids, only in its own
-    /// name.
+    /// Serves [`Service::Execute`], a command that node `from` has forwarded. A node may register, or take producer
+    /// ids, only in its own name.
     pub async fn serve(&self, from: NodeId, mut request: Bytes) -> Bytes {
         let speaks_for = |kind| match Command::decode(&Raw { kind, body: request.slice(1..) })?.ok()? {
             Command::RegisterNode(register) => Some(register.node),

@@ -1,4 +1,5 @@
-//! The controller: the Raft group that keeps the cluster's metadata, namely nodes, topics, replica placement, replica ids and producer ids.
+//! The controller: the Raft group that keeps the cluster's metadata, namely nodes, topics, replica placement, replica
+//! ids and producer ids.
 //!
 //! Entry points: [`Controller`] is a node's handle; [`machine`] has the rules; [`placement`] decides where replicas go.
 

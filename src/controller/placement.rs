@@ -19,10 +19,11 @@ pub struct Load {
     pub avoid: bool,
 }
 
-/// Chooses the nodes for each of `count` new groups, the preferred leader first. `None` if there are fewer nodes than replicas.
+/// Chooses the nodes for each of `count` new groups, the preferred leader first. `None` if there are fewer nodes than
+/// replicas.
 ///
-/// The node with the fewest leaderships leads a group, and the nodes with the fewest replicas follow. Equally loaded nodes stay even as far
-/// as possible: within one leadership and two replicas of each other.
+/// The node with the fewest leaderships leads a group, and the nodes with the fewest replicas follow. Equally loaded
+/// nodes stay even as far as possible: within one leadership and two replicas of each other.
 pub fn place(nodes: &BTreeMap<NodeId, Load>, count: u32, replication_factor: u32) -> Option<Vec<Vec<NodeId>>> {
     let copies = usize::try_from(replication_factor).ok()?;
     if copies == 0 || copies > nodes.len() {
@@ -41,8 +42,8 @@ pub fn place(nodes: &BTreeMap<NodeId, Load>, count: u32, replication_factor: u32
     Some(placed.collect())
 }
 
-/// Chooses the nodes for one group. The leader is chosen first, from all nodes: otherwise a node that is never among those with
-/// the fewest replicas would never lead.
+/// Chooses the nodes for one group. The leader is chosen first, from all nodes: otherwise a node that is never among
+/// those with the fewest replicas would never lead.
 fn choose(nodes: &BTreeMap<NodeId, Load>, copies: usize) -> Vec<NodeId> {
     let leader =
         nodes.iter().min_by_key(|(id, load)| (load.avoid, load.leaders, load.replicas, **id)).map(|(id, _)| *id);
@@ -77,8 +78,8 @@ pub struct LeaderMove {
     pub to: NodeId,
 }
 
-/// Plans at most `moves_max` leadership transfers to preferred nodes that are alive and vote, starting with the nodes that lead the most
-/// groups. Preferred leaders are placed evenly, so these transfers even out the actual leaders.
+/// Plans at most `moves_max` leadership transfers to preferred nodes that are alive and vote, starting with the nodes
+/// that lead the most groups. Preferred leaders are placed evenly, so these transfers even out the actual leaders.
 pub fn leader_moves(
     metadata: &Metadata,
     leaders: &BTreeMap<GroupId, NodeId>,

@@ -1,16 +1,17 @@
 //! Reconciliation of a node's replicas with the metadata: a pure comparison that yields steps.
 //!
-//! After a restart, a metadata snapshot may be older than one that this node has already acted on. The caller must skip such snapshots, or
-//! a group with data would look deleted. Even then a snapshot may name an outdated replica of the controller group, if this node's replica
-//! was replaced meanwhile. That is harmless: replica ids only grow, and a lower one never replaces a higher one.
+//! After a restart, a metadata snapshot may be older than one that this node has already acted on. The caller must skip
+//! such snapshots, or a group with data would look deleted. Even then a snapshot may name an outdated replica of the
+//! controller group, if this node's replica was replaced meanwhile. That is harmless: replica ids only grow, and a
+//! lower one never replaces a higher one.
 
 use super::machine::{Metadata, Placement, Purpose, Replica, ReplicaState};
 use crate::types::NodeId;
 use highwater_raft::{GroupId, ReplicaId};
 use std::collections::BTreeMap;
 
-/// An action that brings this node's replicas in line with the metadata. `plan` lists removals first: a node holds one replica of a group,
-/// so the old one must go before its replacement is created.
+/// An action that brings this node's replicas in line with the metadata. `plan` lists removals first: a node holds one
+/// replica of a group, so the old one must go before its replacement is created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Close the replica and delete its data.
@@ -31,8 +32,8 @@ pub enum Step {
     },
 }
 
-/// The first membership of a group. Each of these voters writes the same membership into its log before it opens, so the group can start
-/// even if a minority of them never does.
+/// The first membership of a group. Each of these voters writes the same membership into its log before it opens, so
+/// the group can start even if a minority of them never does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMembership {
     /// The voters and their nodes.
@@ -64,8 +65,8 @@ pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, Replic
     removals.chain(additions).collect()
 }
 
-/// Returns the group's initial membership if `replica` is a founder (one of the group's first voters) and still votes. The first such
-/// founder in placement order is to lead.
+/// Returns the group's initial membership if `replica` is a founder (one of the group's first voters) and still votes.
+/// The first such founder in placement order is to lead.
 fn initial(placement: &Placement, replica: ReplicaId) -> Option<InitialMembership> {
     let may = |r: &&Replica| r.state == ReplicaState::Voter && placement.founders.contains_key(&r.id);
     let turn = placement.replicas.iter().filter(may).position(|r| r.id == replica)?;

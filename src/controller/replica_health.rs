@@ -1,6 +1,6 @@
-//! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also report whether they
-//! are shutting down or out of disk space, how many replicas they have memory for, their feature level (which commands and settings their
-//! release knows), their rack, and their addresses for Kafka clients.
+//! Replica health as reported by each node, this one included; lost replicas are in the metadata instead. Nodes also
+//! report whether they are shutting down or out of disk space, how many replicas they have memory for, their feature
+//! level (which commands and settings their release knows), their rack, and their addresses for Kafka clients.
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;

@@ -21,8 +21,8 @@ impl Message for Work {
     type Result = Result<(), Failure>;
 }
 
-/// Sends a worker's records to an actor, as many at a time as the worker's concurrency. Runs until the worker fails or the future is
-/// dropped.
+/// Sends a worker's records to an actor, as many at a time as the worker's concurrency. Runs until the worker fails or
+/// the future is dropped.
 pub async fn work_for(worker: Worker, recipient: Recipient<Work>) -> Result<(), WorkError> {
     let hand = move |record| {
         let handled = recipient.send(Work(record));
@@ -46,8 +46,8 @@ impl Listener for Bridge {
     }
 }
 
-/// Sends a consumer's records to an actor, one after the other. `credit` limits the records and bytes that brokers may send ahead of the
-/// actor. Delivery ends when the actor stops or the returned handle is dropped, so keep the handle.
+/// Sends a consumer's records to an actor, one after the other. `credit` limits the records and bytes that brokers may
+/// send ahead of the actor. Delivery ends when the actor stops or the returned handle is dropped, so keep the handle.
 ///
 /// A handler cannot refuse a record: once it has returned, the record is done and will be committed.
 pub fn deliver_to(consumer: Consumer, credit: Credit, recipient: Recipient<Delivery>) -> Listening {

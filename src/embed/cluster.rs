@@ -20,7 +20,8 @@ use std::{
 /// The cluster's name, which its certificates carry.
 const NAME: &str = "embedded";
 
-/// Cluster whose nodes all run in this process. They keep everything in one folder: data, certificates, and a config file each.
+/// Cluster whose nodes all run in this process. They keep everything in one folder: data, certificates, and a config
+/// file each.
 ///
 /// ```no_run
 /// use highwater::embed::LocalCluster;
@@ -44,11 +45,12 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts the cluster of `nodes` nodes that the folder holds, or creates it there, and resolves when all nodes serve. The first start
-    /// creates certificates and chooses ports on 127.0.0.1, which later starts reuse.
+    /// Starts the cluster of `nodes` nodes that the folder holds, or creates it there, and resolves when all nodes
+    /// serve. The first start creates certificates and chooses ports on 127.0.0.1, which later starts reuse.
     ///
     /// # Errors
-    /// When the folder cannot be written, a port is in use, or a node does not start. Nodes that had started are stopped again first.
+    /// When the folder cannot be written, a port is in use, or a node does not start. Nodes that had started are
+    /// stopped again first.
     pub async fn open(folder: impl AsRef<Path>, nodes: u16) -> Result<Self, NodeError> {
         let folder = folder.as_ref();
         std::fs::create_dir_all(folder).map_err(|error| unusable(folder, &error))?;
@@ -102,7 +104,8 @@ impl LocalCluster {
         self.folder.join("certs/ca.pem")
     }
 
-    /// Resolves with the error of the first node that fails. The other nodes go on serving, as long as they are a majority.
+    /// Resolves with the error of the first node that fails. The other nodes go on serving, as long as they are a
+    /// majority.
     pub async fn failed(&self) -> NodeError {
         let ended = |node: &Node| {
             let node = node.clone();
@@ -139,7 +142,8 @@ impl std::fmt::Debug for LocalCluster {
     }
 }
 
-/// Loads the nodes' configs from the folder, with their paths updated to the folder's current location, or creates new configs.
+/// Loads the nodes' configs from the folder, with their paths updated to the folder's current location, or creates new
+/// configs.
 fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
     let file = |id: u16| folder.join(format!("node-{id}.toml"));
     let mut configs = Vec::new();
@@ -199,8 +203,8 @@ fn config(id: u16, ports: &[[u16; 4]]) -> Config {
     config
 }
 
-/// Finds four unused ports for each node: three UDP ports (native clients, and the peer and control traffic between nodes) and a TCP port
-/// for HTTP.
+/// Finds four unused ports for each node: three UDP ports (native clients, and the peer and control traffic between
+/// nodes) and a TCP port for HTTP.
 fn free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
     // The sockets stay bound until the last port is chosen, so that none is chosen twice.
     let (mut held, mut listeners) = (Vec::new(), Vec::new());
@@ -265,8 +269,8 @@ mod tests {
         assert!(other.contains("a cluster of 3 nodes, not 1"), "{other}");
     }
 
-    /// Half-created configs and certificates are created again, as after a process that ended, or a disk that filled up, during the first
-    /// start.
+    /// Half-created configs and certificates are created again, as after a process that ended, or a disk that filled
+    /// up, during the first start.
     #[test]
     fn what_is_half_made_is_made_anew() {
         let folder = tempfile::tempdir().unwrap();

@@ -25,7 +25,8 @@ impl LocalDialer {
         Self::default()
     }
 
-    /// Adds a node of this process. The dialer keeps a handle of the node, so the node stays alive as long as the dialer does.
+    /// Adds a node of this process. The dialer keeps a handle of the node, so the node stays alive as long as the
+    /// dialer does.
     pub fn node(self, node: &Node) -> Self {
         let here = node.clone();
         self.reached_by(node.id(), move || here.local())
@@ -74,9 +75,9 @@ impl Dialer for LocalDialer {
 }
 
 impl Client {
-    /// Connects a client to nodes of this process, without a network port. Pass **all** nodes of the cluster, or build the client with a
-    /// [`LocalDialer`] that can reach the [others](LocalDialer::elsewhere): the client can neither produce to nor consume from a partition
-    /// whose leader it does not reach.
+    /// Connects a client to nodes of this process, without a network port. Pass **all** nodes of the cluster, or build
+    /// the client with a [`LocalDialer`] that can reach the [others](LocalDialer::elsewhere): the client can neither
+    /// produce to nor consume from a partition whose leader it does not reach.
     pub async fn in_process<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Result<Self, ConnectError> {
         let mut dialer = LocalDialer::new();
         let mut builder = Client::builder().name("in-process");

@@ -21,8 +21,8 @@ impl Message for Publish {
 /// Why a record is not published.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
-    /// Too many bytes already wait for room in the producer's buffer. The record is refused, since an actor's mailbox cannot slow down its
-    /// senders.
+    /// Too many bytes already wait for room in the producer's buffer. The record is refused, since an actor's mailbox
+    /// cannot slow down its senders.
     #[error("{bytes_max} bytes wait for the producer already")]
     Full {
         /// Maximum number of bytes that may wait for room in the producer's buffer.
@@ -77,7 +77,8 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Creates a publisher that sends through this producer, and starts its background task where the producer's own tasks run.
+    /// Creates a publisher that sends through this producer, and starts its background task where the producer's own
+    /// tasks run.
     pub fn new(producer: Producer) -> Self {
         let (queue, waiting) = mpsc::unbounded_channel();
         let host = producer.host();
@@ -86,8 +87,9 @@ impl Publisher {
     }
 }
 
-/// Passes queued records to the producer, waiting for room in its buffer on behalf of the actor, which must not wait. Records whose topic
-/// is being looked up wait separately, so that a topic that does not exist holds up no other records.
+/// Passes queued records to the producer, waiting for room in its buffer on behalf of the actor, which must not wait.
+/// Records whose topic is being looked up wait separately, so that a topic that does not exist holds up no other
+/// records.
 async fn feed(producer: Producer, mut queue: mpsc::UnboundedReceiver<Waiting>) {
     let mut searches = FuturesUnordered::new();
     let mut sought = BTreeMap::<TopicName, Vec<Waiting>>::new();

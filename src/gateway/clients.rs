@@ -1,8 +1,10 @@
-//! Accounting of client connections, and their admission under load. Each connection takes one slot of the node's connection limit.
+//! Accounting of client connections, and their admission under load. Each connection takes one slot of the node's
+//! connection limit.
 //!
 //! **Invariants**
 //! - A connection counts from its first packet: a rush of handshakes is bounded like connections that are served.
-//! - Once half of all slots are taken, a program (address and client name) may hold at most 1/[`limits::CONNECTIONS_SHARE`] of them.
+//! - Once half of all slots are taken, a program (address and client name) may hold at most
+//!   1/[`limits::CONNECTIONS_SHARE`] of them.
 //! - The last slots are reserved for clients on this machine, so that an operator can connect.
 //! - Refusals cannot fill a disk: at most one line is logged every ten seconds, and a metric counts them all.
 
@@ -30,8 +32,8 @@ struct Shared {
     table: Mutex<Table>,
 }
 
-/// Identity of a client program: its address and self-given name. The name tells a program that leaks connections from other programs at
-/// the same address.
+/// Identity of a client program: its address and self-given name. The name tells a program that leaks connections from
+/// other programs at the same address.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Program {
     /// The client's IP address; absent for clients in this process.
@@ -79,7 +81,8 @@ impl Clients {
         self.table().connections
     }
 
-    /// Whether half of the slots are taken. From then on, QUIC clients must prove their address, and each program is held to its share.
+    /// Whether half of the slots are taken. From then on, QUIC clients must prove their address, and each program is
+    /// held to its share.
     pub(super) fn are_many(&self) -> bool {
         self.count() >= self.0.max / 2
     }

@@ -1,5 +1,5 @@
-//! HTTP endpoints for monitoring. Any path not in this table is 404, and none may be added: existing configs leave these
-//! listeners open to anybody who can reach them.
+//! HTTP endpoints for monitoring. Any path not in this table is 404, and none may be added: existing configs leave
+//! these listeners open to anybody who can reach them.
 //!
 //! | path | answer |
 //! |---|---|
@@ -79,7 +79,8 @@ const INDEX: &str = "<!doctype html><title>Highwater</title><h1>Highwater</h1><u
 /// A path with its handler.
 type Page = (&'static str, MethodRouter<Arc<dyn Health>>);
 
-/// Returns all pages of the HTTP listener. Their handlers see [`Health`] only, so none can read records or change the cluster.
+/// Returns all pages of the HTTP listener. Their handlers see [`Health`] only, so none can read records or change the
+/// cluster.
 fn pages() -> Vec<Page> {
     vec![
         ("/", get(async || Html(INDEX))),
@@ -214,7 +215,8 @@ mod tests {
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         for oldest in &mut idle[..10] {
-            // Send a request: an open connection would answer it, whereas an idle one would be closed by its timeout anyway.
+            // Send a request: an open connection would answer it, whereas an idle one would be closed by its timeout
+            // anyway.
             let _ = oldest.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n").await;
             assert!(matches!(oldest.read(&mut [0; 1]).await, Ok(0) | Err(_)), "it made room");
         }

@@ -1,7 +1,7 @@
 //! Connections of an HTTP listener, limited in number and in idle time.
 //!
-//! **Invariant:** however many connections monitors leave open, they hold at most [`limits::HTTP_CONNECTIONS_MAX`] file descriptors, and a
-//! new connection is always served: at the limit the oldest one is closed.
+//! **Invariant:** however many connections monitors leave open, they hold at most [`limits::HTTP_CONNECTIONS_MAX`] file
+//! descriptors, and a new connection is always served: at the limit the oldest one is closed.
 
 use crate::{clock, limits};
 use std::{

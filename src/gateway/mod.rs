@@ -1,5 +1,5 @@
-//! The listeners by which clients connect, and their shared state. A link is one ordered stream of frames within a native connection,
-//! a pool bounds the memory of requests or of answers, and an arbiter is a thread that runs actors.
+//! The listeners by which clients connect, and their shared state. A link is one ordered stream of frames within a
+//! native connection, a pool bounds the memory of requests or of answers, and an arbiter is a thread that runs actors.
 //!
 //! ```text
 //!  native (QUIC) ─┐                      ┌─ Broker    produce, offsets; metadata, groups, administration
@@ -9,8 +9,10 @@
 //!  admin (HTTP): health and metrics, and never more
 //! ```
 //! **Invariants**
-//! - A link's answers are sent in the order of its requests; deliveries that were queued before an answer are sent before it.
-//! - A request's bytes are admitted to a pool before they are buffered, and held until its answer; long polls release them earlier.
+//! - A link's answers are sent in the order of its requests; deliveries that were queued before an answer are sent
+//!   before it.
+//! - A request's bytes are admitted to a pool before they are buffered, and held until its answer; long polls release
+//!   them earlier.
 //! - Malformed input gets an explanation, a refusal or a closed connection; it never ends the node.
 //! - A client that does not read what it asked for is cut off: it cannot hold the pools for ever.
 //!
@@ -132,10 +134,12 @@ impl Gateway {
         &self.0.pools
     }
 
-    /// Runs a connection's task on the next arbiter, or in the current `LocalSet` if the node has no arbiters of its own.
+    /// Runs a connection's task on the next arbiter, or in the current `LocalSet` if the node has no arbiters of its
+    /// own.
     fn start<F: Future<Output = ()> + 'static>(&self, serve: impl FnOnce() -> F + Send + 'static) {
         let arbiter = self.0.arbiters.of(self.0.next.fetch_add(1, Ordering::Relaxed));
-        // The first poll hands the task over, and it is not awaited. A stopped arbiter drops it, which closes the connection.
+        // The first poll hands the task over, and it is not awaited. A stopped arbiter drops it, which closes the
+        // connection.
         let _ = self.0.arbiters.run(&self.0.env, arbiter, serve).now_or_never();
     }
 }

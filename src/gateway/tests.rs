@@ -314,7 +314,8 @@ async fn what_is_produced_is_fetched_and_a_parked_fetch_wakes_for_it() {
     .await;
 }
 
-/// Successive fetches on one link (a stream of requests) start at successive partitions, also when two links fetch in turn.
+/// Successive fetches on one link (a stream of requests) start at successive partitions, also when two links fetch in
+/// turn.
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() {
     local(async {
@@ -486,7 +487,8 @@ async fn what_was_read_for_a_listener_that_left_meanwhile_holds_no_bytes() {
         client.ask(world.produce(1), Some(batch(3))).await;
         let partitions = vec![world.want(0, 0), world.want(1, 0)];
         let subscribe = || api::Subscribe { partitions: partitions.clone(), records: 10, bytes: 1 << 20 };
-        // Both frames go in one write, so that a read is under way when the subscription ends, or (second case) loses a partition.
+        // Both frames go in one write, so that a read is under way when the subscription ends, or (second case) loses a
+        // partition.
         for left in [vec![], vec![(world.topic, 0)]] {
             let mut listener = client.open().await;
             let unsubscribe = api::Unsubscribe { partitions: left };

@@ -1,5 +1,6 @@
-//! Cluster bootstrap: founding a cluster, and finding it again after a restart. The *seeds* are the nodes that the config lists to found
-//! the cluster; the *lowest* is the one with the lowest node id. A *note* is a small durable key-value entry of the data directory.
+//! Cluster bootstrap: founding a cluster, and finding it again after a restart. The *seeds* are the nodes that the
+//! config lists to found the cluster; the *lowest* is the one with the lowest node id. A *note* is a small durable
+//! key-value entry of the data directory.
 //!
 //! ```text
 //!  controller replica in the directory ─▶ open it
@@ -8,9 +9,10 @@
 //!                                           the same first membership into its log, and goes on without the lowest
 //!  else ─▶ register at the cluster: a new replica id
 //! ```
-//! **Invariant:** a seed takes its first replica id in the controller group (its node id) only with the directory that the founding record
-//! names, and only until it has joined. A wiped seed has another directory, so it registers like a new node. So does a seed that stopped
-//! between the removal of its first replica and the creation of the replica that replaces it.
+//! **Invariant:** a seed takes its first replica id in the controller group (its node id) only with the directory that
+//! the founding record names, and only until it has joined. A wiped seed has another directory, so it registers like a
+//! new node. So does a seed that stopped between the removal of its first replica and the creation of the replica that
+//! replaces it.
 
 use super::error::NodeError;
 use crate::{
@@ -35,8 +37,8 @@ const CLUSTER: &str = "cluster";
 const ASK: Duration = Duration::from_millis(500);
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// The founding record: the cluster's id, and its founders with their data directories. Each founder stores this record; nodes that joined
-/// later store it without founders.
+/// The founding record: the cluster's id, and its founders with their data directories. Each founder stores this
+/// record; nodes that joined later store it without founders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Founding {
     #[serde(rename = "c")]
@@ -45,7 +47,8 @@ pub(crate) struct Founding {
     pub(crate) founders: BTreeMap<NodeId, DirectoryId>,
 }
 
-/// The request and the answer of [`Service::Seed`]: the sender's config digest, its data directory, and its cluster if it has one.
+/// The request and the answer of [`Service::Seed`]: the sender's config digest, its data directory, and its cluster if
+/// it has one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seeding {
     #[serde(rename = "h")]
@@ -105,7 +108,8 @@ impl Seeds {
         self.known().filter(|known| !self.has_joined() && founds(known))
     }
 
-    /// Serves [`Service::Seed`]: answers with this node's config digest, the id of its data directory, and its cluster if it has one.
+    /// Serves [`Service::Seed`]: answers with this node's config digest, the id of its data directory, and its cluster
+    /// if it has one.
     pub(super) fn answer(&self, _: &Bytes) -> Bytes {
         let said = Seeding { digest: self.digest, directory: self.directory.id(), cluster: self.known() };
         encode(&said)
@@ -227,7 +231,8 @@ impl Seeds {
         }
     }
 
-    /// Runs a controller command before this node has a controller replica: asks the seeds in turn, and follows their leader hints.
+    /// Runs a controller command before this node has a controller replica: asks the seeds in turn, and follows their
+    /// leader hints.
     async fn execute(&self, command: &machine::Command) -> Result<Answer, NodeError> {
         let Raw { kind, body } = command.encode();
         let request: Bytes = [&[kind], &body[..]].concat().into();

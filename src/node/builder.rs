@@ -74,7 +74,8 @@ impl Builder {
         }
     }
 
-    /// Sets the source of time, randomness and tasks. A simulated one puts the whole node on the current thread's `LocalSet`.
+    /// Sets the source of time, randomness and tasks. A simulated one puts the whole node on the current thread's
+    /// `LocalSet`.
     #[doc(hidden)]
     pub fn env(mut self, env: Env) -> Self {
         self.env = Some(env);
@@ -107,16 +108,17 @@ impl Builder {
         self
     }
 
-    /// Sets the boot id, which identifies this run of the node to its peers. A supplied network must have the same one. Default: random.
+    /// Sets the boot id, which identifies this run of the node to its peers. A supplied network must have the same one.
+    /// Default: random.
     #[doc(hidden)]
     pub fn boot(mut self, boot: BootId) -> Self {
         self.boot = Some(boot);
         self
     }
 
-    /// Lets data directories that were rolled back to an older copy join: durably forgets which starts of its peers this node has seen, and
-    /// that any peer refused this node's directory. Use it for one start of all nodes after a restore from backups; records acknowledged
-    /// since the backups may be lost.
+    /// Lets data directories that were rolled back to an older copy join: durably forgets which starts of its peers
+    /// this node has seen, and that any peer refused this node's directory. Use it for one start of all nodes after a
+    /// restore from backups; records acknowledged since the backups may be lost.
     pub fn accept_older_copies(mut self, accept: bool) -> Self {
         self.accept_older_copies = accept;
         self
@@ -336,7 +338,8 @@ impl Certificates {
         own.into_iter().filter(|_| self.given.is_none()).chain(&self.config.revoked).cloned().collect()
     }
 
-    /// Gives the network new certificates whenever the files change. If the new certificates are unusable, the former ones stay in use.
+    /// Gives the network new certificates whenever the files change. If the new certificates are unusable, the former
+    /// ones stay in use.
     async fn renew(self, mut watch: tls::Watch, config: Config, quic: Arc<QuicNetwork>) {
         loop {
             watch.changed().await;

@@ -1,15 +1,16 @@
-//! Dead-lettering: copies each record that a work queue has given up on to the queue's dead-letter topic, exactly once. Such a record is
-//! *dying* until it is copied (*buried*), and *settled* afterwards; an entry in the partition's log records each of these two states. A
-//! *cursor* is a queue's replicated state in one partition.
+//! Dead-lettering: copies each record that a work queue has given up on to the queue's dead-letter topic, exactly once.
+//! Such a record is *dying* until it is copied (*buried*), and *settled* afterwards; an entry in the partition's log
+//! records each of these two states. A *cursor* is a queue's replicated state in one partition.
 //!
 //! ```text
 //!  dying (entry) ─▶ appended there by the cursor's own idempotent producer ─▶ settled (entry)
 //! ```
-//! Scheduled records wait in the topic `TOPIC.later`, the *schedule*. They are copied to their topic in the same way when they are due.
+//! Scheduled records wait in the topic `TOPIC.later`, the *schedule*. They are copied to their topic in the same way
+//! when they are due.
 //!
-//! The n-th dead record of a queue's cursor always has the same producer sequence, so a new leader resumes from the log and the target
-//! recognises earlier appends as duplicates. A record stays in its partition until its copy is appended, and the queue reports why the
-//! record waits.
+//! The n-th dead record of a queue's cursor always has the same producer sequence, so a new leader resumes from the log
+//! and the target recognises earlier appends as duplicates. A record stays in its partition until its copy is appended,
+//! and the queue reports why the record waits.
 
 use super::replicas::ReplicaManager;
 use crate::{
@@ -43,7 +44,8 @@ use std::{
     time::Duration,
 };
 
-/// The interval at which the partitions led here are scanned for dying and due records, while a partition on this node has a queue.
+/// The interval at which the partitions led here are scanned for dying and due records, while a partition on this node
+/// has a queue.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The interval of the scan for dying and due records while no partition on this node has a queue.
 const LOOK_SELDOM: Duration = Duration::from_secs(5);
@@ -52,7 +54,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The timeout of one append or controller command.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Maximum number of due records that one log entry releases for copying to their topic; the others wait in the log at no cost.
+/// Maximum number of due records that one log entry releases for copying to their topic; the others wait in the log at
+/// no cost.
 const RELEASED_MAX: usize = 1_000;
 /// Number of bytes that one read takes from a partition of scheduled records.
 const READ_BYTES: usize = 1 << 20;
@@ -86,8 +89,8 @@ pub(super) async fn run(
         for handle in manager.all().into_values().filter_map(|hosted| hosted.handle) {
             let (marks, partition) = (handle.marks(), handle.partition());
             let queues = || metadata.topic(partition.topic).into_iter().flat_map(|topic| topic.settings.queues());
-            // The scan is frequent for followers too, and before a partition has learnt of its queue: this task is not told when either
-            // changes.
+            // The scan is frequent for followers too, and before a partition has learnt of its queue: this task is not
+            // told when either changes.
             if queues().next().is_some() {
                 pause = pause.min(LOOK_EVERY);
             }
@@ -130,15 +133,16 @@ pub(super) async fn run(
 /// The scheduled records that wait in one partition, by due time.
 #[derive(Default)]
 struct Agenda {
-    /// The leader epoch in which this list of waiting records was built; another leader may have released records since.
+    /// The leader epoch in which this list of waiting records was built; another leader may have released records
+    /// since.
     epoch: u64,
     seen: u64,
     due: BTreeSet<(u64, u64)>,
 }
 
 impl Agenda {
-    /// Returns when the next record is due, in milliseconds since 1970; 0 if the partition must be read first, `u64::MAX` if no record
-    /// waits.
+    /// Returns when the next record is due, in milliseconds since 1970; 0 if the partition must be read first,
+    /// `u64::MAX` if no record waits.
     fn next_ms(&self, handle: &Handle) -> u64 {
         let marks = handle.marks();
         if self.epoch != marks.epoch || self.seen < marks.high_watermark {
@@ -147,8 +151,8 @@ impl Agenda {
         self.due.first().map_or(u64::MAX, |(at, _)| *at)
     }
 
-    /// Reads newly scheduled records, and marks those that are due as rejected, so that dead-lettering copies them to their topic exactly
-    /// once.
+    /// Reads newly scheduled records, and marks those that are due as rejected, so that dead-lettering copies them to
+    /// their topic exactly once.
     async fn release(&mut self, handle: &Handle, queue: u64, env: &Env) {
         let epoch = handle.marks().epoch;
         if self.epoch != epoch {
@@ -162,7 +166,8 @@ impl Agenda {
                 Read::Empty | Read::Refused(_) => Vec::new(),
             };
             if served.is_empty() {
-                // Without this pause the caller would retry at once, and the records may stay unreadable for a long time.
+                // Without this pause the caller would retry at once, and the records may stay unreadable for a long
+                // time.
                 tokio::time::sleep(LOOK_EVERY).await;
                 break;
             }
@@ -222,8 +227,8 @@ impl Undertaker {
         }
     }
 
-    /// Copies one dying record to its target topic. If the topic or the idempotent producer is missing, sets that up instead, for the next
-    /// call.
+    /// Copies one dying record to its target topic. If the topic or the idempotent producer is missing, sets that up
+    /// instead, for the next call.
     async fn bury(&self, handle: &Handle, burying: &Burying) -> Result<(), Result<Stuck, Unavailable>> {
         let Burying { queue, dying, burial } = burying;
         let metadata = self.controller.metadata();
@@ -262,7 +267,8 @@ impl Undertaker {
                 let step = Step { first: dying.offset, end: dying.offset + 1, change: Change::Buried };
                 handle.enter(Steps { queue: *queue, steps: vec![step] }.command()).await.map(drop).map_err(Err)
             }
-            // The record was certainly not appended: records before it were purged, or the target has forgotten this producer.
+            // The record was certainly not appended: records before it were purged, or the target has forgotten this
+            // producer.
             Err(Refused { code: Code::OutOfOrderSequence | Code::UnknownProducer | Code::ProducerFenced, .. }) => {
                 self.begin(handle, *queue, dying, to).await
             }
@@ -270,7 +276,8 @@ impl Undertaker {
         }
     }
 
-    /// Takes a new producer id for the queue's copies, and records in the log that its sequence begins with the record `dying`.
+    /// Takes a new producer id for the queue's copies, and records in the log that its sequence begins with the record
+    /// `dying`.
     async fn begin(
         &self,
         handle: &Handle,
@@ -326,7 +333,8 @@ impl Undertaker {
     }
 }
 
-/// Name of the topic setting that gives a dead-letter topic its own queue, `dlq`, which tracks the dead letters not yet removed.
+/// Name of the topic setting that gives a dead-letter topic its own queue, `dlq`, which tracks the dead letters not yet
+/// removed.
 const DLQ_SETTING: &str = "queue.dlq";
 
 /// Answer to [`Service::Append`]: the refusal, or nothing if the batch was appended.
@@ -336,7 +344,8 @@ pub(crate) struct Appended {
     pub(crate) refused: Option<Refused>,
 }
 
-/// Serves [`Service::Append`]. The request is the topic's id (16 bytes), the partition's number (`u32`), and the batch to append.
+/// Serves [`Service::Append`]. The request is the topic's id (16 bytes), the partition's number (`u32`), and the batch
+/// to append.
 pub(super) fn serve(partitions: Partitions, controller: Controller) -> crate::peer::ServiceHandler {
     Arc::new(move |mut request: Bytes| -> BoxFuture<'static, Bytes> {
         let (partitions, controller) = (partitions.clone(), controller.clone());
@@ -379,8 +388,8 @@ async fn append_here(
     }
 }
 
-/// Builds the batch with the copy of a record. A dead record gets headers with its origin and failures, and `about` is its source topic and
-/// group; for a scheduled record `about` is `None`.
+/// Builds the batch with the copy of a record. A dead record gets headers with its origin and failures, and `about` is
+/// its source topic and group; for a scheduled record `about` is `None`.
 async fn letter(
     handle: &Handle,
     about: Option<(&TopicName, &GroupName)>,
@@ -422,7 +431,8 @@ async fn letter(
     if !is_readable {
         facts.push(("lost", "the record cannot be read".into()));
     }
-    // A record that died before keeps only its latest history. Its expiry is removed, or a replay would reach no worker.
+    // A record that died before keeps only its latest history. Its expiry is removed, or a replay would reach no
+    // worker.
     record.headers.retain(|header| !header.name.starts_with(PREFIX) && header.name != EXPIRY_HEADER);
     record.headers.truncate(limits::RECORD_HEADERS_MAX as usize - facts.len() - 1);
     let fact = |(name, value): (&str, String)| RecordHeader::new(format!("{PREFIX}{name}"), value);

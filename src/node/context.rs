@@ -1,4 +1,5 @@
-//! The view of the cluster that coordinators of consumer groups use (`ClusterView`), implemented on the controller's metadata snapshot.
+//! The view of the cluster that coordinators of consumer groups use (`ClusterView`), implemented on the controller's
+//! metadata snapshot.
 
 use crate::{
     consumer_group::{ClusterView, machine::TopicFacts},

@@ -1,5 +1,5 @@
-//! Lag of consumer groups, for metrics: the coordinator of a group compares its committed offsets with the partitions' high watermarks.
-//! Records that retention has removed do not count as lag.
+//! Lag of consumer groups, for metrics: the coordinator of a group compares its committed offsets with the partitions'
+//! high watermarks. Records that retention has removed do not count as lag.
 
 use crate::{
     clock,

@@ -1,4 +1,5 @@
-//! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node shuts down.
+//! Leader balancing: spreads leaderships over the nodes while the cluster is stable, and hands them over before a node
+//! shuts down.
 
 use super::replicas::{Hosted, ReplicaManager};
 use crate::{

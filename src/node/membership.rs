@@ -1,4 +1,5 @@
-//! Raft membership: each leader makes its group's members match the metadata, and makes replacements for lost replicas voters.
+//! Raft membership: each leader makes its group's members match the metadata, and makes replacements for lost replicas
+//! voters.
 
 use super::{
     leader_balancer,
@@ -40,13 +41,14 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
     );
 }
 
-/// Tells this node's leaders whether they hear a majority of their voters. A leader that hears no majority may have been replaced, so its
-/// readers must look for the new one.
+/// Tells this node's leaders whether they hear a majority of their voters. A leader that hears no majority may have
+/// been replaced, so its readers must look for the new one.
 async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
     if Bug::CutLeaderKept.is_injected() {
         return;
     }
-    // This task may have been restarted: leaders that it told of a lost majority must still be told when the majority is back.
+    // This task may have been restarted: leaders that it told of a lost majority must still be told when the majority
+    // is back.
     let (mut lives, mut deaf) = (manager.liveness(), controller.leaders().doubted());
     loop {
         // The timeout catches changes of roles and members, which send no notification here.
@@ -114,9 +116,9 @@ async fn lead(manager: &ReplicaManager, controller: &Controller, peer_client: Ar
     }
 }
 
-/// Tells the leader of each offline partition (a majority of its replicas is damaged or lost) whether a quorum still answers. Without a
-/// quorum the leader keeps its role, as no other can be elected, and its clients would wait in vain. The check can last a whole quorum
-/// timeout, so the partitions are checked concurrently.
+/// Tells the leader of each offline partition (a majority of its replicas is damaged or lost) whether a quorum still
+/// answers. Without a quorum the leader keeps its role, as no other can be elected, and its clients would wait in vain.
+/// The check can last a whole quorum timeout, so the partitions are checked concurrently.
 async fn watch_offline(manager: &ReplicaManager, controller: &Controller) {
     // This task may have been restarted, and then any leader may have been told that it is stranded.
     let mut asked: BTreeSet<_> = manager.all().into_keys().collect();

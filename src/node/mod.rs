@@ -6,9 +6,11 @@
 //!  stop:   no new connection → leaderships to others → what is in flight is answered → Raft closed → log sealed → threads
 //! ```
 //! **Invariants**
-//! - A storage error ends the node: [`Node::run`] resolves to it, the node stops serving, and the host program keeps running.
+//! - A storage error ends the node: [`Node::run`] resolves to it, the node stops serving, and the host program keeps
+//!   running.
 //! - A panic in one replica's actor ends that replica alone.
-//! - Several nodes live in one process without sharing anything; in simulation all of a node runs on the current thread.
+//! - Several nodes live in one process without sharing anything; in simulation all of a node runs on the current
+//!   thread.
 
 #![deny(missing_debug_implementations)]
 
@@ -60,10 +62,12 @@ use status::NodeHealth;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a temporary disk stall.
+/// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a
+/// temporary disk stall.
 const CLOSE_MAX: Duration = Duration::from_secs(60);
 
-/// A running node. Clones refer to the same node, which runs until [`Node::shutdown`], a failure, or the last clone is dropped.
+/// A running node. Clones refer to the same node, which runs until [`Node::shutdown`], a failure, or the last clone is
+/// dropped.
 #[derive(Clone)]
 pub struct Node(Arc<Inner>);
 
@@ -135,8 +139,9 @@ impl Drop for Inner {
 }
 
 impl Node {
-    /// Returns a [`Builder`] for a node with this config. The node opens the config's listeners ([`Config::default`] has none), and its
-    /// peer ports if the config names peers. Clients in this process need no listener (`Client::in_process`).
+    /// Returns a [`Builder`] for a node with this config. The node opens the config's listeners ([`Config::default`]
+    /// has none), and its peer ports if the config names peers. Clients in this process need no listener
+    /// (`Client::in_process`).
     pub fn builder(config: Config) -> Builder {
         Builder::new(config)
     }
@@ -152,13 +157,15 @@ impl Node {
         &self.0.phases
     }
 
-    /// Waits until the node serves: it belongs to a cluster and knows the metadata. Watch [`Node::run`] for a failure meanwhile.
+    /// Waits until the node serves: it belongs to a cluster and knows the metadata. Watch [`Node::run`] for a failure
+    /// meanwhile.
     pub async fn serving(&self) {
         self.0.phases.reached(Phase::Serving).await;
     }
 
-    /// Resolves when the node has stopped: `Ok` after [`Node::shutdown`], an error when it failed. The future may be dropped at any time,
-    /// as in a `select!` with a signal: [`Node::shutdown`] and [`Node::stop`] finish a stop that has begun, and return its cause.
+    /// Resolves when the node has stopped: `Ok` after [`Node::shutdown`], an error when it failed. The future may be
+    /// dropped at any time, as in a `select!` with a signal: [`Node::shutdown`] and [`Node::stop`] finish a stop that
+    /// has begun, and return its cause.
     pub async fn run(&self) -> Result<(), NodeError> {
         tokio::select! {
             biased;
@@ -208,12 +215,14 @@ impl Node {
         &self.0.directory
     }
 
-    /// The bound addresses of the node's listeners, in the order of the config (ports that the system chose are filled in).
+    /// The bound addresses of the node's listeners, in the order of the config (ports that the system chose are filled
+    /// in).
     pub fn listeners(&self) -> &[SocketAddr] {
         &self.0.listeners
     }
 
-    /// Drains the node, then stops it: leaderships go to other nodes, requests in flight are answered, and the log is sealed.
+    /// Drains the node, then stops it: leaderships go to other nodes, requests in flight are answered, and the log is
+    /// sealed.
     ///
     /// # Errors
     /// Returns the node's failure, as [`Node::run`] would, if it failed meanwhile. The node has stopped in either case.
@@ -237,7 +246,8 @@ impl Node {
         self.close().await
     }
 
-    /// Fails this node's replica of a Raft group as a panic would, for simulations. Returns whether the node had such a replica.
+    /// Fails this node's replica of a Raft group as a panic would, for simulations. Returns whether the node had such a
+    /// replica.
     #[cfg(feature = "testing")]
     pub fn fail_replica(&self, group: highwater_raft::GroupId) -> bool {
         let hosted = self.0.manager.all().remove(&group);
@@ -246,7 +256,8 @@ impl Node {
         failed_replica.map(|failed_replica| self.0.manager.has_failed(failed_replica)).is_some()
     }
 
-    /// Closes the node; each step is idempotent. If the node has failed, only the first caller that finishes gets the error.
+    /// Closes the node; each step is idempotent. If the node has failed, only the first caller that finishes gets the
+    /// error.
     async fn close(&self) -> Result<(), NodeError> {
         let inner = &self.0;
         let _closing = inner.closing.lock().await;

@@ -1,18 +1,20 @@
 //! Durable state for refusing data directories that were rolled back to an older copy, such as a backup.
 //!
-//! A *start* is one run of a node, identified by a random *boot id* and by how often its data directory has been opened. The transport
-//! compares starts in the handshake (HELLO) of each connection. A *note* is a small durable key-value entry of the data directory.
+//! A *start* is one run of a node, identified by a random *boot id* and by how often its data directory has been
+//! opened. The transport compares starts in the handshake (HELLO) of each connection. A *note* is a small durable
+//! key-value entry of the data directory.
 //!
 //! **Invariants**
-//! - A node remembers its peers' newest starts across its own restarts. Raft alone may never notice an older copy: the copy can help elect
-//!   a second leader in a term, whose entries are mistaken for those of the first.
-//! - Restarting an older copy does not make it look current: a boot id is durable before a peer hears it, and each peer looks for the boot
-//!   id it knows among the directory's recent boot ids.
-//! - A refused node that joins no majority stops, and its directory does not start again. Its records stay on disk: they may exist nowhere
-//!   else, so emptying the directory is left to the operator.
-//! - A copy that is started while the original node runs stops. If it kept running, a short silence of the original would let it in, and
-//!   the original would then count as the older copy.
-//! - A node that a majority has admitted is never stopped by a refusal: the refusing peer may be the one with the wrong directory.
+//! - A node remembers its peers' newest starts across its own restarts. Raft alone may never notice an older copy: the
+//!   copy can help elect a second leader in a term, whose entries are mistaken for those of the first.
+//! - Restarting an older copy does not make it look current: a boot id is durable before a peer hears it, and each peer
+//!   looks for the boot id it knows among the directory's recent boot ids.
+//! - A refused node that joins no majority stops, and its directory does not start again. Its records stay on disk:
+//!   they may exist nowhere else, so emptying the directory is left to the operator.
+//! - A copy that is started while the original node runs stops. If it kept running, a short silence of the original
+//!   would let it in, and the original would then count as the older copy.
+//! - A node that a majority has admitted is never stopped by a refusal: the refusing peer may be the one with the wrong
+//!   directory.
 
 use super::{Failure, NodeError};
 use crate::{
@@ -33,11 +35,13 @@ use std::{io, sync::Arc, time::Duration};
 const PEER_STARTS: &str = "peer.starts";
 /// Key of the data directory's note with the boot ids of this node's own last starts.
 const BOOTS: &str = "node.boots";
-/// Key of the data directory's note with the last starts of other nodes' directories, seen directly or reported by peers.
+/// Key of the data directory's note with the last starts of other nodes' directories, seen directly or reported by
+/// peers.
 const LINEAGES: &str = "peer.lineages";
 /// Key of the directory's note that says whether a peer has refused the directory as an older copy.
 const REFUSED: &str = "node.refused";
-/// Time within which a node that a peer has refused must start serving (which takes a majority of nodes); otherwise the node stops.
+/// Time within which a node that a peer has refused must start serving (which takes a majority of nodes); otherwise the
+/// node stops.
 const JOIN_WITHIN: Duration = Duration::from_secs(5);
 const RUNS_TWICE: &str = "another process runs with its id. To add a node, give this one a node.id of its own, a certificate for that \
                           and an empty data directory; to move one, stop the other process first and copy its directory again";
@@ -48,7 +52,8 @@ pub(super) async fn accept(directory: &Directory) -> io::Result<()> {
     directory.note(REFUSED, encode(&false)).await
 }
 
-/// Records this start and gives the transport the starts that earlier runs have stored. Fails if a peer has refused the directory.
+/// Records this start and gives the transport the starts that earlier runs have stored. Fails if a peer has refused the
+/// directory.
 pub(super) async fn prepare(directory: &Directory, options: &mut Options) -> Result<(), NodeError> {
     if noted(directory, REFUSED) {
         return Err(refusal());
@@ -71,7 +76,8 @@ async fn note_boot(directory: &Directory, boot: BootId) -> io::Result<Boots> {
     Ok(boots)
 }
 
-/// Stores peers' starts and handles refusals while the node lives. Storage errors are left to the storage monitor, which ends the node.
+/// Stores peers' starts and handles refusals while the node lives. Storage errors are left to the storage monitor,
+/// which ends the node.
 pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Phases, failure: Failure) {
     let of_peers =
         async { while note_peers(&directory, &quic.changed_starts().await, &quic.lineages()).await.is_ok() {} };
@@ -97,8 +103,8 @@ pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Ph
     tokio::join!(of_peers, own, double);
 }
 
-/// Resolves when peers keep refusing this node because another process has its id. A node that merely moved is refused only until its
-/// former process counts as silent.
+/// Resolves when peers keep refusing this node because another process has its id. A node that merely moved is refused
+/// only until its former process counts as silent.
 async fn runs_twice(quic: &QuicNetwork) {
     quic.refused_as_double().await;
     let first = clock::now();

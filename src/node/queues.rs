@@ -1,8 +1,9 @@
 //! Tells the partition leaders on this node which work queues their topics have.
 //!
-//! Queues are topic settings in the controller, so a queue can be created in one step with its topic, and is deleted with it. Each
-//! partition leader reads the queues from its own node's metadata and writes changes into the partition's log. No broadcast to all
-//! partitions is needed, and a partition that is added later gets its queues from its first leader.
+//! Queues are topic settings in the controller, so a queue can be created in one step with its topic, and is deleted
+//! with it. Each partition leader reads the queues from its own node's metadata and writes changes into the partition's
+//! log. No broadcast to all partitions is needed, and a partition that is added later gets its queues from its first
+//! leader.
 
 use super::replicas::ReplicaManager;
 use crate::{
@@ -11,8 +12,8 @@ use crate::{
 };
 use std::time::Duration;
 
-/// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own leadership just after
-/// the node has learnt of it.
+/// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own
+/// leadership just after the node has learnt of it.
 const GATHER: Duration = Duration::from_millis(10);
 /// The interval at which all leaders are told their queues again, to make up for failed proposals.
 const AGAIN: Duration = Duration::from_secs(5);

@@ -1,10 +1,12 @@
-//! The replicas of this node, which are opened, created and removed as the metadata says. A *group* is a Raft group; a replica's
-//! *successor* is the new replica, with another id, that replaces it on this node.
+//! The replicas of this node, which are opened, created and removed as the metadata says. A *group* is a Raft group; a
+//! replica's *successor* is the new replica, with another id, that replaces it on this node.
 //!
-//! **Invariant:** the node ignores a metadata snapshot older than one it has acted on: it stores a version durably before acting on it.
-//! (After a restart the snapshot is at first as old as the last checkpoint.) It also ignores a snapshot that lists another directory for
-//! this node: the replicas named there were created in that directory, and are lost.
-//! **Invariant:** the task that removes the controller's replica also creates its successor, which is opened whatever the snapshot says.
+//! **Invariant:** the node ignores a metadata snapshot older than one it has acted on: it stores a version durably
+//! before acting on it. (After a restart the snapshot is at first as old as the last checkpoint.) It also ignores a
+//! snapshot that lists another directory for this node: the replicas named there were created in that directory, and
+//! are lost.
+//! **Invariant:** the task that removes the controller's replica also creates its successor, which is opened whatever
+//! the snapshot says.
 
 use super::{error::NodeError, restart_backoff::Restarts};
 use crate::{
@@ -45,7 +47,8 @@ const AGAIN: Duration = Duration::from_millis(500);
 const LOOK_ANYWAY: Duration = Duration::from_secs(60);
 /// Number of replicas that are opened or created concurrently, so that their writes share flushes.
 const OPENED_AT_ONCE: usize = 32;
-/// Number of replicas removed concurrently before the metadata is checked again, so that new replicas do not wait for removals.
+/// Number of replicas removed concurrently before the metadata is checked again, so that new replicas do not wait for
+/// removals.
 const REMOVED_AT_ONCE: usize = 32;
 
 /// A replica that is open and running on this node.
@@ -79,7 +82,8 @@ struct Shared {
     partitions: Partitions,
     context: PartitionContext,
     hosted: Mutex<BTreeMap<GroupId, Hosted>>,
-    /// Replicas being opened, each with any failure reported meanwhile. When both locks are needed, this one is taken before `hosted`.
+    /// Replicas being opened, each with any failure reported meanwhile. When both locks are needed, this one is taken
+    /// before `hosted`.
     opening: Mutex<BTreeMap<GroupId, Option<FailedReplica>>>,
     failures: mpsc::UnboundedSender<FailedReplica>,
     restarts: Mutex<Restarts>,
@@ -195,7 +199,8 @@ impl ReplicaManager {
         let _ = self.0.failures.send(failed_replica);
     }
 
-    /// Returns the reason if a group's local replica, open or closed, is faulty: damaged beyond repair, so that it must be replaced.
+    /// Returns the reason if a group's local replica, open or closed, is faulty: damaged beyond repair, so that it must
+    /// be replaced.
     pub(super) fn fault(&self, group: GroupId) -> Option<String> {
         self.0.directory.group(group).and_then(|log| log.fault())
     }
@@ -255,7 +260,8 @@ impl ReplicaManager {
         }
         self.restarts().closing.insert(group);
         hosted.replica_handle.close();
-        // A separate task does the closing: the caller may be cancelled, and a half-closed replica could never be opened again.
+        // A separate task does the closing: the caller may be cancelled, and a half-closed replica could never be
+        // opened again.
         let (this, (done, closed)) = (self.clone(), oneshot::channel::<()>());
         self.0.env.spawn(async move {
             hosted.raft.close().await;
@@ -266,8 +272,9 @@ impl ReplicaManager {
         let _ = closed.await;
     }
 
-    /// Handles a replica's failure: the replica is closed, so that the others can elect a leader, and the node continues. A damaged replica
-    /// is replaced; one that needs a damaged segment waits for the repair; any other is reopened, after a pause if it failed before.
+    /// Handles a replica's failure: the replica is closed, so that the others can elect a leader, and the node
+    /// continues. A damaged replica is replaced; one that needs a damaged segment waits for the repair; any other is
+    /// reopened, after a pause if it failed before.
     pub(super) async fn fail(&self, FailedReplica { group, replica, why }: FailedReplica) {
         let hosted = {
             let mut opening = self.opening();
@@ -323,7 +330,8 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// Starts the back-off of a replica that failed to open; retrying without a pause would starve the node's other work.
+    /// Starts the back-off of a replica that failed to open; retrying without a pause would starve the node's other
+    /// work.
     fn fell_open(&self, group: GroupId, error: NodeError) -> NodeError {
         let pause = self.restarts().failed(group, clock::now());
         tracing::error!(group = group.0, %error, ?pause, "a replica does not open: it is tried again after a pause");
@@ -417,8 +425,8 @@ impl ReplicaManager {
         let mut begins = Vec::new();
         for step in reopen {
             let Step::Host { group, replica, purpose, initial } = step else { continue };
-            // The snapshot may come from a controller replica that is gone. Creating that one again would bring it back empty, under an id
-            // that has already voted.
+            // The snapshot may come from a controller replica that is gone. Creating that one again would bring it back
+            // empty, under an id that has already voted.
             if group == controller::GROUP && !replaced.contains(&group) {
                 waiting.extend(self.waits(group).then_some(group));
                 continue;
@@ -490,7 +498,8 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// Writes the group's first membership into the log of a replica that is not open yet, if that log is empty. Returns whether it wrote.
+    /// Writes the group's first membership into the log of a replica that is not open yet, if that log is empty.
+    /// Returns whether it wrote.
     pub(super) async fn found(
         &self,
         group: GroupId,

@@ -1,4 +1,5 @@
-//! Restart back-off for this node's failed replicas: the cause of each failure, and when to reopen. The caller passes the current time in.
+//! Restart back-off for this node's failed replicas: the cause of each failure, and when to reopen. The caller passes
+//! the current time in.
 //!
 //! | state of the replica | action |
 //! |---|---|
@@ -6,8 +7,9 @@
 //! | its data are damaged | another replica takes its place |
 //! | it needs a segment that is damaged | it waits, closed, for a peer's copy |
 //!
-//! **Invariant:** the *marks* (log start and high watermark) that a failed replica has served are kept. If the replica is reopened in the
-//! same *boot* (run of the node's process), it serves nothing until it has reached those marks again.
+//! **Invariant:** the *marks* (log start and high watermark) that a failed replica has served are kept. If the replica
+//! is reopened in the same *boot* (run of the node's process), it serves nothing until it has reached those marks
+//! again.
 
 use crate::partition::{Handle, Marks};
 use highwater_raft::{GroupId, ReplicaId};
@@ -19,7 +21,8 @@ use tokio::time::Instant;
 
 /// The running time after which a replica's earlier failures are forgotten.
 const STEADY: Duration = Duration::from_secs(600);
-/// The first pause before reopening a replica that has failed again within `STEADY`, most likely because of something in its log.
+/// The first pause before reopening a replica that has failed again within `STEADY`, most likely because of something
+/// in its log.
 const PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -94,7 +97,8 @@ impl Restarts {
         self.served.insert(group, Served { replica, marks, last: Some(handle) });
     }
 
-    /// Returns the marks that a replica served before it failed in this boot. Call this only after the replica is closed.
+    /// Returns the marks that a replica served before it failed in this boot. Call this only after the replica is
+    /// closed.
     pub(super) fn served(&mut self, group: GroupId, replica: ReplicaId) -> Option<Marks> {
         let served = self.served.get_mut(&group).filter(|served| served.replica == replica)?;
         if let Some(last) = served.last.take().map(|handle| handle.marks()) {

@@ -1,15 +1,16 @@
 //! Retention and expiry: leaders propose a new log start, and every replica removes the files below it.
 //!
-//! - By time: entries older than the topic's `retention.ms` leave the log at the next check. An entry's age comes from its stamp, the time
-//!   that the leader gave it, not from the timestamps that producers write.
+//! - By time: entries older than the topic's `retention.ms` leave the log at the next check. An entry's age comes from
+//!   its stamp, the time that the leader gave it, not from the timestamps that producers write.
 //! - By bytes: the oldest segments are removed, as long as the newer ones hold `retention.bytes`.
-//! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, unless `retention.hold` is
-//!   `none`.
+//! - Records that a work queue of the topic has not settled (finished with) stay, up to `retention.hold.bytes`, unless
+//!   `retention.hold` is `none`.
 //! - Each replica removes whole files independently: a segment is removed when all of it lies below the log start.
-//! - The logs of the controller and of group coordinators are cut at their newest checkpoint that lies on a boundary between segments.
+//! - The logs of the controller and of group coordinators are cut at their newest checkpoint that lies on a boundary
+//!   between segments.
 //!
-//! **Invariant:** nothing expires by an untrusted clock: a clock that most other nodes contradict, that no other node of the cluster can
-//! confirm, or that has just jumped.
+//! **Invariant:** nothing expires by an untrusted clock: a clock that most other nodes contradict, that no other node
+//! of the cluster can confirm, or that has just jumped.
 
 mod doubt;
 
@@ -59,8 +60,8 @@ pub(super) async fn run(
     }
 }
 
-/// Returns the partition whose last entry has the latest stamp, and that stamp in milliseconds since 1970, if the stamp is ahead of
-/// `now_ms` by more than the allowed clock skew.
+/// Returns the partition whose last entry has the latest stamp, and that stamp in milliseconds since 1970, if the stamp
+/// is ahead of `now_ms` by more than the allowed clock skew.
 fn stamped_ahead(manager: &ReplicaManager, now_ms: u64) -> Option<(TopicPartition, u64)> {
     let handles = manager.all().into_values().filter_map(|hosted| hosted.handle);
     let latest = handles.map(|handle| (handle.partition(), handle.stamp_ms())).max_by_key(|(_, stamp_ms)| *stamp_ms);
@@ -87,7 +88,8 @@ async fn look(
             handle.propose(Trim { offset }.command());
         }
     }
-    // Compacts even if the log start did not move: entries that were still in the write-ahead log may be in a segment by now.
+    // Compacts even if the log start did not move: entries that were still in the write-ahead log may be in a segment
+    // by now.
     if marks.log_start > 0 { hosted.raft.compact(marks.log_start).await } else { Ok(()) }
 }
 

@@ -1,14 +1,16 @@
-//! Repair of damage found while the node runs: a damaged segment is fetched from a peer; any other damage makes the replica faulty, so that
-//! a new replica replaces it. A peer sends the entries of a segment in *pages*, one page per request.
+//! Repair of damage found while the node runs: a damaged segment is fetched from a peer; any other damage makes the
+//! replica faulty, so that a new replica replaces it. A peer sends the entries of a segment in *pages*, one page per
+//! request.
 //!
 //! ```text
 //!  read ─▶ does not verify ─┬─ sealed segment: set aside; all its entries from a peer ─▶ in its place, served again
 //!                           └─ anything else: the replica is faulty ─▶ ReplicaManager::fail ─▶ another replica id
 //! ```
-//! A replica that cannot be opened without such a segment stays closed until the repair. The replica becomes faulty if all other nodes of
-//! the group report that they no longer retain those entries.
+//! A replica that cannot be opened without such a segment stays closed until the repair. The replica becomes faulty if
+//! all other nodes of the group report that they no longer retain those entries.
 //!
-//! **Invariant:** a peer's entries replace a segment only as a whole, and the log itself checks their index range, offsets and checksums.
+//! **Invariant:** a peer's entries replace a segment only as a whole, and the log itself checks their index range,
+//! offsets and checksums.
 
 use super::replicas::{FailedReplica, ReplicaManager};
 use crate::{
@@ -47,7 +49,8 @@ pub(crate) struct Wanted {
 pub(crate) struct Page {
     #[serde(rename = "e", default)]
     pub(crate) entries: Vec<Piece>,
-    /// The index of the first entry that the answering node keeps; absent if it has no open replica of the group, or cannot read the log.
+    /// The index of the first entry that the answering node keeps; absent if it has no open replica of the group, or
+    /// cannot read the log.
     #[serde(rename = "b", default)]
     pub(crate) begin: Option<u64>,
 }

@@ -1,4 +1,5 @@
-//! A node's start-up and background tasks: finding its cluster, registering, following the metadata, and watching for failures.
+//! A node's start-up and background tasks: finding its cluster, registering, following the metadata, and watching for
+//! failures.
 
 use super::{
     Failure, NodeError,
@@ -77,7 +78,8 @@ impl Startup {
                 {
                     // The same failure may be reported more than once.
                     Some(_) if !replaced.insert(failed_replica.replica) => {}
-                    // A replacement needs a leader of the controller group, so it gets its own task: other failures must not wait.
+                    // A replacement needs a leader of the controller group, so it gets its own task: other failures
+                    // must not wait.
                     Some(why) => {
                         let replacing = startup.clone();
                         startup.until_closed("the controller's replacement", async move {
@@ -98,7 +100,8 @@ impl Startup {
         });
     }
 
-    /// Runs a task until the node closes. A panic in the task ends the node: a restarted task would miss the events already received.
+    /// Runs a task until the node closes. A panic in the task ends the node: a restarted task would miss the events
+    /// already received.
     fn until_closed(&self, what: &'static str, task: impl Future<Output = ()> + 'static) {
         let (phases, failure) = (self.phases.clone(), self.failure.clone());
         self.env.spawn_local(async move {
@@ -173,7 +176,8 @@ impl Startup {
         }
         let controller = self.register(register).await?;
         if raft.replica() < controller {
-            // The node ran with another directory meanwhile, so the replica in this one is no longer a member of the group.
+            // The node ran with another directory meanwhile, so the replica in this one is no longer a member of the
+            // group.
             tracing::warn!(
                 replica = controller.0,
                 "the controller's replica here was replaced while its directory was away"
@@ -211,8 +215,8 @@ impl Startup {
         std::future::pending().await
     }
 
-    /// Replaces this node's damaged replica of the controller group. Without that replica the node gets no metadata, so it asks the other
-    /// nodes for the id of the new replica.
+    /// Replaces this node's damaged replica of the controller group. Without that replica the node gets no metadata, so
+    /// it asks the other nodes for the id of the new replica.
     async fn replace_controller(&self, why: &str) -> Result<Group, NodeError> {
         let damaged = self.directory.group(controller::GROUP).map(|log| log.replica());
         self.manager.close(controller::GROUP).await;
@@ -277,7 +281,8 @@ impl Startup {
         }
     }
 
-    /// Gives the network the peers' addresses: those in the metadata, and for seeds (founding nodes) not yet in it, those in the config.
+    /// Gives the network the peers' addresses: those in the metadata, and for seeds (founding nodes) not yet in it,
+    /// those in the config.
     fn set_peers(&self, metadata: &Metadata) {
         let me = self.config.node.id;
         let mut peers: BTreeMap<_, _> = self
@@ -319,7 +324,8 @@ impl Startup {
         }
     }
 
-    /// Measures free space even while nothing is written, so that produce requests are accepted again once there is space.
+    /// Measures free space even while nothing is written, so that produce requests are accepted again once there is
+    /// space.
     async fn watch_space(self) {
         let mut low = self.controller.replica_health().is_full(self.controller.node());
         loop {

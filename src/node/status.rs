@@ -27,7 +27,8 @@ pub(super) struct NodeHealth {
     pub(super) host: RaftHost,
     pub(super) manager: ReplicaManager,
     pub(super) quic: Option<Arc<QuicNetwork>>,
-    /// A function that gives the time since each arbiter (actor thread) last ran a task. Above `arbiter_age_max` the node is not live.
+    /// A function that gives the time since each arbiter (actor thread) last ran a task. Above `arbiter_age_max` the
+    /// node is not live.
     pub(super) ages: group::Arbiters,
     pub(super) arbiter_age_max: Duration,
     pub(super) gateway: Gateway,
@@ -104,8 +105,8 @@ impl Health for NodeHealth {
 
     fn ready(&self) -> Result<(), String> {
         self.live()?;
-        // Readiness ignores faults that can hit all nodes at once, such as full disks: a load balancer would remove every node, even for
-        // clients that read or free space. Clients learn of such faults from error codes.
+        // Readiness ignores faults that can hit all nodes at once, such as full disks: a load balancer would remove
+        // every node, even for clients that read or free space. Clients learn of such faults from error codes.
         match self.phases.now() {
             // An expired certificate is the exception: such a node has no clients to lose.
             Phase::Serving => self.gateway.certificate_over().map_or(Ok(()), Err),

@@ -36,7 +36,8 @@ mod seeds;
 mod storage;
 
 const EPOCH_MS: u64 = 1_700_000_000_000;
-/// The longest allowed time from a leader's death to the next acknowledgement: failure detection, an election, and a write.
+/// The longest allowed time from a leader's death to the next acknowledgement: failure detection, an election, and a
+/// write.
 const NO_LEADER_MAX: Duration = Duration::from_secs(2);
 
 struct World {
@@ -130,7 +131,8 @@ impl World {
         id
     }
 
-    /// Waits until a partition has a leader that serves, and returns the index of its node in `slots` and the replica's handle.
+    /// Waits until a partition has a leader that serves, and returns the index of its node in `slots` and the replica's
+    /// handle.
     async fn leader(&self, partition: TopicPartition) -> (usize, Handle) {
         let find = async {
             loop {

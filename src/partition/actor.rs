@@ -1,7 +1,7 @@
 //! The logic of a partition's replica: it handles produce requests, publishes the marks, and wakes waiting fetches.
 //!
-//! The *marks* are what readers see of the replica: log start, high watermark, epoch and role. A *barrier* is a read-index round, in which
-//! a quorum confirms that this replica still leads.
+//! The *marks* are what readers see of the replica: log start, high watermark, epoch and role. A *barrier* is a
+//! read-index round, in which a quorum confirms that this replica still leads.
 
 use super::{
     error::{ProduceError, Unavailable},
@@ -37,7 +37,8 @@ pub(super) enum Slot {
     Barrier(ReplySlot<Result<(), Unavailable>>),
     /// A command about records of a work queue.
     Queue(Pending),
-    /// A command for which no request waits, such as a trim by retention. Its effect shows only in the marks or in the machine.
+    /// A command for which no request waits, such as a trim by retention. Its effect shows only in the marks or in the
+    /// machine.
     Own,
 }
 
@@ -45,7 +46,8 @@ pub(super) enum Slot {
 pub(super) struct Waiting {
     ack: AckLevel,
     batches: usize,
-    /// The first batch's offset as guessed before apply. Set only by a bug that tests switch on deliberately (`sabotage.rs`).
+    /// The first batch's offset as guessed before apply. Set only by a bug that tests switch on deliberately
+    /// (`sabotage.rs`).
     guessed: Option<u64>,
     state: RefCell<State>,
 }
@@ -54,13 +56,15 @@ struct State {
     open: usize,
     flushed: usize,
     first: Option<Result<Produced, ProduceError>>,
-    /// The channel for the request's answer; `None` once answered. `_permit` is held longer, until all batches have their outcomes.
+    /// The channel for the request's answer; `None` once answered. `_permit` is held longer, until all batches have
+    /// their outcomes.
     slot: Option<ReplySlot<Result<Produced, ProduceError>>>,
     _permit: crate::runtime::BytePermit,
 }
 
 impl Waiting {
-    /// Records one batch's result. After the last batch, answers the request with the first refusal, or else with the first batch's offset.
+    /// Records one batch's result. After the last batch, answers the request with the first refusal, or else with the
+    /// first batch's offset.
     fn decided(&self, result: Result<Produced, ProduceError>) {
         let mut state = self.state.borrow_mut();
         state.open -= 1;
@@ -79,7 +83,8 @@ impl Waiting {
         }
     }
 
-    /// Records that one batch is on this replica's disk. At acknowledgement level `leader`, answers the request once all batches are.
+    /// Records that one batch is on this replica's disk. At acknowledgement level `leader`, answers the request once
+    /// all batches are.
     fn flushed(&self, status: &Status) {
         let mut state = self.state.borrow_mut();
         state.flushed += 1;
@@ -108,11 +113,11 @@ pub(super) struct PartitionLogic {
     metrics: Metrics,
     parked: Waiters,
     bytes_at_hw: u64,
-    /// The last marks of an earlier replica of this partition that failed in this process. As a follower, this replica serves nothing until
-    /// it has reached them, so that readers never see them go back.
+    /// The last marks of an earlier replica of this partition that failed in this process. As a follower, this replica
+    /// serves nothing until it has reached them, so that readers never see them go back.
     served: Option<Marks>,
-    /// Whether this replica leads while most replicas are damaged and no majority answers. It stays leader, because no other replica could
-    /// be elected, but refuses produce requests and barriers.
+    /// Whether this replica leads while most replicas are damaged and no majority answers. It stays leader, because no
+    /// other replica could be elected, but refuses produce requests and barriers.
     stranded: bool,
     guesses: Guesses,
     env: Env,
@@ -242,7 +247,8 @@ impl ReplicaLogic for PartitionLogic {
             Request::Queue(request) => queues.serve(machine, status, &self.env, request, out),
             Request::EndOfEpoch(epoch, slot) => slot.answer(Ok(machine.end_of_epoch(epoch))),
             Request::Producers(slot) => slot.answer(Ok(machine.producers())),
-            // A `RESUME` command carries a batch, so it is dropped whenever the produce request that follows it will be refused.
+            // A `RESUME` command carries a batch, so it is dropped whenever the produce request that follows it will be
+            // refused.
             Request::Propose(command)
                 if command.kind == machine::RESUME && (self.stranded || self.directory.is_low()) => {}
             Request::Propose(command) => out.propose(command, Slot::Own),

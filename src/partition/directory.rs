@@ -5,8 +5,8 @@ use crate::types::TopicPartition;
 use arc_swap::ArcSwap;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The map of hosted partitions. Requests read it without a lock; it is written only when the node opens or closes a replica. Clones share
-/// the map.
+/// The map of hosted partitions. Requests read it without a lock; it is written only when the node opens or closes a
+/// replica. Clones share the map.
 #[derive(Clone, Default)]
 pub struct Partitions {
     hosted: Arc<ArcSwap<BTreeMap<TopicPartition, Handle>>>,
@@ -24,7 +24,8 @@ impl Partitions {
         self.hosted.load_full()
     }
 
-    /// Returns the node's cache of decoded batches, from which the work queues of all partitions deliver single records.
+    /// Returns the node's cache of decoded batches, from which the work queues of all partitions deliver single
+    /// records.
     pub(crate) fn tables(&self) -> &Tables {
         &self.tables
     }

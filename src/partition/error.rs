@@ -52,8 +52,8 @@ impl Lost for Result<super::Produced, ProduceError> {
 }
 
 impl ProduceError {
-    /// Adjusts a batch's error if an earlier batch of the same request was appended: `NotLeader`, `NoQuorum` and `Gone`, which would imply
-    /// that nothing was appended, become `Unknown`.
+    /// Adjusts a batch's error if an earlier batch of the same request was appended: `NotLeader`, `NoQuorum` and
+    /// `Gone`, which would imply that nothing was appended, become `Unknown`.
     pub(super) fn behind_an_appended_one(self) -> Self {
         match self {
             Self::NotLeader { leader, epoch } => Self::Unknown { leader, epoch },
@@ -125,7 +125,8 @@ pub enum FetchError {
         /// The first available offset.
         log_start: u64,
     },
-    /// The offset is above this replica's high watermark. The replica may lag, so a retry or another replica may have the offset.
+    /// The offset is above this replica's high watermark. The replica may lag, so a retry or another replica may have
+    /// the offset.
     #[error("offset {offset} is above the high watermark {high_watermark} of this replica")]
     NotYet {
         /// The requested offset.

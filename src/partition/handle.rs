@@ -1,9 +1,10 @@
-//! The handle through which client sessions use a partition. Marks and the tail cache are read directly; everything else is a message to
-//! the partition's actor.
+//! The handle through which client sessions use a partition. Marks and the tail cache are read directly; everything
+//! else is a message to the partition's actor.
 //!
-//! The *marks* are the published log start, high watermark, epoch and role. The *tail cache* holds the newest batches in memory. A *waiter*
-//! is a fetch that is parked until the high watermark rises. A *turn* is one pass of the actor over its pending messages. A record is
-//! *settled* once it has left a work queue: accepted, dead-lettered, expired or purged.
+//! The *marks* are the published log start, high watermark, epoch and role. The *tail cache* holds the newest batches
+//! in memory. A *waiter* is a fetch that is parked until the high watermark rises. A *turn* is one pass of the actor
+//! over its pending messages. A record is *settled* once it has left a work queue: accepted, dead-lettered, expired or
+//! purged.
 
 use super::{
     actor::PartitionLogic,
@@ -83,14 +84,16 @@ pub struct Produce {
     pub batches: Vec<Batch>,
     /// The batches' share of the node's memory budget for produce requests, held until all batches have their outcomes.
     pub permit: BytePermit,
-    /// The channel for the answer, used once for all batches: it gets the first refusal, or else the first batch's offset.
+    /// The channel for the answer, used once for all batches: it gets the first refusal, or else the first batch's
+    /// offset.
     pub slot: ReplySlot<Result<Produced, ProduceError>>,
 }
 
 /// The acknowledgement of a produce: the batches are as durable as `level` says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Produced {
-    /// The offset of the first record; `None` at acknowledgement levels below `quorum`, which answer before offsets are assigned.
+    /// The offset of the first record; `None` at acknowledgement levels below `quorum`, which answer before offsets are
+    /// assigned.
     pub base_offset: Option<u64>,
     /// The leader's epoch.
     pub leader_epoch: u64,
@@ -204,7 +207,8 @@ impl Handle {
         answer.await
     }
 
-    /// Returns the lowest offset that some work queue has not settled, as far as this replica knows; `None` without queues.
+    /// Returns the lowest offset that some work queue has not settled, as far as this replica knows; `None` without
+    /// queues.
     pub fn unsettled(&self) -> Option<u64> {
         Some(self.0.unsettled.load(Relaxed)).filter(|offset| *offset != NO_QUEUE)
     }
@@ -244,7 +248,8 @@ impl Handle {
         self.0.address.send(Request::Produce(produce));
     }
 
-    /// Registers a waiter to be woken once. If the high watermark is already far enough, the waiter is woken in the actor's next turn.
+    /// Registers a waiter to be woken once. If the high watermark is already far enough, the waiter is woken in the
+    /// actor's next turn.
     pub fn park(&self, park: Park) {
         self.0.address.send(Request::Park(park));
     }
@@ -256,7 +261,8 @@ impl Handle {
 }
 
 impl Handle {
-    /// Reads batches, starting with the batch that contains `offset`: at least one, then as many as fit into `bytes_max`.
+    /// Reads batches, starting with the batch that contains `offset`: at least one, then as many as fit into
+    /// `bytes_max`.
     pub fn read(&self, offset: u64, bytes_max: usize) -> Read {
         let marks = self.marks();
         match marks.role {
@@ -283,20 +289,20 @@ impl Handle {
         }
     }
 
-    /// Waits until a quorum has confirmed, after this call, that this replica leads, and the replica has applied all entries committed
-    /// before the call. All callers in one turn of the actor share one round of messages.
+    /// Waits until a quorum has confirmed, after this call, that this replica leads, and the replica has applied all
+    /// entries committed before the call. All callers in one turn of the actor share one round of messages.
     pub async fn barrier(&self) -> Result<(), Unavailable> {
         self.ask(Request::Barrier).await
     }
 
-    /// Returns the newest epoch at or below `epoch` that wrote records, and the offset at which it ended; `None` while the log is
-    /// empty. Only a leader answers.
+    /// Returns the newest epoch at or below `epoch` that wrote records, and the offset at which it ended; `None` while
+    /// the log is empty. Only a leader answers.
     pub async fn end_of_epoch(&self, epoch: u64) -> Result<Option<(u64, u64)>, Unavailable> {
         self.ask(|slot| Request::EndOfEpoch(epoch, slot)).await
     }
 
-    /// Returns the idempotent producers that the leader remembers, each with its last record's sequence number and the time of its last
-    /// append, in milliseconds since 1970.
+    /// Returns the idempotent producers that the leader remembers, each with its last record's sequence number and the
+    /// time of its last append, in milliseconds since 1970.
     pub async fn producers(&self) -> Result<Vec<(Producer, u64)>, Unavailable> {
         self.ask(Request::Producers).await
     }
@@ -309,8 +315,8 @@ impl Handle {
         }
     }
 
-    /// Resolves a position (earliest, latest, an offset or a time) to an offset. Call [`Handle::barrier`] first if the result must not be
-    /// stale.
+    /// Resolves a position (earliest, latest, an offset or a time) to an offset. Call [`Handle::barrier`] first if the
+    /// result must not be stale.
     pub async fn offset_at(&self, position: Position) -> Result<Found, FetchError> {
         let marks = self.marks();
         let offset = match position {
@@ -373,8 +379,8 @@ impl Handle {
         Ok(None)
     }
 
-    /// Starts this node's replica on the current actor thread. `served` holds the last marks of an earlier replica that failed in this
-    /// process.
+    /// Starts this node's replica on the current actor thread. `served` holds the last marks of an earlier replica that
+    /// failed in this process.
     pub(crate) fn host(
         context: &PartitionContext,
         partition: TopicPartition,
@@ -404,7 +410,8 @@ impl Handle {
         assert!(self.0.raft.set(raft).is_ok(), "a replica is opened once");
     }
 
-    /// Expires idle producers, if this replica leads and the partition remembers more than `limits::PRODUCERS_KEPT` producers.
+    /// Expires idle producers, if this replica leads and the partition remembers more than `limits::PRODUCERS_KEPT`
+    /// producers.
     pub(crate) fn tidy(&self, expire: machine::ExpireProducers) {
         self.0.address.send(Request::Tidy(expire));
     }
@@ -423,7 +430,8 @@ impl Handle {
         }
     }
 
-    /// Tells a leader whether it is stranded: most replicas are damaged, and no majority answers. A stranded leader serves nothing.
+    /// Tells a leader whether it is stranded: most replicas are damaged, and no majority answers. A stranded leader
+    /// serves nothing.
     pub(crate) fn strand(&self, stranded: bool) {
         self.0.address.send(Request::Strand(stranded));
     }

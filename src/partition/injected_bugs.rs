@@ -1,5 +1,5 @@
-//! State for two bugs that tests switch on (*plant*) to prove that the checks catch them. Both assign offsets when batches are proposed
-//! instead of in apply. Without the feature `injected-bugs` none of this runs.
+//! State for two bugs that tests switch on (*plant*) to prove that the checks catch them. Both assign offsets when
+//! batches are proposed instead of in apply. Without the feature `injected-bugs` none of this runs.
 
 use super::{
     handle::Shared,
@@ -15,7 +15,8 @@ pub(super) struct Guesses {
 }
 
 impl Guesses {
-    /// Guesses the batches' offsets. With `ReadAboveMark` planted, serves them at once; with `OffsetsAtPropose`, returns the first offset.
+    /// Guesses the batches' offsets. With `ReadAboveMark` planted, serves them at once; with `OffsetsAtPropose`,
+    /// returns the first offset.
     pub(super) fn guess(&mut self, shared: &Shared, next_offset: u64, term: u64, batches: &[Batch]) -> Option<u64> {
         let (answers, serves) = (Bug::OffsetsAtPropose.is_injected(), Bug::ReadAboveMark.is_injected());
         if !answers && !serves {

@@ -1,4 +1,5 @@
-//! A partition's marks (log start, high watermark, epoch, role) as atomics: one writer (its actor), any number of readers.
+//! A partition's marks (log start, high watermark, epoch, role) as atomics: one writer (its actor), any number of
+//! readers.
 
 use crate::{limits, types::NodeId};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -27,8 +28,9 @@ pub struct Marks {
     pub epoch: u64,
     /// This replica's role.
     pub role: Role,
-    /// Whether the replica serves readers. A leader does once the first entry of its epoch is applied, and while it hears a majority. A
-    /// follower does once its log is open and, if it failed earlier in this process, it has regained the offsets that it served then.
+    /// Whether the replica serves readers. A leader does once the first entry of its epoch is applied, and while it
+    /// hears a majority. A follower does once its log is open and, if it failed earlier in this process, it has
+    /// regained the offsets that it served then.
     pub ready: bool,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
@@ -36,9 +38,9 @@ pub struct Marks {
 
 /// The marks, stored as atomics.
 ///
-/// The high watermark is stored before the log start and read after it, so that a reader never sees the two out of order. Epoch and role
-/// share one atomic: a fetch that saw the new epoch with the old role would wait at a replica that no longer leads, and would miss the
-/// wake-up for that change.
+/// The high watermark is stored before the log start and read after it, so that a reader never sees the two out of
+/// order. Epoch and role share one atomic: a fetch that saw the new epoch with the old role would wait at a replica
+/// that no longer leads, and would miss the wake-up for that change.
 #[derive(Default)]
 pub(super) struct MarkCells {
     log_start: AtomicU64,
@@ -123,7 +125,8 @@ mod tests {
         }
     }
 
-    /// The replica leads in odd epochs and follows in even ones; a concurrent reader must never see another combination.
+    /// The replica leads in odd epochs and follows in even ones; a concurrent reader must never see another
+    /// combination.
     #[test]
     fn an_epoch_is_never_seen_with_the_role_of_another() {
         const EPOCHS: u64 = 300_000;

@@ -1,5 +1,5 @@
-//! Trace events for partition activity that no client sees: published marks (log start, high watermark, role), and waiters (fetches that
-//! are parked until the high watermark rises) with their wake-ups.
+//! Trace events for partition activity that no client sees: published marks (log start, high watermark, role), and
+//! waiters (fetches that are parked until the high watermark rises) with their wake-ups.
 
 use super::{
     handle::Shared,

@@ -1,6 +1,8 @@
-//! Serving batches from the log: locating them in a Raft entry, and writing their base offset and leader epoch into their headers.
+//! Serving batches from the log: locating them in a Raft entry, and writing their base offset and leader epoch into
+//! their headers.
 //!
-//! Apply stores a *note* beside each entry in the log. The note has one item for each batch of the entry that consumers may read:
+//! Apply stores a *note* beside each entry in the log. The note has one item for each batch of the entry that consumers
+//! may read:
 //! ```text
 //!  position u32 │ length u32 │ base offset − the entry's offset u32 │ records u32 │ max timestamp i64
 //! ```
@@ -48,8 +50,8 @@ pub(super) fn place(item: Item, batch: &Bytes, epoch: u64) -> Served {
     }
 }
 
-/// Returns the entries' batches that end after `offset` and no later than `end`: at least one, then as many as fit into `bytes_max`. `Err`
-/// is the index of an entry with a malformed note.
+/// Returns the entries' batches that end after `offset` and no later than `end`: at least one, then as many as fit into
+/// `bytes_max`. `Err` is the index of an entry with a malformed note.
 pub(super) fn batches(entries: &[Applied], offset: u64, end: u64, bytes_max: usize) -> Result<Vec<Served>, u64> {
     let (mut out, mut bytes) = (Vec::new(), 0);
     for Applied { entry, stamp } in entries {
@@ -82,8 +84,8 @@ pub(super) fn batches(entries: &[Applied], offset: u64, end: u64, bytes_max: usi
     Ok(out)
 }
 
-/// Fuzz target for reading notes. For entries with valid offsets and terms, checks that reading terminates and that no returned batch is
-/// longer than the entries.
+/// Fuzz target for reading notes. For entries with valid offsets and terms, checks that reading terminates and that no
+/// returned batch is longer than the entries.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn fuzz(entries: &[Applied]) {
     let place = |applied: &Applied| applied.stamp.offset.max(applied.stamp.offset_end);

@@ -4,13 +4,13 @@
 //!  chunks: [ c0 (first 100) | c1 (first 412) | c2 (first 790, filling) ]   an ArcSwap of a short list
 //!            up to 256 slots each, a slot is set once; readers search by offset and never pass their watermark
 //! ```
-//! All tails of a node share one [`TailBudget`]: above it the oldest chunk of the node is evicted, from any partition. So memory
-//! goes to the partitions that were written last, and idle partitions lose theirs.
+//! All tails of a node share one [`TailBudget`]: above it the oldest chunk of the node is evicted, from any partition.
+//! So memory goes to the partitions that were written last, and idle partitions lose theirs.
 //!
 //! **Invariants**
 //! - Slots hold consecutive offsets: `slot[i].offset_end == slot[i+1].base_offset`, over chunks too.
-//! - A tail has one writer at a time (its partition's actor appends; any actor that exceeds the budget evicts), under a lock that
-//!   readers do not take. The budget's lock is never taken while a tail's is held.
+//! - A tail has one writer at a time (its partition's actor appends; any actor that exceeds the budget evicts), under a
+//!   lock that readers do not take. The budget's lock is never taken while a tail's is held.
 //! - The tails of a node together exceed the budget by one batch at most.
 
 use super::handle::Served;
@@ -151,7 +151,8 @@ impl Tail {
         Some(chunk)
     }
 
-    /// Subtracts the bytes of these dropped chunks from the budget's use. Returns an empty slice, for the caller to keep in their place.
+    /// Subtracts the bytes of these dropped chunks from the budget's use. Returns an empty slice, for the caller to
+    /// keep in their place.
     fn gone<'a>(&self, chunks: &'a [Arc<Chunk>]) -> &'a [Arc<Chunk>] {
         let bytes = chunks.iter().map(|chunk| chunk.bytes.load(Ordering::Relaxed)).sum();
         self.budget.0.used.fetch_sub(bytes, Ordering::Relaxed);
@@ -196,8 +197,8 @@ impl TailLog {
         self.0.gone(&self.0.chunks.swap(Arc::default()));
     }
 
-    /// Reads batches below `end`, starting with the batch that contains `offset`: at least one, then as many as fit into `bytes_max`.
-    /// `None` when the tail does not reach back to `offset`.
+    /// Reads batches below `end`, starting with the batch that contains `offset`: at least one, then as many as fit
+    /// into `bytes_max`. `None` when the tail does not reach back to `offset`.
     pub fn read(&self, offset: u64, end: u64, bytes_max: usize) -> Option<Vec<Served>> {
         let chunks = self.0.chunks.load();
         let at = chunks.partition_point(|chunk| chunk.first <= offset).checked_sub(1)?;

@@ -1,14 +1,15 @@
 //! The table of *waiters*: fetches of client sessions that are parked until a partition's high watermark rises.
 //!
-//! The partition's *marks* are its published log start, high watermark, epoch and role; a waiter's *mark* is the offset or byte count that
-//! it waits for. A *turn* is one pass of the partition's actor over its pending messages.
+//! The partition's *marks* are its published log start, high watermark, epoch and role; a waiter's *mark* is the offset
+//! or byte count that it waits for. A *turn* is one pass of the partition's actor over its pending messages.
 //!
 //! **The wake-up rule:**
 //!
 //! 1. The actor is the only writer of a partition's marks *and* of this table; both change in the same turn.
 //! 2. Advance: store the marks, answer acks, then take out every waiter whose mark is reached and wake it.
 //! 3. Park: **compare first, insert second.** A session that read an old mark is woken in the same turn.
-//! 4. A wake-up is one-shot, idempotent and carries the waiter's token; it is a hint: the session decides from the marks.
+//! 4. A wake-up is one-shot, idempotent and carries the waiter's token; it is a hint: the session decides from the
+//!    marks.
 //! 5. Any change that makes waiting pointless wakes all waiters: role, term, log start, deletion, shutdown.
 //! 6. A dropped [`Waiter`] wakes from its `Drop`: a `Park` lost in a mailbox still wakes its session.
 //!
@@ -59,7 +60,8 @@ pub trait WakeTarget: Send + Sync + 'static {
     fn wake(&self, wakeups: Vec<Wakeup>);
 }
 
-/// A parked fetch: the target to wake, and a token that identifies the fetch. The session chooses the token, unique on the node.
+/// A parked fetch: the target to wake, and a token that identifies the fetch. The session chooses the token, unique on
+/// the node.
 pub struct Waiter(Option<(Arc<dyn WakeTarget>, u64)>);
 
 impl Waiter {
@@ -103,8 +105,8 @@ pub struct Waiters {
 }
 
 impl Waiters {
-    /// Parks a waiter, or queues its wake-up if its mark is already reached or the session's epoch is out of date (`epoch_differs`).
-    /// `bytes` and `offset` are the current byte count and offset of the high watermark.
+    /// Parks a waiter, or queues its wake-up if its mark is already reached or the session's epoch is out of date
+    /// (`epoch_differs`). `bytes` and `offset` are the current byte count and offset of the high watermark.
     pub fn park(&mut self, wake_at: WakeAt, waiter: Waiter, bytes: u64, offset: u64, epoch_differs: bool) {
         let token = waiter.token();
         self.unpark(token);
@@ -137,7 +139,8 @@ impl Waiters {
         }
     }
 
-    /// Queues wake-ups for all waiters whose mark is reached now that the high watermark is at `offset`, with `bytes` below it.
+    /// Queues wake-ups for all waiters whose mark is reached now that the high watermark is at `offset`, with `bytes`
+    /// below it.
     pub fn advance(&mut self, bytes: u64, offset: u64) {
         for (map, mark) in [(&mut self.by_bytes, bytes), (&mut self.by_offset, offset)] {
             while let Some(first) = map.first_entry()
@@ -160,7 +163,8 @@ impl Waiters {
         }
     }
 
-    /// Delivers the wake-ups queued since the last call, and passes every wake-up to `each`. Called after producers are acknowledged.
+    /// Delivers the wake-ups queued since the last call, and passes every wake-up to `each`. Called after producers are
+    /// acknowledged.
     pub fn wake(&mut self, each: impl FnMut(&Wakeup)) {
         let wakeups = std::mem::take(&mut self.wakeups);
         wakeups.all.iter().flat_map(|(_, woken)| woken).for_each(each);
@@ -188,7 +192,8 @@ impl Waiters {
 #[derive(Default)]
 struct Wakeups {
     all: Vec<(Arc<dyn WakeTarget>, Vec<Wakeup>)>,
-    /// Each target's index in `all`, by the target's memory address. There is one target per connection, so there may be many.
+    /// Each target's index in `all`, by the target's memory address. There is one target per connection, so there may
+    /// be many.
     places: HashMap<usize, usize>,
 }
 

@@ -34,7 +34,8 @@ pub struct Others {
     pub silent: bool,
 }
 
-/// Reads the clocks of all other live nodes; `nodes` is the cluster's size. Nodes whose release does not report its clock are left out.
+/// Reads the clocks of all other live nodes; `nodes` is the cluster's size. Nodes whose release does not report its
+/// clock are left out.
 pub async fn ask(peer_client: &dyn PeerClient, env: &Env, nodes: usize) -> Others {
     let asked = peer_client.others().into_iter().map(|node| async move {
         let begun = clock::now();

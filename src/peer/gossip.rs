@@ -1,5 +1,5 @@
-//! Gossip of leaderships, replica health and shutdowns. When its own state changes, a node sends that state to all others, and each answers
-//! with its own.
+//! Gossip of leaderships, replica health and shutdowns. When its own state changes, a node sends that state to all
+//! others, and each answers with its own.
 
 use crate::{
     controller::{Controller, ReplicaTrouble, machine::Placement},
@@ -82,7 +82,8 @@ fn note(controller: &Controller, from: NodeId, told: &Bytes) {
     }
 }
 
-/// Checks a claim to lead a group. A wrong claim would be believed for as long as this node lives, and send clients to the wrong leader.
+/// Checks a claim to lead a group. A wrong claim would be believed for as long as this node lives, and send clients to
+/// the wrong leader.
 fn can_lead(node: NodeId, epoch: u64, placement: Option<&Placement>) -> bool {
     epoch <= limits::TERM_MAX && placement.is_none_or(|placement| placement.hosted_by(node).is_some())
 }

@@ -1,4 +1,5 @@
-//! Look-up of partitions' log starts and high watermarks (*marks*) on this node or others. No quorum confirms them: they are for metrics.
+//! Look-up of partitions' log starts and high watermarks (*marks*) on this node or others. No quorum confirms them:
+//! they are for metrics.
 
 use crate::{
     controller::Controller,
@@ -25,14 +26,15 @@ pub struct Span {
     pub high_watermark: u64,
 }
 
-/// Serves [`Service::Marks`]: answers a list of partitions with a `Span` for each, or `None` if no replica here is ready to serve it.
+/// Serves [`Service::Marks`]: answers a list of partitions with a `Span` for each, or `None` if no replica here is
+/// ready to serve it.
 pub fn tell(partitions: &Partitions, request: &[u8]) -> Bytes {
     let asked: Vec<TopicPartition> = decode(request).unwrap_or_default();
     encode(&asked.into_iter().map(|at| local(partitions, at)).collect::<Vec<_>>())
 }
 
-/// Returns the `Span` of each wanted partition, from its replica on this node or else from its leader, with one request per node.
-/// Partitions without an answer are left out.
+/// Returns the `Span` of each wanted partition, from its replica on this node or else from its leader, with one request
+/// per node. Partitions without an answer are left out.
 pub async fn find(
     wanted: impl IntoIterator<Item = TopicPartition>,
     partitions: &Partitions,

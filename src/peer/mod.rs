@@ -3,8 +3,8 @@
 //! ```text
 //!  service u8 │ body (rmp-serde map)          an answer is its body alone
 //! ```
-//! [`Peers`] is this node's [`PeerClient`], and `PeerServer` answers other nodes. [`gossip`] spreads the leaders of groups, and [`clocks`]
-//! compares wall clocks.
+//! [`Peers`] is this node's [`PeerClient`], and `PeerServer` answers other nodes. [`gossip`] spreads the leaders of
+//! groups, and [`clocks`] compares wall clocks.
 
 pub mod clocks;
 pub mod gossip;

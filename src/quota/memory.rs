@@ -3,7 +3,8 @@
 use crate::{config::Config, limits};
 use std::{fs, path::Path};
 
-/// Returns the most replicas that this node may host: the configured number, or else as many as fit into the cgroup's or machine's memory.
+/// Returns the most replicas that this node may host: the configured number, or else as many as fit into the cgroup's
+/// or machine's memory.
 pub fn replicas_max(config: &Config) -> u32 {
     match config.topics.replicas_max {
         0 => by_memory(config, memory_bytes(Path::new("/"))),
@@ -19,7 +20,8 @@ fn by_memory(config: &Config, memory: Option<u64>) -> u32 {
     replicas.clamp(limits::REPLICAS_PER_NODE_MIN, limits::REPLICAS_PER_NODE_MAX)
 }
 
-/// Returns the least of the machine's memory and the limits of this process's control group (version 2) and its parents.
+/// Returns the least of the machine's memory and the limits of this process's control group (version 2) and its
+/// parents.
 fn memory_bytes(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let own = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default());

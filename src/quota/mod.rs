@@ -1,9 +1,10 @@
 //! Memory quotas: three pools of bytes, to which a request is admitted before its bytes are kept.
 //!
 //! **Invariants**
-//! - Overload of produce or of answers never blocks control requests (all requests but produce): they have a pool of their own.
-//! - A native request holds only the bytes that have arrived, not all it announces, so slow connections hold little. A request of
-//!   Kafka's protocol holds at most one batch more.
+//! - Overload of produce or of answers never blocks control requests (all requests but produce): they have a pool of
+//!   their own.
+//! - A native request holds only the bytes that have arrived, not all it announces, so slow connections hold little. A
+//!   request of Kafka's protocol holds at most one batch more.
 //! - Once half of a pool is taken no connection has more than its share of it ([`Pools::of_connection`]).
 //!
 //! Not supported: rates per principal and per topic, and throttle times for them in answers.
@@ -21,8 +22,8 @@ use crate::{
 
 /// Factor by which a decoded list of names is larger than its bytes on the wire.
 const DECODED_LARGER: u64 = 4;
-/// Size in bytes of the longest request that `DECODED_LARGER` applies to. Longer requests count at their wire size, so that even the
-/// longest fits into the smallest pool.
+/// Size in bytes of the longest request that `DECODED_LARGER` applies to. Longer requests count at their wire size, so
+/// that even the longest fits into the smallest pool.
 const DECODED_LARGER_MAX: u32 = limits::FRAME_HEAD_BYTES_MAX / 8;
 
 /// The memory pools of one node. Clones share the same pools.
@@ -63,8 +64,8 @@ impl Pools {
         }
     }
 
-    /// Reserves memory for the next `bytes` bytes of a request whose total size is `whole`, before they are buffered. The caller holds the
-    /// returned permit until the request is answered.
+    /// Reserves memory for the next `bytes` bytes of a request whose total size is `whole`, before they are buffered.
+    /// The caller holds the returned permit until the request is answered.
     pub fn admit(&self, kind: Kind, bytes: usize, whole: usize) -> Result<BytePermit, Refused> {
         let bytes = bytes as u64;
         match kind {

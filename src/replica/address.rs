@@ -4,14 +4,16 @@ use actix::{Message, Recipient};
 use arc_swap::ArcSwapOption;
 use std::sync::Arc;
 
-/// A request on its way to a replica's actor. If the actor is gone, the request is dropped, and its reply slot answers with an error.
+/// A request on its way to a replica's actor. If the actor is gone, the request is dropped, and its reply slot answers
+/// with an error.
 pub struct Envelope<R>(pub R);
 
 impl<R> Message for Envelope<R> {
     type Result = ();
 }
 
-/// The address of a replica's current actor. Each actor sets it when it starts; any thread may send. Clones share the address.
+/// The address of a replica's current actor. Each actor sets it when it starts; any thread may send. Clones share the
+/// address.
 pub struct ActorAddress<R: Send + 'static>(Arc<ArcSwapOption<Recipient<Envelope<R>>>>);
 
 impl<R: Send + 'static> Clone for ActorAddress<R> {
@@ -27,7 +29,8 @@ impl<R: Send + 'static> Default for ActorAddress<R> {
 }
 
 impl<R: Send + 'static> ActorAddress<R> {
-    /// Sends a request to the current actor. Without an actor the request is dropped, and its reply slot answers with an error.
+    /// Sends a request to the current actor. Without an actor the request is dropped, and its reply slot answers with
+    /// an error.
     pub fn send(&self, request: R) {
         if let Some(to) = &*self.0.load() {
             to.do_send(Envelope(request));

@@ -1,9 +1,10 @@
 //! The queue of a replica's events. Any thread may push to it, and it outlives changes of the replica's role.
 //!
-//! A *turn* is one pass of the replica's actor over its pending events and requests. An event is *calm* if it only reports that the log has
-//! taken a proposal, or has flushed entries to disk.
+//! A *turn* is one pass of the replica's actor over its pending events and requests. An event is *calm* if it only
+//! reports that the log has taken a proposal, or has flushed entries to disk.
 //!
-//! **Invariant:** a calm event triggers no turn unless something waits for it. It is handled by the next turn, whatever causes that turn.
+//! **Invariant:** a calm event triggers no turn unless something waits for it. It is handled by the next turn, whatever
+//! causes that turn.
 
 use crate::runtime::Wake;
 use highwater_raft::group::{BarrierError, Event, Owner};
@@ -43,7 +44,8 @@ impl EventQueue {
     }
 
     pub(super) fn push(&self, note: Note) {
-        // A note for a replica that is gone is dropped outside of the lock, because the reply slots in it answer from their `Drop`.
+        // A note for a replica that is gone is dropped outside of the lock, because the reply slots in it answer from
+        // their `Drop`.
         let (refused, wanted) = match (&mut *self.lock(), note) {
             (Some(notes), Note::Raft(Event::Flushed { index })) => {
                 notes.flushed = notes.flushed.max(Some(index));

@@ -1,4 +1,5 @@
-//! The actor of a replica that does not lead: it applies committed entries, publishes the new state, and serves readers.
+//! The actor of a replica that does not lead: it applies committed entries, publishes the new state, and serves
+//! readers.
 //!
 //! A *turn* is one pass of a replica's actor over its pending events and requests (`turn.rs`).
 

@@ -1,4 +1,5 @@
-//! The actor of a replica that leads, for one term: it accepts requests, proposes commands, and answers once they are applied.
+//! The actor of a replica that leads, for one term: it accepts requests, proposes commands, and answers once they are
+//! applied.
 
 use super::{
     Envelope, Replica, ReplicaLogic,
@@ -61,7 +62,8 @@ impl<D: ReplicaLogic> Handler<Turn> for LeaderActor<D> {
 }
 
 impl<D: ReplicaLogic> Replica<D> {
-    /// Hands the replica to a new leader or follower actor, according to its role, or ends the replica if `then` says so.
+    /// Hands the replica to a new leader or follower actor, according to its role, or ends the replica if `then` says
+    /// so.
     pub(super) fn go_on(self, then: Then) {
         match then {
             Then::Stay | Then::HandOver if self.status.leading => LeaderActor::start(self),
@@ -71,7 +73,8 @@ impl<D: ReplicaLogic> Replica<D> {
         }
     }
 
-    /// Ends the replica, and reports `failed` to the node if it is set. Queued requests and events are dropped, which answers them.
+    /// Ends the replica, and reports `failed` to the node if it is set. Queued requests and events are dropped, which
+    /// answers them.
     pub(super) fn end(mut self, failed: Option<String>) {
         self.ended = true;
         self.let_go();

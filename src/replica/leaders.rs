@@ -1,6 +1,7 @@
 //! The leader of each Raft group, as this node knows it from its own replicas and from other nodes' reports.
 //!
-//! A leader is *doubted* while it runs on this node and hears no majority of its group's voters: it may have been replaced.
+//! A leader is *doubted* while it runs on this node and hears no majority of its group's voters: it may have been
+//! replaced.
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;
@@ -17,7 +18,8 @@ pub struct Leader {
     pub epoch: u64,
 }
 
-/// The table of known leaders. It is only a hint for clients; correctness does not depend on it. Clones share the table.
+/// The table of known leaders. It is only a hint for clients; correctness does not depend on it. Clones share the
+/// table.
 #[derive(Clone)]
 pub struct Leaders(Arc<Table>);
 
@@ -56,7 +58,8 @@ impl Leaders {
         self.0.known.lock()
     }
 
-    /// Records a reported leader if its epoch is newer than the known one, or if it names the node of the known epoch for the first time.
+    /// Records a reported leader if its epoch is newer than the known one, or if it names the node of the known epoch
+    /// for the first time.
     pub fn note(&self, group: GroupId, node: Option<NodeId>, epoch: u64) {
         let changes = {
             let mut known = self.known();
@@ -89,7 +92,8 @@ impl Leaders {
         self.known().told().collect()
     }
 
-    /// Sets the groups, each with its epoch, that this node leads without hearing a majority. Clients are not directed here for them.
+    /// Sets the groups, each with its epoch, that this node leads without hearing a majority. Clients are not directed
+    /// here for them.
     pub fn doubt(&self, groups: &BTreeMap<GroupId, u64>) {
         let changes = {
             let mut known = self.known();
@@ -107,8 +111,8 @@ impl Leaders {
         self.known().doubted.clone()
     }
 
-    /// Notifies subscribers although no leader has changed. Called when other data that is reported with this table changes: replica
-    /// health.
+    /// Notifies subscribers although no leader has changed. Called when other data that is reported with this table
+    /// changes: replica health.
     pub fn stir(&self) {
         self.0.changed.send_modify(|count| *count += 1);
     }

@@ -1,9 +1,11 @@
 //! The logic that a partition, a coordinator or the controller adds to a replicated state machine.
 //!
-//! A *turn* is one pass of a replica's actor over its pending events and requests (`turn.rs`). A *barrier* is a read-index round, in which
-//! a quorum confirms that this replica still leads. A *slot* is a request that waits for the outcome of a command or a barrier.
+//! A *turn* is one pass of a replica's actor over its pending events and requests (`turn.rs`). A *barrier* is a
+//! read-index round, in which a quorum confirms that this replica still leads. A *slot* is a request that waits for the
+//! outcome of a command or a barrier.
 //!
-//! A turn calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` when the replica ends.
+//! A turn calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` when the replica
+//! ends.
 //!
 //! ```text
 //!  1 Raft's events ──▶ flushed · applied · restored     the machine moves
@@ -25,7 +27,8 @@ use highwater_raft::{
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// The logic of a partition, coordinator or controller. All methods run in the replica's turn, so none may block or wait.
+/// The logic of a partition, coordinator or controller. All methods run in the replica's turn, so none may block or
+/// wait.
 pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// The replicated state machine. Its `Default` value is the state before the first entry.
     type Machine: Machine<Reply: std::fmt::Debug> + Default + Unpin;
@@ -55,7 +58,8 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// Handles a request while not leading.
     fn follow(&mut self, machine: &Self::Machine, status: &Status, request: Self::Request);
 
-    /// Handles an applied entry, on leader and followers alike. The returned data is stored beside the entry in the log.
+    /// Handles an applied entry, on leader and followers alike. The returned data is stored beside the entry in the
+    /// log.
     fn applied(&mut self, machine: &Self::Machine, entry: &Entry<'_, Self>) -> Noted;
 
     /// Reacts to the machine being replaced by a checkpoint.
@@ -67,8 +71,8 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// Reports the outcome of a command or barrier to its slot.
     fn answer(&mut self, slot: Self::Slot, outcome: Outcome<Self>, machine: &Self::Machine, status: &Status);
 
-    /// Whether the slot waits for its command to be flushed to the local disk. If so, a flush triggers a turn, and with it
-    /// [`ReplicaLogic::flushed`], at once.
+    /// Whether the slot waits for its command to be flushed to the local disk. If so, a flush triggers a turn, and with
+    /// it [`ReplicaLogic::flushed`], at once.
     fn wants_flush(slot: &Self::Slot) -> bool {
         let _ = slot;
         false
@@ -90,8 +94,8 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
         let _ = (term, machine, effects, out);
     }
 
-    /// Wakes waiting readers and handles timers, in each turn after requests are answered. `term` is present while leading. Returns the
-    /// time at which the next turn is due even if no message arrives.
+    /// Wakes waiting readers and handles timers, in each turn after requests are answered. `term` is present while
+    /// leading. Returns the time at which the next turn is due even if no message arrives.
     fn settle(
         &mut self,
         term: Option<&mut Self::Term>,
@@ -163,7 +167,8 @@ pub struct Entry<'a, D: ReplicaLogic> {
 pub struct Noted {
     /// The highest timestamp of the entry's records, in milliseconds since 1970; `None` for an entry without records.
     pub max_timestamp: Option<i64>,
-    /// Bytes of the logic's own, which the log returns with the entry when the entry is read. A partition lists its batches here.
+    /// Bytes of the logic's own, which the log returns with the entry when the entry is read. A partition lists its
+    /// batches here.
     pub note: Bytes,
 }
 
@@ -171,7 +176,8 @@ pub struct Noted {
 pub enum Outcome<D: ReplicaLogic> {
     /// The command was applied, with this reply.
     Applied(At, <D::Machine as Machine>::Reply),
-    /// The barrier passed: this replica still led after the request arrived, and has applied all entries committed before then.
+    /// The barrier passed: this replica still led after the request arrived, and has applied all entries committed
+    /// before then.
     Shown,
     /// The command was certainly not applied: another replica leads, or the term is over.
     NotLeader,

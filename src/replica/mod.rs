@@ -1,5 +1,5 @@
-//! The common core of all replicated actors: a [`Replica`] around a state machine, the leader and follower actors that hold the replica,
-//! and the proposal queue in front of Raft.
+//! The common core of all replicated actors: a [`Replica`] around a state machine, the leader and follower actors that
+//! hold the replica, and the proposal queue in front of Raft.
 //!
 //! ```text
 //!  requests ─▶ mailbox ─────────┐                         ┌─▶ marks ─▶ acks ─▶ wake-ups ─▶ done
@@ -8,15 +8,16 @@
 //! ```
 //! A [`ReplicaLogic`] (partition, coordinator, controller) supplies the machine and its specific behaviour.
 //!
-//! A *turn* is one pass of the actor over its pending events and requests. A *barrier* is a read-index round, in which a quorum confirms
-//! that this replica still leads. *Marks* are the positions published to readers, such as the high watermark. An *arbiter* is a thread that
-//! runs actors.
+//! A *turn* is one pass of the actor over its pending events and requests. A *barrier* is a read-index round, in which
+//! a quorum confirms that this replica still leads. *Marks* are the positions published to readers, such as the high
+//! watermark. An *arbiter* is a thread that runs actors.
 //!
 //! **Invariants**
 //! - A replica is held by exactly one actor: `LeaderActor` for one term, or the follower. A change of role
 //!   hands it over on the same arbiter; the state of a term is dropped with its leader actor.
-//! - Everything is decided in apply: an entry takes effect only if its proposal number `n` is the next of its term ([`ProposalSequence`]).
-//!   Skipped or refused proposals are proposed again in order, after the outcomes of all others are known.
+//! - Everything is decided in apply: an entry takes effect only if its proposal number `n` is the next of its term
+//!   ([`ProposalSequence`]). Skipped or refused proposals are proposed again in order, after the outcomes of all others
+//!   are known.
 //! - At most one proposal per group is not yet handed to the log.
 //! - Raft's events survive a change of actor: their queue belongs to the replica.
 //! - The node is told of every failure of the actor: a replica without an actor would silently hold up Raft.
@@ -59,7 +60,8 @@ use std::{
 pub trait Consensus: Send + Sync + 'static {
     /// Proposes an entry for `term`; the outcome comes as events under the number `proposal`. See [`Group::propose`].
     fn propose(&self, proposal: u64, term: u64, payload: Payload);
-    /// Confirms with a quorum that this replica still leads, and waits until earlier commits are applied. See [`Group::barrier`].
+    /// Confirms with a quorum that this replica still leads, and waits until earlier commits are applied. See
+    /// [`Group::barrier`].
     fn barrier(&self) -> Pin<Box<dyn Future<Output = Result<u64, BarrierError>> + Send>>;
 }
 
@@ -142,7 +144,8 @@ impl ReplicaHandle {
     }
 }
 
-/// Starts the actor of a replica on the current arbiter, as a follower that waits for Raft to restore its machine from a checkpoint.
+/// Starts the actor of a replica on the current arbiter, as a follower that waits for Raft to restore its machine from
+/// a checkpoint.
 pub fn start<D: ReplicaLogic>(
     env: &Env,
     address: ActorAddress<D::Request>,

@@ -1,8 +1,9 @@
-//! The proposal queue in front of Raft, for one term. At most one proposal is not yet handed to the log; commands that arrive
-//! meanwhile join the next entry. Proposals that were refused or skipped are proposed again in order.
+//! The proposal queue in front of Raft, for one term. At most one proposal is not yet handed to the log; commands that
+//! arrive meanwhile join the next entry. Proposals that were refused or skipped are proposed again in order.
 //!
-//! Each entry carries a number `n` that counts the term's proposals; apply skips an entry whose `n` is not the next. A *slot* is the
-//! request that waits for a command's outcome. A *barrier* is a read-index round, in which a quorum confirms that this replica still leads.
+//! Each entry carries a number `n` that counts the term's proposals; apply skips an entry whose `n` is not the next. A
+//! *slot* is the request that waits for a command's outcome. A *barrier* is a read-index round, in which a quorum
+//! confirms that this replica still leads.
 //!
 //! ```text
 //!  waiting ──▶ flying (n, n+1, …) ──applied──▶ slots answered
@@ -26,7 +27,8 @@ pub(super) struct ProposalQueue<D: ReplicaLogic> {
     waiting: VecDeque<(Command, D::Slot)>,
     flying: VecDeque<Flying<D>>,
     mending: bool,
-    /// Whether a proposal's outcome is unknown. Nothing more is proposed then: the term is over, as Raft will soon report.
+    /// Whether a proposal's outcome is unknown. Nothing more is proposed then: the term is over, as Raft will soon
+    /// report.
     over: bool,
 }
 
@@ -58,8 +60,8 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.waiting.push_back((command, slot));
     }
 
-    /// Builds the next entry from the waiting commands; `None` if none waits or proposing is held up. `proposal` is the id under which Raft
-    /// will report on the entry, and `last` is the last `n` that apply accepted in this term.
+    /// Builds the next entry from the waiting commands; `None` if none waits or proposing is held up. `proposal` is the
+    /// id under which Raft will report on the entry, and `last` is the last `n` that apply accepted in this term.
     pub(super) fn next(&mut self, proposal: u64, last: u64) -> Option<Proposal> {
         let mending = self.mending && !Bug::Unfenced.is_injected();
         let open = !mending && !self.over && self.flying.back().is_none_or(|flying| flying.handed_over);
@@ -104,7 +106,8 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// Iterates over the slots of the entries up to `index`, which are now on this replica's disk. No later call returns them again.
+    /// Iterates over the slots of the entries up to `index`, which are now on this replica's disk. No later call
+    /// returns them again.
     pub(super) fn flushed(&mut self, index: u64) -> impl Iterator<Item = &mut D::Slot> {
         let newly = move |flying: &mut Flying<D>| {
             let is_new = !flying.flushed && flying.index.is_some_and(|at| at <= index);
@@ -162,7 +165,8 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.mending && !self.over && self.flying.iter().all(known)
     }
 
-    /// Puts the commands of all failed proposals back at the front of the queue. Called once a barrier has confirmed leadership.
+    /// Puts the commands of all failed proposals back at the front of the queue. Called once a barrier has confirmed
+    /// leadership.
     pub(super) fn mend(&mut self) {
         if !self.wants_barrier() {
             return;
@@ -178,7 +182,8 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         }
     }
 
-    /// Empties the queue. Returns two lists of slots: for commands that were certainly not applied, and for commands that may have been.
+    /// Empties the queue. Returns two lists of slots: for commands that were certainly not applied, and for commands
+    /// that may have been.
     pub(super) fn drain(&mut self) -> (Vec<D::Slot>, Vec<D::Slot>) {
         let (failed, open): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.flying).into_iter().partition(|flying| flying.failed);

@@ -1,5 +1,6 @@
-//! The proposal sequence `(term, n)`, where `n` numbers a leader's proposals from 1. Apply accepts only the entry with the next `n` and
-//! skips all others, so commands keep their order. The sequence is stored in front of the machine's checkpoint.
+//! The proposal sequence `(term, n)`, where `n` numbers a leader's proposals from 1. Apply accepts only the entry with
+//! the next `n` and skips all others, so commands keep their order. The sequence is stored in front of the machine's
+//! checkpoint.
 //!
 //! ```text
 //!  proposed in term 7:  1  2  3  4  5      Raft may refuse 3 and take 4 and 5
@@ -22,12 +23,14 @@ pub struct ProposalSequence {
     pub term: u64,
     /// The last accepted entry's proposal number within its term, from 1.
     pub n: u64,
-    /// The last accepted entry's timestamp, in milliseconds since 1970. A later entry with a lower timestamp is given this one instead.
+    /// The last accepted entry's timestamp, in milliseconds since 1970. A later entry with a lower timestamp is given
+    /// this one instead.
     pub stamp_ms: u64,
 }
 
 impl ProposalSequence {
-    /// Whether apply accepts the entry with this Raft `term` and header (`head`); if so, records it as the last accepted entry.
+    /// Whether apply accepts the entry with this Raft `term` and header (`head`); if so, records it as the last
+    /// accepted entry.
     pub fn admit(&mut self, term: u64, head: &Head) -> bool {
         let next = if term > self.term { 1 } else { self.n + 1 };
         let counts = head.term == term && term >= self.term && head.n == next;

@@ -1,9 +1,11 @@
-//! A turn, which is one pass of a replica's actor: it takes the pending events and requests, applies committed entries, then acts once.
+//! A turn, which is one pass of a replica's actor: it takes the pending events and requests, applies committed entries,
+//! then acts once.
 //!
-//! Order within a turn: events and requests → publish the new state → answer requests → wake readers → one proposal → answer Raft.
+//! Order within a turn: events and requests → publish the new state → answer requests → wake readers → one proposal →
+//! answer Raft.
 //!
-//! A *barrier* is a read-index round, in which a quorum confirms that this replica still leads. A *slot* is a request that waits for the
-//! outcome of a command or a barrier.
+//! A *barrier* is a read-index round, in which a quorum confirms that this replica still leads. A *slot* is a request
+//! that waits for the outcome of a command or a barrier.
 
 use super::{
     Replica,
@@ -22,8 +24,8 @@ use highwater_raft::{
 use std::{collections::VecDeque, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// Pause between a failed barrier and the next one. Without a majority, Raft refuses proposals and barriers at once, so a caller that
-/// retries every refused proposal would spin.
+/// Pause between a failed barrier and the next one. Without a majority, Raft refuses proposals and barriers at once, so
+/// a caller that retries every refused proposal would spin.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
 /// A leader's state for one term.
@@ -31,7 +33,8 @@ pub(super) struct Leading<D: ReplicaLogic> {
     pub(super) term: u64,
     pub(super) state: D::Term,
     pub(super) proposals: ProposalQueue<D>,
-    /// Whether any request in this term asked to be answered at the local flush. Stays set, since more such requests are likely.
+    /// Whether any request in this term asked to be answered at the local flush. Stays set, since more such requests
+    /// are likely.
     flush_wanted: bool,
     /// The last index flushed locally in this term; entries flushed in another term may have been truncated since.
     flushed: Option<u64>,
@@ -41,7 +44,8 @@ pub(super) struct Leading<D: ReplicaLogic> {
 struct Barriers<D: ReplicaLogic> {
     round: u64,
     running: bool,
-    /// The end of the [`REFUSED_PAUSE`]. Set when a barrier fails that refused proposals were waiting for; those fail with it.
+    /// The end of the [`REFUSED_PAUSE`]. Set when a barrier fails that refused proposals were waiting for; those fail
+    /// with it.
     not_before: Option<Instant>,
     /// The slots that the running barrier will answer.
     asked: Vec<D::Slot>,
@@ -106,7 +110,8 @@ impl<D: ReplicaLogic> Leading<D> {
         self.barriers.waiting.extend(out.barriers);
     }
 
-    /// Takes all waiting slots at the end of the term. Slots of commands that may be applied get the outcome `maybe`, all others `not`.
+    /// Takes all waiting slots at the end of the term. Slots of commands that may be applied get the outcome `maybe`,
+    /// all others `not`.
     fn drain(&mut self, not: impl Fn() -> Outcome<D>, maybe: impl Fn() -> Outcome<D>) -> Answers<D> {
         let (surely_not, open) = self.proposals.drain();
         let barriers = self.barriers.asked.drain(..).chain(self.barriers.waiting.drain(..));
@@ -255,7 +260,8 @@ impl<D: ReplicaLogic> Replica<D> {
         }
     }
 
-    /// Whether this leader may serve: its term's first entry is applied, and it hears a majority. Otherwise it may have been replaced.
+    /// Whether this leader may serve: its term's first entry is applied, and it hears a majority. Otherwise it may have
+    /// been replaced.
     fn is_ready(&self) -> bool {
         self.is_sure && self.deaf != Some(self.status.term)
     }
@@ -393,7 +399,8 @@ impl<D: ReplicaLogic> Replica<D> {
         work.answers.extend(asked.into_iter().map(|slot| (slot, outcome())));
         match result {
             Ok(_) => leading.proposals.mend(),
-            // The failed proposals are certainly in no log. Commands queued behind them fail too, so that none overtakes them.
+            // The failed proposals are certainly in no log. Commands queued behind them fail too, so that none
+            // overtakes them.
             Err(_) if leading.proposals.wants_barrier() => {
                 barriers.not_before = Some(clock::now() + REFUSED_PAUSE);
                 let (surely_not, open) = leading.proposals.drain();

@@ -1,5 +1,5 @@
-//! Arbiters: the threads that run actors. A real node has threads of its own; in simulation everything runs on the current thread. Work is
-//! placed on them through [`Arbiters::run`] only.
+//! Arbiters: the threads that run actors. A real node has threads of its own; in simulation everything runs on the
+//! current thread. Work is placed on them through [`Arbiters::run`] only.
 
 use super::guard;
 use crate::{
@@ -97,7 +97,8 @@ impl Advice for ArbitersError {
 }
 
 impl Arbiters {
-    /// Creates a single arbiter that is the current thread, which must be in a `LocalSet`; for the simulation and tests.
+    /// Creates a single arbiter that is the current thread, which must be in a `LocalSet`; for the simulation and
+    /// tests.
     pub fn here() -> Self {
         Self(Arc::new(Kind::Here))
     }
@@ -116,7 +117,8 @@ impl Arbiters {
         Ok(Self(Arc::new(Kind::Own { arbiters, beats, ended })))
     }
 
-    /// Sets the callback for an arbiter that ends unexpectedly, taking all its tasks with it. The callback may run on any thread.
+    /// Sets the callback for an arbiter that ends unexpectedly, taking all its tasks with it. The callback may run on
+    /// any thread.
     pub fn on_end(&self, tell: impl Fn(ArbitersError) + Send + Sync + 'static) {
         if let Kind::Own { ended, .. } = &*self.0 {
             let _ = ended.set(Box::new(tell));
@@ -132,8 +134,8 @@ impl Arbiters {
         }
     }
 
-    /// Returns how long ago each arbiter last ran a task, for a liveness check on another thread. Empty in simulation, where one
-    /// thread runs everything.
+    /// Returns how long ago each arbiter last ran a task, for a liveness check on another thread. Empty in simulation,
+    /// where one thread runs everything.
     pub fn ages(&self) -> Vec<Duration> {
         match &*self.0 {
             Kind::Here => Vec::new(),
@@ -141,7 +143,8 @@ impl Arbiters {
         }
     }
 
-    /// Returns the index of the arbiter to which `key`, such as a Raft group's id, is assigned; the mapping never changes.
+    /// Returns the index of the arbiter to which `key`, such as a Raft group's id, is assigned; the mapping never
+    /// changes.
     pub fn of(&self, key: u64) -> usize {
         let len = u64::try_from(self.len()).expect("a count of threads");
         // Fibonacci hashing: neighbouring groups of a topic land on different arbiters whatever their stride.
@@ -225,8 +228,8 @@ impl Arbiter {
     }
 }
 
-/// Starts an actor on the current arbiter, as a task of the node (so that a simulated crash drops it). An actor that panics is
-/// dropped; its dependants learn of it through `Drop`.
+/// Starts an actor on the current arbiter, as a task of the node (so that a simulated crash drops it). An actor that
+/// panics is dropped; its dependants learn of it through `Drop`.
 pub fn start<A: Actor<Context = Context<A>>>(env: &Env, create: impl FnOnce(&mut Context<A>) -> A) -> Addr<A> {
     let mut context = Context::new();
     let actor = create(&mut context);

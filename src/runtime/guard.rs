@@ -1,5 +1,5 @@
-//! Supervision of a node's essential tasks: after a panic the task restarts, or the node stops with the reason. No task that
-//! others wait for ends silently.
+//! Supervision of a node's essential tasks: after a panic the task restarts, or the node stops with the reason. No task
+//! that others wait for ends silently.
 
 use crate::clock;
 use futures_util::FutureExt as _;

@@ -1,6 +1,6 @@
-//! Runtime support for actors, on top of actix: arbiters (actor threads), turns (passes in which an actor does all its pending work), byte
-//! permits (memory limits of requests), reply slots (one-shot reply channels), a node's lifecycle phases, and the trait for requests to
-//! other nodes.
+//! Runtime support for actors, on top of actix: arbiters (actor threads), turns (passes in which an actor does all its
+//! pending work), byte permits (memory limits of requests), reply slots (one-shot reply channels), a node's lifecycle
+//! phases, and the trait for requests to other nodes.
 //!
 //! **Invariants**
 //! - A request that carries a [`ReplySlot`] is always answered: by its handler, or by the slot's `Drop`.

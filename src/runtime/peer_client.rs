@@ -16,7 +16,8 @@ pub enum Service {
     Execute = 1,
     /// Exchange gossip: the Raft groups that each of the two nodes leads, and their health.
     Leaders = 2,
-    /// Ask a seed (a founding node listed in the config) whether it belongs to a cluster yet, and whether its config matches the asker's.
+    /// Ask a seed (a founding node listed in the config) whether it belongs to a cluster yet, and whether its config
+    /// matches the asker's.
     Seed = 3,
     /// Fetch applied log entries of a Raft group, to repair a damaged segment.
     Entries = 4,
@@ -38,7 +39,8 @@ impl Service {
 
 /// A client that sends broker-to-broker requests and knows which nodes are alive.
 pub trait PeerClient: Send + Sync + 'static {
-    /// Sends a request to node `to` and returns its answer, waiting at most `deadline`. A request to this node itself is served locally.
+    /// Sends a request to node `to` and returns its answer, waiting at most `deadline`. A request to this node itself
+    /// is served locally.
     fn ask(
         &self,
         to: NodeId,

@@ -14,14 +14,16 @@ use tokio::sync::Semaphore;
 #[derive(Clone)]
 pub struct BytePool {
     pool: Arc<Pool>,
-    /// The separate limit of the single user, such as a connection, that this handle belongs to; `None` for a handle to the whole pool.
+    /// The separate limit of the single user, such as a connection, that this handle belongs to; `None` for a handle to
+    /// the whole pool.
     share: Option<Arc<Share>>,
 }
 
 struct Pool {
     name: &'static str,
     limit: u64,
-    /// The free bytes, one semaphore permit each. The semaphore is fair: returned bytes go to the longest waiter, never to a later arrival.
+    /// The free bytes, one semaphore permit each. The semaphore is fair: returned bytes go to the longest waiter, never
+    /// to a later arrival.
     free: Semaphore,
 }
 
@@ -63,7 +65,8 @@ impl BytePool {
         Self { pool: Arc::new(Pool { name, limit, free }), share: None }
     }
 
-    /// Creates a user's share of this pool. The share's `limit` is enforced only while more than half of the pool is taken.
+    /// Creates a user's share of this pool. The share's `limit` is enforced only while more than half of the pool is
+    /// taken.
     pub fn share(&self, name: &'static str, limit: u64) -> Self {
         let share = Share { name, limit, taken: AtomicU64::new(0) };
         Self { pool: self.pool.clone(), share: Some(Arc::new(share)) }
@@ -126,7 +129,8 @@ pub struct BytePermit {
 }
 
 impl BytePermit {
-    /// Creates an empty permit for the broker's internal requests, whose memory is bounded by the work that causes them.
+    /// Creates an empty permit for the broker's internal requests, whose memory is bounded by the work that causes
+    /// them.
     pub fn internal() -> Self {
         Self { pool: None, bytes: 0 }
     }

@@ -12,7 +12,8 @@ pub trait Lost {
 pub struct ReplySlot<T: Lost>(Option<Box<dyn FnOnce(T) + Send>>);
 
 impl<T: Lost> ReplySlot<T> {
-    /// Creates a slot that calls `deliver` with the answer. `deliver` runs on the answering thread and must only pass the answer on.
+    /// Creates a slot that calls `deliver` with the answer. `deliver` runs on the answering thread and must only pass
+    /// the answer on.
     pub fn new(deliver: impl FnOnce(T) + Send + 'static) -> Self {
         Self(Some(Box::new(deliver)))
     }

@@ -1,5 +1,5 @@
-//! Scheduling of an actor's *turns*, the passes in which it does all its pending work. At most one `Turn` message is pending. To *arm* a
-//! turn is to request one.
+//! Scheduling of an actor's *turns*, the passes in which it does all its pending work. At most one `Turn` message is
+//! pending. To *arm* a turn is to request one.
 
 use actix::{Message, Recipient};
 use arc_swap::ArcSwapOption;
@@ -17,8 +17,8 @@ impl Message for Turn {
     type Result = ();
 }
 
-/// A scheduler of at most one pending [`Turn`], for use from any thread. It outlives the actors that it targets: a turn armed for the old
-/// actor is armed again for the new one. Clones share the same state.
+/// A scheduler of at most one pending [`Turn`], for use from any thread. It outlives the actors that it targets: a turn
+/// armed for the old actor is armed again for the new one. Clones share the same state.
 ///
 /// ```text
 ///  resting ──arm──▶ armed ──taken──▶ turning ──arm──▶ turning, and again after it
@@ -26,7 +26,8 @@ impl Message for Turn {
 ///     └─── over ──────┼─────────────────┘                     │
 ///                     └── over: behind others of the thread ──┘
 /// ```
-/// An actor's mailbox is emptied before any other task of its thread runs. So a turn armed during a turn is sent by a separate task.
+/// An actor's mailbox is emptied before any other task of its thread runs. So a turn armed during a turn is sent by a
+/// separate task.
 #[derive(Clone, Default)]
 pub struct Wake(Arc<Aim>);
 
@@ -67,8 +68,8 @@ impl Wake {
         self.0.state.swap(TURNING, Ordering::AcqRel);
     }
 
-    /// Marks the end of a turn after which the actor keeps running. The next turn, if one was armed meanwhile, runs after the thread's
-    /// other tasks.
+    /// Marks the end of a turn after which the actor keeps running. The next turn, if one was armed meanwhile, runs
+    /// after the thread's other tasks.
     pub fn over(&self, env: &Env) {
         let rests = self.0.state.compare_exchange(TURNING, RESTING, Ordering::AcqRel, Ordering::Acquire);
         if rests == Err(AGAIN) {

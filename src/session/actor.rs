@@ -1,9 +1,9 @@
-//! The actor of a connection: drives the session's state machine, reads records and answers. Handlers only enqueue their message and
-//! schedule a turn, in which the actor works through the queue.
+//! The actor of a connection: drives the session's state machine, reads records and answers. Handlers only enqueue
+//! their message and schedule a turn, in which the actor works through the queue.
 //!
-//! A link is one ordered stream of requests within the connection. A parked fetch waits for records. Credit is the number of records and
-//! bytes that a subscriber allows the node to push to it. The response pool bounds the memory of answers. An arbiter is a thread that runs
-//! actors.
+//! A link is one ordered stream of requests within the connection. A parked fetch waits for records. Credit is the
+//! number of records and bytes that a subscriber allows the node to push to it. The response pool bounds the memory of
+//! answers. An arbiter is a thread that runs actors.
 
 use super::{
     fill::{Delivery, Found, dismissal, fill, pull},
@@ -74,7 +74,8 @@ pub struct Push {
     pub permit: Option<BytePermit>,
 }
 
-/// A handle to the actor that holds a connection's fetches and subscriptions. Clones address the same actor, from any thread.
+/// A handle to the actor that holds a connection's fetches and subscriptions. Clones address the same actor, from any
+/// thread.
 #[derive(Clone)]
 pub struct Session {
     actor: Addr<ConsumerSession>,
@@ -90,7 +91,8 @@ impl Session {
         Self { actor: runtime::start(&env, |_| ConsumerSession::new(broker, end)), ended }
     }
 
-    /// Waits until the session ends and returns the reason. All later requests are refused, so the connection is useless.
+    /// Waits until the session ends and returns the reason. All later requests are refused, so the connection is
+    /// useless.
     pub async fn ended(&self) -> &'static str {
         let mut ended = self.ended.clone();
         let why = ended.wait_for(Option::is_some).await.ok().and_then(|why| *why);
@@ -102,7 +104,8 @@ impl Session {
         self.actor.do_send(Request::Fetch { link, fetch, slot });
     }
 
-    /// Starts a push subscription. Deliveries and refusals of partitions go to `pushes`; a second subscription on a link ends the session.
+    /// Starts a push subscription. Deliveries and refusals of partitions go to `pushes`; a second subscription on a
+    /// link ends the session.
     pub fn subscribe(
         &self,
         link: u64,
@@ -289,7 +292,8 @@ impl ConsumerSession {
                     None => return,
                 }
                 self.step(Input::Filled { id, filled });
-                // If the fetch was parked, drop its data: a waiting fetch holds no pool bytes, and reads again when it wakes.
+                // If the fetch was parked, drop its data: a waiting fetch holds no pool bytes, and reads again when it
+                // wakes.
                 if let Some(poll) = self.polls.get_mut(&id) {
                     poll.found = Found::default();
                 }
@@ -305,7 +309,8 @@ impl ConsumerSession {
                     self.deliveries.insert((subscription, place), delivery);
                 }
                 self.step(Input::Pulled { subscription, place, pulled });
-                // Drop an unsent delivery, whose subscription or partition was removed during the read, to free its pool bytes.
+                // Drop an unsent delivery, whose subscription or partition was removed during the read, to free its
+                // pool bytes.
                 self.deliveries.remove(&(subscription, place));
                 return;
             }
@@ -329,7 +334,8 @@ impl ConsumerSession {
             }
             Request::Subscribe { link, correlation, subscribe, pushes } => {
                 if self.machine.is_subscribed(link) {
-                    // End the session rather than refuse: refusals that the client does not read would pile up without a bound.
+                    // End the session rather than refuse: refusals that the client does not read would pile up without
+                    // a bound.
                     self.end.send_replace(Some(
                         "this link has a subscription: end it before the next one, or open another link",
                     ));

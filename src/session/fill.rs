@@ -1,5 +1,5 @@
-//! Reads of record batches for fetches and subscriptions. Cached batches are used as they are, and disk reads are awaited. All bytes count
-//! against the response pool, which bounds the memory of the node's answers.
+//! Reads of record batches for fetches and subscriptions. Cached batches are used as they are, and disk reads are
+//! awaited. All bytes count against the response pool, which bounds the memory of the node's answers.
 
 use super::{
     machine::{Filled, Pulled, Standing, standing},
@@ -17,11 +17,11 @@ use crate::{
 use bytes::Bytes;
 use std::{sync::Arc, time::Duration};
 
-/// Longest wait for room in the response pool before a read is refused. It is shorter than the margin that clients add to their requested
-/// wait; otherwise they would retry, and the first request's read would be wasted.
+/// Longest wait for room in the response pool before a read is refused. It is shorter than the margin that clients add
+/// to their requested wait; otherwise they would retry, and the first request's read would be wasted.
 const ROOM_WAIT_MAX: Duration = Duration::from_millis(500);
-/// Time after which an answer that already has records is sent without further reads. Reading many partitions from disk, one after the
-/// other, may outlast the client's timeout, and the client would repeat the same fetch.
+/// Time after which an answer that already has records is sent without further reads. Reading many partitions from
+/// disk, one after the other, may outlast the client's timeout, and the client would repeat the same fetch.
 const READ_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The batches of one answer, with their permit from the response pool.
@@ -40,8 +40,8 @@ struct Room {
 }
 
 impl Room {
-    /// Reserves more bytes; returns false if they do not fit. Waits for room only while nothing is reserved yet, since two answers that
-    /// each hold bytes and wait for more could deadlock.
+    /// Reserves more bytes; returns false if they do not fit. Waits for room only while nothing is reserved yet, since
+    /// two answers that each hold bytes and wait for more could deadlock.
     async fn take(&mut self, bytes: u64) -> Result<bool, Refused> {
         let more = match (self.pool.take(bytes), &self.held) {
             (Ok(more), _) => more,
@@ -78,8 +78,8 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Ends the reading of this partition, with a refusal if one is given. Returns 0, the number of bytes added, for `read_some` to pass
-    /// on.
+    /// Ends the reading of this partition, with a refusal if one is given. Returns 0, the number of bytes added, for
+    /// `read_some` to pass on.
     fn end(&mut self, refused: Option<Refused>) -> u64 {
         (self.done, self.refused) = (true, refused);
         0
@@ -90,7 +90,8 @@ fn bytes_of(batches: &[Served]) -> u64 {
     batches.iter().map(|batch| batch.bytes_len() as u64).sum()
 }
 
-/// Reads a fetch's partitions round-robin, starting at index `first`, at most [`limits::FETCH_PARTITION_BYTES_MAX`] of each at a time.
+/// Reads a fetch's partitions round-robin, starting at index `first`, at most [`limits::FETCH_PARTITION_BYTES_MAX`] of
+/// each at a time.
 pub(super) async fn fill(broker: Broker, fetch: Arc<api::Fetch>, first: usize) -> Result<Found, Refused> {
     let bytes_max = bytes_max(&fetch);
     let mut filled = Filled::default();
@@ -183,7 +184,8 @@ async fn read_some(
         Read::Cold(reading) => {
             // The first whole batch comes even when it is larger.
             let ask = ask.max(limits::BATCH_BYTES_MAX.into());
-            // A batch that does not fit would be read and verified for nothing. The next is taken to be as large as the last.
+            // A batch that does not fit would be read and verified for nothing. The next is taken to be as large as the
+            // last.
             let is_full = cursor.batches.last().is_some_and(|last| last.bytes_len() as u64 > left);
             if is_full || !room.take(ask).await? {
                 filled.more = true;
@@ -257,7 +259,8 @@ pub(super) fn dismissal(broker: &Broker, want: &FetchPartition, refused: Refused
     api::Delivery { partition: entry(want, broker.see(want).ok(), Some(refused), 0), records: 0 }
 }
 
-/// Reads records for a subscription, up to `records_max` and `bytes_max`: the part of the subscriber's credit reserved for this read.
+/// Reads records for a subscription, up to `records_max` and `bytes_max`: the part of the subscriber's credit reserved
+/// for this read.
 pub(super) async fn pull(
     broker: Broker,
     want: FetchPartition,

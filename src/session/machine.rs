@@ -1,13 +1,14 @@
 //! The waiting fetches and subscriptions of one connection: a local state machine without clock, actors or data.
 //!
-//! A link is one ordered stream of requests within the connection. To park is to leave a waiter, identified by a token, at a partition;
-//! the waiter is woken when records arrive. A fill is a read for a fetch, a pull is a read for a subscription. Credit is the number of
-//! records and bytes that a subscriber allows the node to push to it.
+//! A link is one ordered stream of requests within the connection. To park is to leave a waiter, identified by a token,
+//! at a partition; the waiter is woken when records arrive. A fill is a read for a fetch, a pull is a read for a
+//! subscription. Credit is the number of records and bytes that a subscriber allows the node to push to it.
 //!
 //! **Invariants**
-//! - After each step, no parked fetch has enough data for an answer: a fetch parks beyond the watermarks up to which it counted the
-//!   available data, and counts again at each wake-up.
-//! - A waiter's token has one owner while it is parked, and none once it is woken or unparked: late wake-ups are ignored.
+//! - After each step, no parked fetch has enough data for an answer: a fetch parks beyond the watermarks up to which it
+//!   counted the available data, and counts again at each wake-up.
+//! - A waiter's token has one owner while it is parked, and none once it is woken or unparked: late wake-ups are
+//!   ignored.
 //! - One heap of deadlines; a fetch is in it from its arrival to its answer.
 //! - A subscription's outstanding and reserved credit never exceed what was granted (asserted at each change).
 
@@ -104,14 +105,16 @@ pub(super) struct Filled {
     pub(super) refused: bool,
     /// Whether records below the high watermark were left out because of the answer's limits.
     pub(super) more: bool,
-    /// Each partition's watermarks at the time of the count, in the order of the request. The list is complete unless `refused` is set.
+    /// Each partition's watermarks at the time of the count, in the order of the request. The list is complete unless
+    /// `refused` is set.
     pub(super) seen: Vec<Seen>,
 }
 
 /// The result of a read for a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Pulled {
-    /// Batches were read. They are sent whole, but if the credit in records ends within the last one, `records` counts only up to there.
+    /// Batches were read. They are sent whole, but if the credit in records ends within the last one, `records` counts
+    /// only up to there.
     Batches { records: u64, bytes: u64 },
     /// The first batch has `bytes` bytes, which is more than the credit reserved for the read.
     TooLarge { bytes: u64 },
@@ -331,8 +334,8 @@ pub(super) enum Standing {
     Ahead(Seen),
 }
 
-/// Compares a reader's offset with the partition's log start and high watermark. Only an offset below the log start is out of range; for an
-/// offset beyond the leader's high watermark the client is told to retry.
+/// Compares a reader's offset with the partition's log start and high watermark. Only an offset below the log start is
+/// out of range; for an offset beyond the leader's high watermark the client is told to retry.
 pub(super) fn standing(want: &FetchPartition, seen: Result<Seen, Refused>) -> Standing {
     let seen = match seen {
         Ok(seen) => seen,

@@ -1,9 +1,11 @@
-//! Consumer sessions, one per connection: fetches that wait for records, push subscriptions, and the reads for both. A subscription is
-//! limited by its credit, the records and bytes that the client has granted. The response pool bounds the memory of answers.
+//! Consumer sessions, one per connection: fetches that wait for records, push subscriptions, and the reads for both. A
+//! subscription is limited by its credit, the records and bytes that the client has granted. The response pool bounds
+//! the memory of answers.
 //!
-//! Entry points: [`Session`] is the handle of a connection's actor, for fetches and subscriptions. Produce, offsets and requests about the
-//! cluster go through [`Broker`](crate::broker::Broker), which all sessions of a node share. The rules are in `machine` (with `polling` for
-//! long polls and `subscription` for push); the actor only feeds it inputs and carries out its effects, such as reads.
+//! Entry points: [`Session`] is the handle of a connection's actor, for fetches and subscriptions. Produce, offsets and
+//! requests about the cluster go through [`Broker`](crate::broker::Broker), which all sessions of a node share. The
+//! rules are in `machine` (with `polling` for long polls and `subscription` for push); the actor only feeds it inputs
+//! and carries out its effects, such as reads.
 //!
 //! **Invariants**
 //! - Nothing here polls: a session acts on a request, a wake-up, a deadline or a finished read.

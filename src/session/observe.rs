@@ -1,5 +1,5 @@
-//! Trace events for session activity that no client sees: credit (the records and bytes that a subscriber allows the node to push), and
-//! deliveries sent against that credit.
+//! Trace events for session activity that no client sees: credit (the records and bytes that a subscriber allows the
+//! node to push), and deliveries sent against that credit.
 
 use super::machine::LinkId;
 use highwater_raft::observe::TARGET;

@@ -1,10 +1,12 @@
-//! Long-poll fetches: counting the available data, parking at partitions until there is enough, and answering. To park is to leave a waiter
-//! at a partition, which wakes the fetch once the partition has grown to a given byte count or offset.
+//! Long-poll fetches: counting the available data, parking at partitions until there is enough, and answering. To park
+//! is to leave a waiter at a partition, which wakes the fetch once the partition has grown to a given byte count or
+//! offset.
 //!
-//! A fetch that lacks `missing` bytes parks a waiter at each of its n partitions, `max(1, missing / 2n)` bytes beyond the data counted so
-//! far. When a waiter wakes, its partition is counted and parked again at the same distance. Once half of the missing bytes have arrived, a
-//! new round begins with a shorter distance. The uncounted bytes of all partitions stay below half of those missing, so a fetch never
-//! sleeps past its last missing byte, and a wait costs about 2n·log₂(missing / n) messages.
+//! A fetch that lacks `missing` bytes parks a waiter at each of its n partitions, `max(1, missing / 2n)` bytes beyond
+//! the data counted so far. When a waiter wakes, its partition is counted and parked again at the same distance. Once
+//! half of the missing bytes have arrived, a new round begins with a shorter distance. The uncounted bytes of all
+//! partitions stay below half of those missing, so a fetch never sleeps past its last missing byte, and a wait costs
+//! about 2n·log₂(missing / n) messages.
 
 use super::{
     machine::{Effect, FetchId, Filled, LinkId, Machine, Owner, Standing, Token, standing},
@@ -69,8 +71,8 @@ impl Unit {
 struct Place {
     token: Token,
     epoch: u64,
-    /// Byte count or high watermark up to which the partition's data was counted; `None` at a follower that has not reached the requested
-    /// offset.
+    /// Byte count or high watermark up to which the partition's data was counted; `None` at a follower that has not
+    /// reached the requested offset.
     counted: Option<u64>,
 }
 
@@ -163,7 +165,8 @@ impl Machine {
         let records_missing = polling.records_min().saturating_sub(filled.records);
         let enough = bytes_missing == 0 && records_missing == 0;
         if filled.more {
-            // Rotate per link, and only when data was left out: a count of all the connection's fetches could always skip a partition.
+            // Rotate per link, and only when data was left out: a count of all the connection's fetches could always
+            // skip a partition.
             self.turns.entry(polling.link).and_modify(|turn| *turn = turn.wrapping_add(1));
         }
         if enough || polling.hurry || filled.refused || filled.more || now >= polling.deadline || self.draining {

@@ -1,12 +1,13 @@
-//! A push subscription: its credit, its partitions, and the order in which they are read. Credit is the number of records and bytes that
-//! the client allows the node to push; a link is the ordered stream of frames that carries the subscription.
+//! A push subscription: its credit, its partitions, and the order in which they are read. Credit is the number of
+//! records and bytes that the client allows the node to push; a link is the ordered stream of frames that carries the
+//! subscription.
 //!
 //! ```text
 //!   granted ───────────────────────────────────────────────►
 //!   ├─ delivered (outstanding at the client) ─┼─ reserved ─┼─ free
 //! ```
-//! Records are read only for credit that was reserved first. Partitions only send wake-ups; they are read one at a time, in turn.
-//! Unsent bytes on the link are bounded too, so that a client that grants much and reads nothing holds
+//! Records are read only for credit that was reserved first. Partitions only send wake-ups; they are read one at a
+//! time, in turn. Unsent bytes on the link are bounded too, so that a client that grants much and reads nothing holds
 //! little of the broker's memory.
 
 use super::{
@@ -22,7 +23,8 @@ use crate::{
 use highwater_util::Bug;
 use std::collections::{BTreeSet, VecDeque};
 
-/// Bytes of a subscription's deliveries that may wait to be written to its link; at this limit no more records are read.
+/// Bytes of a subscription's deliveries that may wait to be written to its link; at this limit no more records are
+/// read.
 const UNWRITTEN_BYTES_MAX: u64 = 2 * limits::FETCH_PARTITION_BYTES_MAX as u64;
 
 /// State of one push subscription.
@@ -58,7 +60,8 @@ struct Credit {
     granted: Amount,
     delivered: Amount,
     reserved: Amount,
-    /// The most byte credit that was ever free at once. No credit is saved up for a larger batch, which might never get enough.
+    /// The most byte credit that was ever free at once. No credit is saved up for a larger batch, which might never get
+    /// enough.
     bytes_free_max: u64,
 }
 
@@ -253,11 +256,12 @@ impl Machine {
         self.advance(id, view, effects);
     }
 
-    /// Starts a read of the next partition that has data, if credit allows. At each partition without data, leaves a waiter for new
-    /// records.
+    /// Starts a read of the next partition that has data, if credit allows. At each partition without data, leaves a
+    /// waiter for new records.
     fn advance(&mut self, id: SubscriptionId, view: &impl View, effects: &mut Vec<Effect>) {
         let Some(subscription) = self.subscriptions.get(&id) else { return };
-        // Reserve credit for a batch that needs more than is free, by holding back later partitions: small batches would starve it.
+        // Reserve credit for a batch that needs more than is free, by holding back later partitions: small batches
+        // would starve it.
         let mut kept = false;
         for _ in 0..subscription.waiting.len() {
             let Some(subscription) = self.subscriptions.get_mut(&id) else { return };

@@ -1,5 +1,5 @@
-//! Tests of the session's state machine against model partitions: no fetch is answered late or early, and no subscription gets more than
-//! its credit (the records and bytes that the client has granted).
+//! Tests of the session's state machine against model partitions: no fetch is answered late or early, and no
+//! subscription gets more than its credit (the records and bytes that the client has granted).
 
 mod elected;
 mod follower;
@@ -28,7 +28,8 @@ fn want(partition: u32, offset: u64) -> FetchPartition {
     FetchPartition { topic: TOPIC, partition, offset, bytes_max: 0, from_follower: false }
 }
 
-/// A model partition: its batches, and the waiters that fetches and subscriptions have left there to be woken by new records.
+/// A model partition: its batches, and the waiters that fetches and subscriptions have left there to be woken by new
+/// records.
 #[derive(Default)]
 struct Part {
     /// End offset and size in bytes of each batch.
@@ -258,7 +259,8 @@ impl World {
         }
     }
 
-    /// Asserts that no unanswered fetch has enough data, an expired deadline or a refused partition, and that no waiter has leaked.
+    /// Asserts that no unanswered fetch has enough data, an expired deadline or a refused partition, and that no waiter
+    /// has leaked.
     fn check(&self) {
         let mut waiters = 0;
         for (id, (fetch, deadline)) in &self.fetches {

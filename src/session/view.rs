@@ -12,7 +12,8 @@ use crate::{
 pub(super) struct Seen {
     pub(super) log_start: u64,
     pub(super) high_watermark: u64,
-    /// Running total of the bytes of the batches below the high watermark. It starts at an arbitrary value: only differences matter.
+    /// Running total of the bytes of the batches below the high watermark. It starts at an arbitrary value: only
+    /// differences matter.
     pub(super) bytes: u64,
     pub(super) epoch: u64,
     pub(super) leading: bool,

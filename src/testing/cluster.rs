@@ -27,7 +27,8 @@ use tokio::{sync::oneshot, time::Instant};
 
 /// Wall-clock time at which clusters begin, in milliseconds since 1970: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
-/// Virtual time for which the cluster's helpers wait for a condition; after that the test panics and names the condition.
+/// Virtual time for which the cluster's helpers wait for a condition; after that the test panics and names the
+/// condition.
 const BOUND: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 /// Latency between a client and the nodes, each way.
@@ -44,7 +45,8 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Sets the number of nodes, 1 to 7; an even number of nodes tolerates no more failures than the odd number below it. Default: 3.
+    /// Sets the number of nodes, 1 to 7; an even number of nodes tolerates no more failures than the odd number below
+    /// it. Default: 3.
     pub fn nodes(mut self, nodes: u16) -> Self {
         self.nodes = nodes;
         self
@@ -56,8 +58,8 @@ impl Builder {
         self
     }
 
-    /// Sets the size in bytes of write-ahead log files and segments. With a small size, files are recycled and segments sealed within a
-    /// short test.
+    /// Sets the size in bytes of write-ahead log files and segments. With a small size, files are recycled and segments
+    /// sealed within a short test.
     pub fn log_file_bytes(mut self, bytes: u64) -> Self {
         self.log_file_bytes = Some(bytes);
         self
@@ -73,7 +75,8 @@ impl Builder {
     /// Runs a test against a ready cluster, in virtual time, and returns the test's result.
     ///
     /// # Panics
-    /// If the test panics, if the cluster does not come up, or if called within a runtime: call it from a plain `#[test]`.
+    /// If the test panics, if the cluster does not come up, or if called within a runtime: call it from a plain
+    /// `#[test]`.
     pub fn run<F: Future>(self, test: impl FnOnce(TestCluster) -> F) -> F::Output {
         let runtime = super::runtime(self.seed).expect("the system gives a runtime");
         tokio::task::LocalSet::new().block_on(&runtime, async move {
@@ -97,7 +100,8 @@ impl fmt::Display for Builder {
 }
 
 impl Builder {
-    /// Describes the cluster. Unless `replays` (a seed reproduces a run exactly in this build), adds how to enable exact replay.
+    /// Describes the cluster. Unless `replays` (a seed reproduces a run exactly in this build), adds how to enable
+    /// exact replay.
     pub(super) fn says(&self, replays: bool) -> String {
         let cluster = format!("a simulated cluster of {} nodes from seed {}", self.nodes, self.seed);
         match replays {
@@ -245,7 +249,8 @@ impl TestCluster {
         self.0.hub.heal();
     }
 
-    /// Returns the simulated wall clock of nodes and clients, in milliseconds since 1970. The clock starts at 2026-01-01.
+    /// Returns the simulated wall clock of nodes and clients, in milliseconds since 1970. The clock starts at
+    /// 2026-01-01.
     pub fn now_ms(&self) -> u64 {
         self.0.env.now_ms()
     }
@@ -315,8 +320,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Records that a node stopped by itself. Does nothing if `life`, the instance that stopped, was already ended: a newer one may be
-    /// running.
+    /// Records that a node stopped by itself. Does nothing if `life`, the instance that stopped, was already ended: a
+    /// newer one may be running.
     fn gave_up(&self, id: NodeId, life: &Weak<Node>, why: String) {
         let is_it = |known: &Rc<Node>| std::ptr::eq(Rc::as_ptr(known), life.as_ptr());
         if !self.places.borrow()[&id].server.node.as_ref().is_some_and(is_it) {

@@ -1,5 +1,5 @@
-//! Simulated client connections, which break when the node dies or the client is partitioned from it. A connection carries *links*, ordered
-//! in-memory streams of frames, at the latency and bandwidth of the client's [`Line`].
+//! Simulated client connections, which break when the node dies or the client is partitioned from it. A connection
+//! carries *links*, ordered in-memory streams of frames, at the latency and bandwidth of the client's [`Line`].
 
 use crate::{
     client::Dialer,
@@ -249,8 +249,8 @@ impl LinkSender for LateSender {
     }
 }
 
-/// A receiver that delivers a frame `delay` after taking it from the node's end of the link. If the client is waiting, that is `delay`
-/// after the node sent the frame. Frames that are sent together arrive together.
+/// A receiver that delivers a frame `delay` after taking it from the node's end of the link. If the client is waiting,
+/// that is `delay` after the node sent the frame. Frames that are sent together arrive together.
 struct LateReceiver {
     inner: Box<dyn LinkReceiver>,
     delay: Duration,
@@ -301,12 +301,14 @@ impl LinkReceiver for LateReceiver {
         Box::pin(self.next())
     }
 
-    /// Whether the next frame has begun to arrive. Frames share the line, so a frame can begin before another has fully arrived.
+    /// Whether the next frame has begun to arrive. Frames share the line, so a frame can begin before another has fully
+    /// arrived.
     fn is_arriving(&self) -> bool {
         self.under_way.front().is_some_and(|(comes, _)| comes.start <= Instant::now())
     }
 
-    /// Sets the gate (the admission check of incoming frames) on the inner link; it does not apply to frames already in flight.
+    /// Sets the gate (the admission check of incoming frames) on the inner link; it does not apply to frames already in
+    /// flight.
     fn set_gate(&mut self, gate: Gate) {
         self.inner.set_gate(gate);
     }
@@ -417,8 +419,8 @@ mod tests {
         assert!(!link.receiver.is_arriving());
     }
 
-    /// Small frames must not queue behind large ones, or a consumer that fetches a backlog would miss heartbeats and lose its group
-    /// session.
+    /// Small frames must not queue behind large ones, or a consumer that fetches a backlog would miss heartbeats and
+    /// lose its group session.
     #[tokio::test(start_paused = true)]
     async fn a_small_frame_does_not_wait_for_the_large_one_of_another_link() {
         let direction = Direction { rate: NonZeroU64::new(1_000), ..Direction::default() };

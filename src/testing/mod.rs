@@ -1,8 +1,9 @@
-//! A test kit for services that use Highwater: a whole cluster in the test's own thread, in virtual time, from one seed.
+//! A test kit for services that use Highwater: a whole cluster in the test's own thread, in virtual time, from one
+//! seed.
 //!
-//! The nodes run the product's own code over a simulated network and simulated disks. A minute of waiting takes milliseconds, and a failure
-//! can be reproduced from its seed. Nodes can be killed, lose power (and with it the writes that no `fdatasync` has covered), be cut off,
-//! and come back.
+//! The nodes run the product's own code over a simulated network and simulated disks. A minute of waiting takes
+//! milliseconds, and a failure can be reproduced from its seed. Nodes can be killed, lose power (and with it the writes
+//! that no `fdatasync` has covered), be cut off, and come back.
 //!
 //! ```toml
 //! [dev-dependencies]
@@ -10,8 +11,8 @@
 //! tokio = { version = "1", features = ["rt", "time"] }
 //! ```
 //!
-//! A test is a plain `#[test]`: [`Builder::run`] builds the runtime, starts the nodes, passes the cluster to the test, and stops the nodes
-//! when the test's future ends. `run` returns the future's output.
+//! A test is a plain `#[test]`: [`Builder::run`] builds the runtime, starts the nodes, passes the cluster to the test,
+//! and stops the nodes when the test's future ends. `run` returns the future's output.
 //!
 //! ```
 //! use highwater::{client::{NewTopic, Record}, testing::TestCluster, types::{Position, TopicName}};
@@ -42,23 +43,26 @@
 //! # an_order_outlives_its_leader();
 //! ```
 //!
-//! **The service under test** takes a [`Client`](crate::client::Client) and runs beside the test as a task (`tokio::task::spawn_local`, or
-//! `tokio::spawn` when it is `Send`); `examples/test_kit.rs` is a complete example. The service must wait only through `tokio::time`:
-//! `std::thread::sleep` blocks the whole cluster, its own sockets and files take real time, and `tokio::net` panics because the runtime has
-//! no I/O driver. `SystemTime` does not follow the cluster's clock; use [`TestCluster::now_ms`], which also gives records their timestamps.
-//! A wait that never ends does not hang the test as long as it has a deadline: virtual time jumps ahead when all tasks wait.
+//! **The service under test** takes a [`Client`](crate::client::Client) and runs beside the test as a task
+//! (`tokio::task::spawn_local`, or `tokio::spawn` when it is `Send`); `examples/test_kit.rs` is a complete example. The
+//! service must wait only through `tokio::time`: `std::thread::sleep` blocks the whole cluster, its own sockets and
+//! files take real time, and `tokio::net` panics because the runtime has no I/O driver. `SystemTime` does not follow
+//! the cluster's clock; use [`TestCluster::now_ms`], which also gives records their timestamps. A wait that never ends
+//! does not hang the test as long as it has a deadline: virtual time jumps ahead when all tasks wait.
 //!
-//! **Faults**: [`kill`](TestCluster::kill), [`lose_power`](TestCluster::lose_power) and [`start`](TestCluster::start) act on a node;
-//! [`partition`](TestCluster::partition), [`isolate`](TestCluster::isolate) and [`heal`](TestCluster::heal) on the links between nodes;
-//! [`deafen_clients`](TestCluster::deafen_clients) on the links to clients. Through [`disk`](TestCluster::disk) a node's disk fills up,
-//! stalls, fails a sync (the node stops, and [`stopped`](TestCluster::stopped) says why) or flips bits.
+//! **Faults**: [`kill`](TestCluster::kill), [`lose_power`](TestCluster::lose_power) and [`start`](TestCluster::start)
+//! act on a node; [`partition`](TestCluster::partition), [`isolate`](TestCluster::isolate) and
+//! [`heal`](TestCluster::heal) on the links between nodes; [`deafen_clients`](TestCluster::deafen_clients) on the links
+//! to clients. Through [`disk`](TestCluster::disk) a node's disk fills up, stalls, fails a sync (the node stops, and
+//! [`stopped`](TestCluster::stopped) says why) or flips bits.
 //!
-//! **Many seeds** are tested by a loop around `run`: each seed gives another interleaving. A failed test shows its cluster's seed on
-//! standard error, and that seed alone reproduces the failure.
+//! **Many seeds** are tested by a loop around `run`: each seed gives another interleaving. A failed test shows its
+//! cluster's seed on standard error, and that seed alone reproduces the failure.
 //!
-//! **Replay.** All randomness comes from the seed, except the order in which tokio polls ready branches of `select!`: seeding that needs
-//! tokio built with `--cfg tokio_unstable`. [`REPLAYS`] says whether this build has the flag, and [`HOW_TO_REPLAY`] how to set it. Without
-//! it tests still run, but a seed reproduces a run only approximately. Each cluster says on standard error which case applies.
+//! **Replay.** All randomness comes from the seed, except the order in which tokio polls ready branches of `select!`:
+//! seeding that needs tokio built with `--cfg tokio_unstable`. [`REPLAYS`] says whether this build has the flag, and
+//! [`HOW_TO_REPLAY`] how to set it. Without it tests still run, but a seed reproduces a run only approximately. Each
+//! cluster says on standard error which case applies.
 //!
 //! **Invariant:** nothing here runs outside of the test's thread, sleeps in real time or touches a file or a socket.
 

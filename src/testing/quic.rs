@@ -1,5 +1,5 @@
-//! QUIC and TLS for simulated nodes and clients: certificates that are a function of the seed, and dialling from a simulated
-//! host.
+//! QUIC and TLS for simulated nodes and clients: certificates that are a function of the seed, and dialling from a
+//! simulated host.
 
 use crate::{
     client::QuicDialer,
@@ -55,8 +55,8 @@ impl Certificates {
         &self.ca
     }
 
-    /// Creates a dialer for a client on a simulated host. The dialer's tasks run in `env`, and its only socket is bound on `host` at
-    /// `address`.
+    /// Creates a dialer for a client on a simulated host. The dialer's tasks run in `env`, and its only socket is bound
+    /// on `host` at `address`.
     ///
     /// # Panics
     /// If `address` is not an address of `host`.

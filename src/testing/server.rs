@@ -1,5 +1,5 @@
-//! Simulated server: a disk, and the successive boots (runs from start to crash or stop) of one node on it. Every simulated cluster starts,
-//! crashes and restarts its nodes here.
+//! Simulated server: a disk, and the successive boots (runs from start to crash or stop) of one node on it. Every
+//! simulated cluster starts, crashes and restarts its nodes here.
 
 use super::link;
 use crate::{
@@ -50,8 +50,8 @@ impl Server {
         Self { config, disk, env, tasks: TaskSet::default(), node: None, hub, last_outage: Outage::Killed }
     }
 
-    /// Prepares a boot from what the disk kept. The caller starts the returned builder as part of the task set `tasks`, and hands the node
-    /// to [`Self::serve`].
+    /// Prepares a boot from what the disk kept. The caller starts the returned builder as part of the task set `tasks`,
+    /// and hands the node to [`Self::serve`].
     pub fn boot(&mut self, env: Env, tasks: TaskSet) -> node::Builder {
         self.disk = match self.last_outage {
             Outage::Killed => self.disk.restart_keeping_unsynced(env.clone()),
@@ -75,7 +75,8 @@ impl Server {
         self.node.insert(node).clone()
     }
 
-    /// Takes the node down: first its network connections, then its disk, then its tasks, so that its last actions have no effect.
+    /// Takes the node down: first its network connections, then its disk, then its tasks, so that its last actions have
+    /// no effect.
     pub fn end(&mut self, outage: Outage) {
         let id = self.config.node.id;
         if let Some(hub) = &self.hub {

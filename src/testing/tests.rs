@@ -145,8 +145,8 @@ fn a_node_whose_disk_fails_stops_and_says_why() {
     });
 }
 
-/// Runs a scenario and returns a timed trace of all that a service sees. While a group member consumes, a leader loses power, a leader is
-/// cut off, the clients are cut off, a disk fails, and a leader is killed.
+/// Runs a scenario and returns a timed trace of all that a service sees. While a group member consumes, a leader loses
+/// power, a leader is cut off, the clients are cut off, a disk fails, and a leader is killed.
 async fn course(cluster: TestCluster) -> Vec<String> {
     let begun = Instant::now();
     let seen = RefCell::new(Vec::new());
@@ -234,8 +234,8 @@ fn damage(cluster: &TestCluster, node: NodeId, value: &[u8]) {
     panic!("node {node} has it in no file");
 }
 
-/// Checks that clients are told when a partition is offline. Two of its three replicas are damaged: both followers if `leader_survives`,
-/// else the leader and a follower.
+/// Checks that clients are told when a partition is offline. Two of its three replicas are damaged: both followers if
+/// `leader_survives`, else the leader and a follower.
 fn offline(seed: u64, leader_survives: bool) {
     TestCluster::builder().seed(seed).run(|cluster| async move {
         let (client, producer, leader) = begin(&cluster).await;

@@ -41,11 +41,13 @@ pub struct Clients {
     pub roots: Roots,
     /// The revoked certificates.
     pub revoked: Revoked,
-    /// Whether certificates that name no cluster are admitted too. Meant for a CA that signs only for this listener's clients.
+    /// Whether certificates that name no cluster are admitted too. Meant for a CA that signs only for this listener's
+    /// clients.
     pub unnamed: bool,
 }
 
-/// Builds the TLS config of a listener that admits only certificates that satisfy `clients`; with `None` it asks for no certificate.
+/// Builds the TLS config of a listener that admits only certificates that satisfy `clients`; with `None` it asks for no
+/// certificate.
 pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result<ServerConfig, TlsError> {
     let verifier = clients.map(|clients| {
         let builder = WebPkiClientVerifier::builder_with_provider(clients.roots.0.clone(), provider())
@@ -58,8 +60,8 @@ pub fn listener_config(identity: &Identity, clients: Option<&Clients>) -> Result
     server_config_with(identity, verifier.transpose()?)
 }
 
-/// Returns the name in a client's or node's certificate, without the URI scheme: `orders/client/shop`. For a certificate without such a
-/// name, returns its serial number.
+/// Returns the name in a client's or node's certificate, without the URI scheme: `orders/client/shop`. For a
+/// certificate without such a name, returns its serial number.
 pub fn name_in(certificate: &CertificateDer<'_>) -> Option<String> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
     let ours = certificate.valid_uri_names().find_map(|uri| uri.strip_prefix(SCHEME));
@@ -74,7 +76,8 @@ impl Identity {
     }
 }
 
-/// Returns a certificate's expiry in seconds since 1970, taken from the error of verifying it at the latest possible time.
+/// Returns a certificate's expiry in seconds since 1970, taken from the error of verifying it at the latest possible
+/// time.
 fn ends_s(certificate: &CertificateDer<'_>) -> Option<u64> {
     let at_the_end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     let usage = webpki::KeyUsage::client_auth();

@@ -6,7 +6,8 @@ use crate::{
 };
 use thiserror::Error;
 
-/// Why certificates cannot be read, made or used. A failed handshake is reported as an error of the connection, not by this type.
+/// Why certificates cannot be read, made or used. A failed handshake is reported as an error of the connection, not by
+/// this type.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum TlsError {

@@ -17,10 +17,11 @@ use std::{
     time::Duration,
 };
 
-/// Default validity of certificates, in days: ten years. A cluster that stops because nobody renewed them is worse than a
-/// long-lived key inside a private network.
+/// Default validity of certificates, in days: ten years. A cluster that stops because nobody renewed them is worse than
+/// a long-lived key inside a private network.
 pub const FOR_DAYS_DEFAULT: u32 = 3_650;
-/// Default validity of a client's certificate, in days. Programs come and go, and an abandoned certificate expires within a year.
+/// Default validity of a client's certificate, in days. Programs come and go, and an abandoned certificate expires
+/// within a year.
 pub const CLIENT_FOR_DAYS_DEFAULT: u32 = 365;
 const DAY_S: u64 = 24 * 3_600;
 
@@ -37,7 +38,8 @@ pub struct Issued {
 }
 
 impl Issued {
-    /// Writes `<stem>.pem` and `<stem>.key` into `directory`, replacing existing files. Only the owner can read the key.
+    /// Writes `<stem>.pem` and `<stem>.key` into `directory`, replacing existing files. Only the owner can read the
+    /// key.
     pub fn write(&self, directory: &Path, stem: &str) -> Result<(PathBuf, PathBuf), TlsError> {
         let (certificate, key) = files(directory, stem);
         make_directory(directory)?;
@@ -91,7 +93,8 @@ pub struct Authority {
 enum Keys {
     /// The system's entropy.
     Random,
-    /// Keys derived from a seed and a count of the keys made so far, so that each run of a simulation gets the same certificates.
+    /// Keys derived from a seed and a count of the keys made so far, so that each run of a simulation gets the same
+    /// certificates.
     #[cfg(any(test, feature = "testing"))]
     Seeded(u64, std::sync::atomic::AtomicU64),
 }
@@ -102,7 +105,8 @@ impl Keys {
         let mut der = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20".to_vec();
         match self {
             Keys::Random => {
-                // ring writes PKCS#8 version 2, which OpenSSL 3.0 and so most Kafka clients cannot read. The secret has the same offset.
+                // ring writes PKCS#8 version 2, which OpenSSL 3.0 and so most Kafka clients cannot read. The secret has
+                // the same offset.
                 let generated = KeyPair::generate_for(&PKCS_ED25519).map_err(refused)?.serialize_der();
                 assert_eq!(generated[5..16], der[5..], "algorithm and length stand before the secret");
                 der.extend_from_slice(&generated[16..48]);
@@ -123,7 +127,8 @@ impl Authority {
         Self::create_with(cluster, for_days, now_ms, Keys::Random)
     }
 
-    /// Makes a CA whose keys and certificates are derived from the seed. The keys are predictable, so use it only in simulations.
+    /// Makes a CA whose keys and certificates are derived from the seed. The keys are predictable, so use it only in
+    /// simulations.
     #[cfg(any(test, feature = "testing"))]
     pub fn seeded(cluster: &str, for_days: u32, seed: u64) -> Result<Self, TlsError> {
         Self::create_with(cluster, for_days, 0, Keys::Seeded(seed, Default::default()))
@@ -235,8 +240,8 @@ impl Authority {
         list.signed_by(&Issuer::from_params(&ca, &self.key)).and_then(|list| list.pem()).map_err(refused)
     }
 
-    /// Writes `revoked.pem` into `directory`, listing these certificates and all that were revoked before. Copies of revoked
-    /// certificates are kept in the subfolder `revoked`.
+    /// Writes `revoked.pem` into `directory`, listing these certificates and all that were revoked before. Copies of
+    /// revoked certificates are kept in the subfolder `revoked`.
     pub fn write_revoked(&self, directory: &Path, certificates: &[PathBuf]) -> Result<PathBuf, TlsError> {
         let kept = directory.join("revoked");
         make_directory(&kept)?;
@@ -267,7 +272,8 @@ impl Authority {
         Ok(path)
     }
 
-    /// Signs a client certificate whose subject alternative names are `uris`, instead of the URI that identifies a client of this cluster.
+    /// Signs a client certificate whose subject alternative names are `uris`, instead of the URI that identifies a
+    /// client of this cluster.
     #[cfg(test)]
     pub(super) fn issue_foreign(&self, uris: &[&str]) -> Result<Issued, TlsError> {
         let mut leaf = CertificateParams::default();
@@ -303,8 +309,8 @@ impl Authority {
         Ok(Issued { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
-    /// Checks that a certificate signed with this CA's key and cluster name verifies against the CA's certificate. Returns false if that
-    /// certificate is for another key or cluster.
+    /// Checks that a certificate signed with this CA's key and cluster name verifies against the CA's certificate.
+    /// Returns false if that certificate is for another key or cluster.
     fn signs_what_it_believes(&self) -> Result<bool, TlsError> {
         let issued = self.issue_node(NodeId(1), &[], 1)?;
         let leaf = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes())
@@ -319,7 +325,8 @@ impl Authority {
     }
 }
 
-/// Builds the parameters of the CA's certificate. Its name derives from the cluster's, so signing needs only `ca.pem` and `ca.key`.
+/// Builds the parameters of the CA's certificate. Its name derives from the cluster's, so signing needs only `ca.pem`
+/// and `ca.key`.
 fn params(cluster: &str, now_s: u64, for_days: u32) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name.remove(DnType::CommonName);
@@ -331,7 +338,8 @@ fn params(cluster: &str, now_s: u64, for_days: u32) -> CertificateParams {
     params
 }
 
-/// Sets the validity period, at most to the end of the year 9999, the last that a certificate can name (RFC 5280, 4.1.2.5).
+/// Sets the validity period, at most to the end of the year 9999, the last that a certificate can name (RFC 5280,
+/// 4.1.2.5).
 fn set_validity(params: &mut CertificateParams, now_s: u64, for_days: u32) {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let last = rcgen::date_time_ymd(9999, 12, 31);
@@ -362,8 +370,8 @@ enum Over {
     Refuse,
 }
 
-/// Writes a file atomically through a temporary file. That file is renamed for `Over::Replace`, and hard-linked for `Over::Refuse`, since a
-/// link never replaces an existing file.
+/// Writes a file atomically through a temporary file. That file is renamed for `Over::Replace`, and hard-linked for
+/// `Over::Refuse`, since a link never replaces an existing file.
 fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");

@@ -6,8 +6,9 @@
 //!                            └─ client-<name>.pem, .key  URI  highwater://<cluster>/client/<name>
 //! ```
 //!
-//! Nodes check each other's URI and connect under the first DNS name. Clients connect to a host name or address, and check that the
-//! certificate has it. A *gateway* is a node's listener for clients; *native* is Highwater's own protocol.
+//! Nodes check each other's URI and connect under the first DNS name. Clients connect to a host name or address, and
+//! check that the certificate has it. A *gateway* is a node's listener for clients; *native* is Highwater's own
+//! protocol.
 //!
 //! **Invariants**
 //! - Only TLS 1.3, only `ring`; no resumption (it would skip the check of certificates), no early data.
@@ -99,7 +100,8 @@ impl Identity {
         Ok(Self { chain: certificates(certificate, certificate_name)?, key })
     }
 
-    /// Derives a key for a purpose other than TLS: the same after each restart, and known to nobody without the private key.
+    /// Derives a key for a purpose other than TLS: the same after each restart, and known to nobody without the private
+    /// key.
     pub fn derived_key(&self, purpose: &str) -> hmac::Key {
         let of = hmac::Key::new(hmac::HMAC_SHA256, self.key.secret_der());
         hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&of, purpose.as_bytes()).as_ref())

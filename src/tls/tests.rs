@@ -203,7 +203,8 @@ fn a_certificate_says_when_it_ends_and_whose_it_is() {
     assert_eq!(name_in(&identity.chain[0]).unwrap(), "orders/client/shop");
 }
 
-/// When two clusters share a CA, as is common in companies, a listener refuses certificates that name the other cluster.
+/// When two clusters share a CA, as is common in companies, a listener refuses certificates that name the other
+/// cluster.
 #[test]
 fn a_listener_lets_in_the_clients_of_its_own_cluster() {
     let ca = authority("a");

@@ -13,8 +13,8 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Creates a watcher and reads the files immediately. Otherwise a change made before the watching task first runs would be mistaken for
-    /// the contents in use.
+    /// Creates a watcher and reads the files immediately. Otherwise a change made before the watching task first runs
+    /// would be mistaken for the contents in use.
     pub(crate) fn new(files: Vec<PathBuf>) -> Self {
         let used = files.iter().map(|file| std::fs::read(file).unwrap_or_default()).collect();
         Self { files, used }
@@ -24,7 +24,8 @@ impl Watch {
         self.files.is_empty()
     }
 
-    /// Waits until the files have new contents, which count as in use from then on. Cancel-safe; never resolves without files.
+    /// Waits until the files have new contents, which count as in use from then on. Cancel-safe; never resolves without
+    /// files.
     pub(crate) async fn changed(&mut self) {
         if self.is_empty() {
             return std::future::pending().await;
@@ -33,7 +34,8 @@ impl Watch {
         loop {
             tokio::time::sleep(LOOK_AGAIN).await;
             let found = read(&self.files).await;
-            // Certificate and key are written one after the other, so a change counts only once two consecutive reads agree.
+            // Certificate and key are written one after the other, so a change counts only once two consecutive reads
+            // agree.
             if found == last && found != self.used {
                 self.used = found;
                 return;
@@ -75,7 +77,8 @@ mod tests {
             }
         };
         let written = async {
-            // Writes happen halfway between two checks: the files are read on another thread, which would race with a simultaneous write.
+            // Writes happen halfway between two checks: the files are read on another thread, which would race with a
+            // simultaneous write.
             tokio::time::sleep(LOOK_AGAIN / 2).await;
             for (certificate, key) in [("a", "a"), ("b", "a"), ("b", "b")] {
                 tokio::time::sleep(LOOK_AGAIN).await;

@@ -83,7 +83,8 @@ fn check_name(what: &'static str, name: &str) -> Result<(), NameError> {
 #[derive(Clone, Eq)]
 enum Text {
     Constant(&'static str),
-    /// Text on the heap. A thin pointer keeps a name at two machine words, which matters because each record has a name.
+    /// Text on the heap. A thin pointer keeps a name at two machine words, which matters because each record has a
+    /// name.
     Shared(Arc<String>),
 }
 

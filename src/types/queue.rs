@@ -1,5 +1,5 @@
-//! Settings of work queues: a queue leases the records of a topic one by one to the workers of a group. A record is *settled* once it has
-//! left the queue, and *dead* once the queue has given it up for the dead-letter topic.
+//! Settings of work queues: a queue leases the records of a topic one by one to the workers of a group. A record is
+//! *settled* once it has left the queue, and *dead* once the queue has given it up for the dead-letter topic.
 
 use super::{GroupName, NameError, Position, TopicName};
 use serde::{Deserialize, Serialize};
@@ -25,14 +25,15 @@ pub enum QueueMode {
     #[default]
     #[serde(rename = "a")]
     Any,
-    /// At most one record of each key is with a worker. A key's records keep their order, even across retries and leader changes.
+    /// At most one record of each key is with a worker. A key's records keep their order, even across retries and
+    /// leader changes.
     #[serde(rename = "k")]
     Keyed,
     /// At most one record of each partition is with a worker, in the partition's order.
     #[serde(rename = "e")]
     Exclusive,
-    /// Like [`Exclusive`](Self::Exclusive), but all records of a partition go to the same client. Other clients stand by until that client
-    /// disconnects, is silent for the lease duration, or leaves a record waiting for that long.
+    /// Like [`Exclusive`](Self::Exclusive), but all records of a partition go to the same client. Other clients stand
+    /// by until that client disconnects, is silent for the lease duration, or leaves a record waiting for that long.
     #[serde(rename = "f")]
     Failover,
     /// No records go to workers: each is moved to another topic at the time that its header [`SCHEDULE_HEADER`] says.
@@ -71,11 +72,12 @@ impl FromStr for QueueMode {
     }
 }
 
-/// Settings of a queue, parsed from the topic setting `queue.GROUP`, such as `mode=any attempts=5 backoff=1s lease=30s start=earliest`.
-/// Omitted settings have their defaults.
+/// Settings of a queue, parsed from the topic setting `queue.GROUP`, such as `mode=any attempts=5 backoff=1s lease=30s
+/// start=earliest`. Omitted settings have their defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueSpec {
-    /// Id of the queue, assigned by the controller (0 until then). A queue that is removed and created again gets a new id.
+    /// Id of the queue, assigned by the controller (0 until then). A queue that is removed and created again gets a new
+    /// id.
     pub id: u64,
     /// The mode, which decides which records may be with workers at the same time.
     pub mode: QueueMode,
@@ -94,7 +96,8 @@ pub struct QueueSpec {
 }
 
 impl TopicName {
-    /// Returns the name of the topic in which records that are scheduled for this topic wait until they are due: `TOPIC.later`.
+    /// Returns the name of the topic in which records that are scheduled for this topic wait until they are due:
+    /// `TOPIC.later`.
     pub(crate) fn schedule(&self) -> Result<Self, NameError> {
         format!("{self}.later").parse()
     }

@@ -1,10 +1,12 @@
-//! Frames of the native protocol. A frame has a fixed-size header, a head (the encoded message) and a body (raw record batches).
+//! Frames of the native protocol. A frame has a fixed-size header, a head (the encoded message) and a body (raw record
+//! batches).
 
 use super::{Kind, Message};
 use crate::{advice::Advice, limits};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Version of the frame header. Messages evolve by adding fields, so this number changes only with the layout of the header itself.
+/// Version of the frame header. Messages evolve by adding fields, so this number changes only with the layout of the
+/// header itself.
 pub const VERSION: u8 = 1;
 /// Bytes of the fixed header.
 pub const HEADER_LEN: usize = 16;
@@ -33,7 +35,8 @@ pub struct Frame {
     pub correlation: u32,
     /// The decoded head.
     pub message: Message,
-    /// Record batches. An outgoing body may have several parts, so that they need not be concatenated; a decoded body has at most one.
+    /// Record batches. An outgoing body may have several parts, so that they need not be concatenated; a decoded body
+    /// has at most one.
     pub body: Vec<Bytes>,
 }
 

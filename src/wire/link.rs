@@ -1,5 +1,5 @@
-//! The transport interface between a client and a gateway: a connection opens links, and a link carries frames both ways, in order. It is
-//! implemented by QUIC (`wire::quic`) and by in-memory channels (in-process clients, simulation).
+//! The transport interface between a client and a gateway: a connection opens links, and a link carries frames both
+//! ways, in order. It is implemented by QUIC (`wire::quic`) and by in-memory channels (in-process clients, simulation).
 
 use super::{Done, Frame, Header};
 use crate::advice::{Advice, Reaction};
@@ -45,8 +45,8 @@ pub(super) const WRITE_STALL_MAX: Duration = Duration::from_secs(60);
 
 /// The sending half of a link.
 pub trait LinkSender: Send + 'static {
-    /// Sends all frames in one write. Returns once they are handed to the transport, which bounds what it buffers; fails if the other side
-    /// reads nothing for a minute.
+    /// Sends all frames in one write. Returns once they are handed to the transport, which bounds what it buffers;
+    /// fails if the other side reads nothing for a minute.
     fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), LinkClosed>>;
 }
 
@@ -54,18 +54,19 @@ pub trait LinkSender: Send + 'static {
 pub trait LinkReceiver: Send + 'static {
     /// Waits for the next frame. A frame that does not decode closes the connection.
     fn receive(&mut self) -> BoxFuture<'_, Result<Frame, LinkClosed>>;
-    /// Whether part of the next frame has arrived, however long the rest takes. Always false on transports that deliver whole frames.
+    /// Whether part of the next frame has arrived, however long the rest takes. Always false on transports that deliver
+    /// whole frames.
     fn is_arriving(&self) -> bool {
         false
     }
-    /// Installs an admission check. It is called for each frame, in order, before the frame's first bytes are buffered, and again each time
-    /// the buffer must grow. A refused frame is discarded as it comes in, and `receive` returns [`Done`] without a body in its place; the
-    /// caller must track which frames were refused.
+    /// Installs an admission check. It is called for each frame, in order, before the frame's first bytes are buffered,
+    /// and again each time the buffer must grow. A refused frame is discarded as it comes in, and `receive` returns
+    /// [`Done`] without a body in its place; the caller must track which frames were refused.
     fn set_gate(&mut self, gate: Gate);
 }
 
-/// Admission check for a range of a frame's bytes that is about to be buffered; a range from 0 starts a new frame. Memory is allocated as
-/// bytes arrive, never for the whole length that a header announces.
+/// Admission check for a range of a frame's bytes that is about to be buffered; a range from 0 starts a new frame.
+/// Memory is allocated as bytes arrive, never for the whole length that a header announces.
 pub type Gate = Box<dyn FnMut(&Header, Range<usize>) -> bool + Send>;
 
 /// Either end of an in-memory connection.

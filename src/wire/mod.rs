@@ -5,8 +5,8 @@
 //! 0        1        2        4               8           12          16
 //! ├ version┼ kind ──┼ flags ─┼ correlation ──┼ head_len ─┼ body_len ─┤ head (rmp-serde map) │ body (raw record batches)
 //! ```
-//! All integers are big-endian. Heads are maps with one-letter names: a reader skips unknown fields and gives missing ones their defaults,
-//! so versions N and N−1 understand each other.
+//! All integers are big-endian. Heads are maps with one-letter names: a reader skips unknown fields and gives missing
+//! ones their defaults, so versions N and N−1 understand each other.
 //!
 //! A client opens a QUIC connection (ALPN `highwater/1`), then streams. The first frame of a connection's first stream
 //! is [`Hello`]; requests may follow on any stream. **Answers of one stream come in the order of its requests**, so

@@ -1,5 +1,5 @@
-//! Links over QUIC. A link is an ordered stream of frames, carried by one bidirectional QUIC stream. Used by both client and gateway.
-//! A frame has a fixed-size header, a head (the encoded message) and a body (record batches).
+//! Links over QUIC. A link is an ordered stream of frames, carried by one bidirectional QUIC stream. Used by both
+//! client and gateway. A frame has a fixed-size header, a head (the encoded message) and a body (record batches).
 //!
 //! Invariants:
 //! - no buffer is larger than its frame, or than twice what has arrived, whatever a header claims;
@@ -51,13 +51,17 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Initial size of a frame's receive buffer, in bytes; the buffer grows only as bytes arrive.
 const FIRST_BUFFER: usize = 16 << 10;
 
-/// Requested size of a UDP socket's send and receive buffers: with the usual 208 KiB a burst of large frames loses packets in the kernel.
+/// Requested size of a UDP socket's send and receive buffers: with the usual 208 KiB a burst of large frames loses
+/// packets in the kernel.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-/// Packet size on the loopback interface, in bytes. Segmentation offload sends ten packets as one datagram, so larger ones would be lost.
+/// Packet size on the loopback interface, in bytes. Segmentation offload sends ten packets as one datagram, so larger
+/// ones would be lost.
 pub const LOOPBACK_MTU: u16 = 6500;
-/// The initial congestion window on loopback, in bytes. With quinn's default of 12,000 B and a large MTU, nothing is sent at all.
+/// The initial congestion window on loopback, in bytes. With quinn's default of 12,000 B and a large MTU, nothing is
+/// sent at all.
 const LOOPBACK_WINDOW: u64 = 1 << 20;
-/// Packets that may be received before an ACK is due. Most ACKs then travel with an answer and need no packet of their own.
+/// Packets that may be received before an ACK is due. Most ACKs then travel with an answer and need no packet of their
+/// own.
 const PACKETS_PER_ACK: u32 = 8;
 /// The longest time for which a QUIC ACK may be delayed.
 const ACK_DELAY: Duration = Duration::from_millis(5);
@@ -100,7 +104,8 @@ fn transport(way: Way) -> TransportConfig {
     if way == Way::Loopback {
         let mut cubic = CubicConfig::default();
         cubic.initial_window(LOOPBACK_WINDOW);
-        // No `min_mtu`, unlike between nodes: a client's loopback address may be a forwarded port that drops large packets.
+        // No `min_mtu`, unlike between nodes: a client's loopback address may be a forwarded port that drops large
+        // packets.
         transport
             .initial_mtu(LOOPBACK_MTU)
             .mtu_discovery_config(None)
@@ -133,7 +138,8 @@ pub fn take_large_packets(config: &mut EndpointConfig) {
     config.max_udp_payload_size(LOOPBACK_MTU).expect("between QUIC's bounds");
 }
 
-/// Binds a UDP socket with buffers for a burst of large frames. Also returns the receive buffer size that the system granted.
+/// Binds a UDP socket with buffers for a burst of large frames. Also returns the receive buffer size that the system
+/// granted.
 pub fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
     let socket = UdpSocket::bind(address)?;
     let state = quinn::udp::UdpSocketState::new((&socket).into())?;
@@ -162,7 +168,8 @@ pub async fn connect(
 #[derive(Clone)]
 pub struct QuicConnection {
     connection: quinn::Connection,
-    /// Size limit of a received frame's head, in bytes. A client's limit is higher than a node's, as answers may be longer than requests.
+    /// Size limit of a received frame's head, in bytes. A client's limit is higher than a node's, as answers may be
+    /// longer than requests.
     head_bytes_max: u32,
 }
 
@@ -299,7 +306,8 @@ impl LinkSender for QuicSender {
 impl Drop for QuicSender {
     fn drop(&mut self) {
         if self.writes {
-            // Dropping alone would finish the stream, and the other side would close the whole connection over the truncated frame.
+            // Dropping alone would finish the stream, and the other side would close the whole connection over the
+            // truncated frame.
             let _ = self.stream.reset(CLOSED);
         }
     }
@@ -359,7 +367,8 @@ impl QuicReceiver {
                 while self.header_len < HEADER_LEN {
                     self.more().await?;
                     if self.header_len == 0 {
-                        // Restart the stall timer: this frame's first bytes may have arrived long ago, with the previous frame.
+                        // Restart the stall timer: this frame's first bytes may have arrived long ago, with the
+                        // previous frame.
                         self.heard = clock::now();
                     }
                     let take = self.chunk.len().min(HEADER_LEN - self.header_len);
@@ -394,8 +403,8 @@ impl QuicReceiver {
         Frame::decode(header, rest).map_err(|e| self.malformed(&e))
     }
 
-    /// Moves `take` bytes into a buffer that grows to the frame's length at most, and never far ahead of the bytes received.
-    /// Returns false, with nothing moved, if the admission check refuses a larger buffer.
+    /// Moves `take` bytes into a buffer that grows to the frame's length at most, and never far ahead of the bytes
+    /// received. Returns false, with nothing moved, if the admission check refuses a larger buffer.
     fn keep(&mut self, take: usize, header: &Header) -> bool {
         let (len, want) = (self.buffer.len(), header.rest_len());
         let admitted = self.buffer.capacity().max(want.min(FIRST_BUFFER));
@@ -592,7 +601,8 @@ mod tests {
         assert_eq!(pair.client.closed().await.0, reason);
     }
 
-    /// A slow reader receives the start of a frame along with the previous frame; the stall timeout must not count from that moment.
+    /// A slow reader receives the start of a frame along with the previous frame; the stall timeout must not count from
+    /// that moment.
     #[tokio::test]
     async fn a_frame_stands_still_from_when_it_is_looked_at() {
         let pair = pair().await;

@@ -1,4 +1,5 @@
-//! Tests of every kind of frame: encoding against golden files, tolerance of unknown fields, and handling of damaged frames.
+//! Tests of every kind of frame: encoding against golden files, tolerance of unknown fields, and handling of damaged
+//! frames.
 //!
 //! `HIGHWATER_GOLDEN=write cargo test --lib wire::` writes files that are missing.
 

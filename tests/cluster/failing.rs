@@ -1,5 +1,6 @@
-//! A node whose disk takes no more writes: it stops, says where, and the others go on. A limit on the size of files is set on the
-//! running process, which needs no rights: what it writes behind that size fails as on a disk that is full or broken.
+//! A node whose disk takes no more writes: it stops, says where, and the others go on. A limit on the size of files is
+//! set on the running process, which needs no rights: what it writes behind that size fails as on a disk that is full
+//! or broken.
 
 use crate::support::{self, BINARY, Cluster, topic};
 use bytes::Bytes;

@@ -29,7 +29,8 @@ const RECORD_BYTES: usize = 1_024;
 const PACE: Duration = Duration::from_millis(5);
 /// How long a node stays away, every other time: the rest of the times it comes back at once.
 const AWAY: Duration = Duration::from_secs(2);
-/// Leaderships are rebalanced after the cluster was the same for some seconds; the next kill does not wait longer than this.
+/// Leaderships are rebalanced after the cluster was the same for some seconds; the next kill does not wait longer than
+/// this.
 const BALANCE_WAIT: Duration = Duration::from_secs(15);
 
 type Acks = Arc<Mutex<Vec<Instant>>>;
@@ -87,8 +88,8 @@ fn print(what: &str, mut gaps: Vec<Duration>) {
     }
 }
 
-/// Measures the disk alone: appends of a record's size, each with its `fdatasync`, over blocks that are there already, as
-/// `highwater bench` probes it. Median and the 99th of a hundred, milliseconds.
+/// Measures the disk alone: appends of a record's size, each with its `fdatasync`, over blocks that are there already,
+/// as `highwater bench` probes it. Median and the 99th of a hundred, milliseconds.
 fn probe(directory: &Path) -> (f64, f64) {
     const ROUNDS: usize = 300;
     let mut file = fs::File::create(directory.join("probe")).unwrap();

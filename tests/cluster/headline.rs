@@ -29,8 +29,8 @@ const KEYS: u64 = 10_000;
 const PARTITIONS: u32 = 12;
 /// Prime to `KEYS`: neighbours have different keys, and each key comes again after exactly `KEYS` lines.
 const STRIDE: u64 = 7_919;
-/// How long a node stands still before it is killed: what is sent to it meanwhile is in flight for certain. Shorter than
-/// the silence after which another leads.
+/// How long a node stands still before it is killed: what is sent to it meanwhile is in flight for certain. Shorter
+/// than the silence after which another leads.
 const STILL: Duration = Duration::from_millis(300);
 /// Interval between checks of the groups' members.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -118,9 +118,9 @@ struct Share {
 /// Members came or went, so many times, not before this moment.
 type Change = (Instant, u64);
 
-/// Gapless, in order, nothing but what the log has, and again only what members that went may have left undone: once more at most
-/// for each change of members before it. `given` is the order over all members: a partition goes from one member to another, and
-/// the order within a partition is the order of each of its keys.
+/// Gapless, in order, nothing but what the log has, and again only what members that went may have left undone: once
+/// more at most for each change of members before it. `given` is the order over all members: a partition goes from one
+/// member to another, and the order within a partition is the order of each of its keys.
 fn judge_group(given: &[Given], logs: &BTreeMap<u32, Vec<(u64, u64)>>, changes: &[Change]) -> Share {
     let mut share = Share::default();
     let mut seen: BTreeMap<(u32, u64), u64> = BTreeMap::new();
@@ -188,8 +188,8 @@ fn the_verdict_on_a_group_can_be_bad() {
     assert_eq!(changes(&[(after(0), 3), (after(5), 3), (after(9), 5), (after(12), 5)]), [(after(5), 2)]);
 }
 
-/// An observation of a group: when it was asked for, and the generation that the answer said. It counts members that come, leave
-/// and time out, and what goes from one to another by that.
+/// An observation of a group: when it was asked for, and the generation that the answer said. It counts members that
+/// come, leave and time out, and what goes from one to another by that.
 type Look = (Instant, u64);
 
 /// Looks at the groups until all is over, and once more.

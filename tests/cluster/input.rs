@@ -12,8 +12,8 @@ use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 /// Allowed growth of the node's memory over all kinds of bad input together.
 const RSS_GROWTH_MAX_KIB: u64 = 48 << 10;
-/// Allowed growth in a second round: buffers and pools are as large as they get, so what is left is what is kept for good.
-/// Measured: 28 to 620 KiB.
+/// Allowed growth in a second round: buffers and pools are as large as they get, so what is left is what is kept for
+/// good. Measured: 28 to 620 KiB.
 const RSS_AGAIN_MAX_KIB: u64 = 2 << 10;
 
 /// A frame of each kind, as the golden files have it.

@@ -1,7 +1,7 @@
 //! Real nodes: processes of the built binary, with sockets, certificates, files and signals.
 //!
-//! Each test starts its own cluster on free ports in a temporary folder, and one test runs at a time. Times are printed,
-//! never asserted; what waits has a generous deadline.
+//! Each test starts its own cluster on free ports in a temporary folder, and one test runs at a time. Times are
+//! printed, never asserted; what waits has a generous deadline.
 //!
 //! | variable | what it changes |
 //! |---|---|

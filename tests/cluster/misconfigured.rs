@@ -104,7 +104,8 @@ struct Hello {
 const CONTROL: (u16, u8) = (2, 0);
 const DATA: (u16, u8) = (1, 1);
 
-/// Dials a peer port of node 1 with the certificate of node 2, and says to be `node`. `Err` is why node 1 closed the connection.
+/// Dials a peer port of node 1 with the certificate of node 2, and says to be `node`. `Err` is why node 1 closed the
+/// connection.
 async fn hello(cluster: &Cluster, (port, lane): (u16, u8), node: u32) -> Result<(), String> {
     let read = |name: &str| fs::read(cluster.dir.path().join("highwater-certs").join(name)).unwrap();
     let (ca_pem, cert_pem, key_pem) = (read("ca.pem"), read("node-2.pem"), read("node-2.key"));

@@ -1,4 +1,5 @@
-//! Mistakes of operators that a node has to notice: a restored disk, open files and keys, a low limit of file descriptors.
+//! Mistakes of operators that a node has to notice: a restored disk, open files and keys, a low limit of file
+//! descriptors.
 
 use crate::support::{self, BINARY, Cluster};
 use rustix::process::Signal;

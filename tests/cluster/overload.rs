@@ -24,11 +24,11 @@ const CACHE: u64 = 16 << 20;
 const TAIL: u64 = 4 << 20;
 /// Bytes of one link that QUIC takes before they are read (`wire::quic`); a client here has one.
 const LINK_WINDOW: u64 = 2 << 20;
-/// Bytes that the limits let the node hold at a time: what is admitted, kept, under way on each link, and one frame of each that
-/// is being put together.
+/// Bytes that the limits let the node hold at a time: what is admitted, kept, under way on each link, and one frame of
+/// each that is being put together.
 const HELD: u64 = POOL + CACHE + TAIL + CLIENTS * (LINK_WINDOW + BATCH);
-/// Allowed memory growth over the idle node: as much again for the rest of the packets that batches are slices of, and for what
-/// the allocator has not given back.
+/// Allowed memory growth over the idle node: as much again for the rest of the packets that batches are slices of, and
+/// for what the allocator has not given back.
 const RSS_GROWTH_MAX_KIB: u64 = (2 * HELD) >> 10;
 
 #[derive(Default)]

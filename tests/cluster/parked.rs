@@ -23,14 +23,14 @@ const _: () = assert!(WAIT_MS as u128 > support::SOON.as_millis());
 const WAKING: u64 = 40;
 /// Half a percent of a core, in milliseconds of CPU per second. Code without optimisation takes ten times as long.
 const CPU_MS_MAX: u64 = if cfg!(debug_assertions) { 50 } else { 5 };
-/// Times per second that threads go to sleep, three nodes together: a connection has one timer, for the first deadline of its
-/// waits, and none of them falls into the watch. Of 10,000 waits that looked around once in a quarter of an hour there would be
-/// more.
+/// Times per second that threads go to sleep, three nodes together: a connection has one timer, for the first deadline
+/// of its waits, and none of them falls into the watch. Of 10,000 waits that looked around once in a quarter of an hour
+/// there would be more.
 const SWITCHES_MAX: u64 = 10;
 /// Maximum further context switches tolerated as measured noise.
 const NOISE_SWITCHES_MAX: u64 = 50;
-/// CPU budget of the fetches' connections: every three seconds each shows that it lives, and is answered, which wakes up to six
-/// times.
+/// CPU budget of the fetches' connections: every three seconds each shows that it lives, and is answered, which wakes
+/// up to six times.
 const CONNECTIONS_CPU_MS_MAX: u64 = CPU_MS_MAX;
 const CONNECTIONS_SWITCHES_MAX: u64 = 2 * CONNECTIONS;
 
@@ -62,7 +62,8 @@ async fn watch(clusters: [&Cluster; 3], time: Duration) -> [Used; 3] {
     })
 }
 
-/// Gives each cluster three looks, one after the other and `time` in all: one of them may fall into another program's burst.
+/// Gives each cluster three looks, one after the other and `time` in all: one of them may fall into another program's
+/// burst.
 async fn three_looks(clusters: [&Cluster; 3], time: Duration) -> [[Used; 3]; 3] {
     let looks = [watch(clusters, time / 3).await, watch(clusters, time / 3).await, watch(clusters, time / 3).await];
     [0, 1, 2].map(|cluster| looks.map(|look| look[cluster]))
@@ -96,8 +97,8 @@ fn noise([a, b, c]: [u64; 3]) -> u64 {
     median([a.abs_diff(b), b.abs_diff(c), c.abs_diff(a)])
 }
 
-/// The middle one of three looks is at most `more` above that of three looks at another cluster. Noise is forgiven up to a bound, or a noisy
-/// machine would pass for anything.
+/// The middle one of three looks is at most `more` above that of three looks at another cluster. Noise is forgiven up
+/// to a bound, or a noisy machine would pass for anything.
 fn is_no_more(before: [u64; 3], after: [u64; 3], more: u64, noise_max: u64) -> bool {
     median(after) <= median(before) + more + noise(before).min(noise_max)
 }
@@ -112,8 +113,8 @@ fn noise_forgives_no_more_than_the_bound() {
     assert_eq!(noise([30, 33, 90]), 57);
 }
 
-/// A fetch for which one record is too little and two are enough: the first one does not wake it, the second one does. Gives what
-/// it is answered with.
+/// A fetch for which one record is too little and two are enough: the first one does not wake it, the second one does.
+/// Gives what it is answered with.
 async fn woken_by_the_second(wire: &mut Wire, producer: &Producer, record: &Record, fetch: Fetch) -> Bytes {
     let end = fetch.partitions[0].offset + 2;
     wire.first.sender.send(vec![Frame::new(2, fetch)]).await.unwrap();
@@ -203,8 +204,8 @@ fn ten_thousand_waits_cost_next_to_nothing_and_wake_alone() {
             cpu(with),
             cpu(connected)
         );
-        // Connections show every few seconds that they live. Beside that nothing wakes for the waits: no timer each, no look at
-        // each; the first of their deadlines is far away.
+        // Connections show every few seconds that they live. Beside that nothing wakes for the waits: no timer each, no
+        // look at each; the first of their deadlines is far away.
         assert!(
             is_no_more(switches(connected), switches(with), SWITCHES_MAX, NOISE_SWITCHES_MAX),
             "{parked} parked fetches make {:?} switches/s, {:?} without",

@@ -184,8 +184,8 @@ fn files(cluster: &Cluster, end: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The first record of node 3's oldest replica: its segment, and where it is. Other bytes of a segment may be padding, which nobody
-/// reads, and newer records may still be read from the write-ahead log.
+/// The first record of node 3's oldest replica: its segment, and where it is. Other bytes of a segment may be padding,
+/// which nobody reads, and newer records may still be read from the write-ahead log.
 fn oldest_record(cluster: &Cluster) -> (PathBuf, u64) {
     let first = b"before 00000";
     let found = files(cluster, ".seg").into_iter().filter_map(|path| {

@@ -1,5 +1,5 @@
-//! Simulated administrators: the first creates, alters, deletes and lists topics, the second resets a consumer group's offsets. Their
-//! requests and answers are recorded in the history, under the client id `process`.
+//! Simulated administrators: the first creates, alters, deletes and lists topics, the second resets a consumer group's
+//! offsets. Their requests and answers are recorded in the history, under the client id `process`.
 
 use super::{clients, jobs, world::World};
 use crate::{
@@ -59,8 +59,8 @@ pub(super) async fn set(world: &World, client: &Client, process: u32, name: &str
     }
 }
 
-/// Creates short-lived topics while faults are injected: produces a little to each, then may create it again, grow it or list the topics,
-/// and deletes most of them.
+/// Creates short-lived topics while faults are injected: produces a little to each, then may create it again, grow it
+/// or list the topics, and deletes most of them.
 pub(super) async fn churn(world: Rc<World>, process: u32) {
     let client = clients::connect(&world, process).await;
     let mut count = 0;
@@ -148,7 +148,8 @@ async fn consume(world: &World, client: &Client, process: u32, group: &GroupName
     let _ = consumer.close().await;
 }
 
-/// Commits the consumer's offsets, and records the outcome for the partitions of the records in `given`: other partitions have not moved.
+/// Commits the consumer's offsets, and records the outcome for the partitions of the records in `given`: other
+/// partitions have not moved.
 async fn commit(world: &World, process: u32, consumer: &Consumer, given: &[Delivery]) {
     let ends: BTreeMap<u32, u64> = given.iter().map(|record| (record.partition, record.offset + 1)).collect();
     let asked = world.now();

@@ -1,8 +1,9 @@
-//! The simulated workload: pipelining producers, readers of assigned partitions, a slow push subscriber (the listener), a group whose
-//! members come and go, and a watcher that queries the watermark. Each records its operations and results. Administrators are in `admins`.
+//! The simulated workload: pipelining producers, readers of assigned partitions, a slow push subscriber (the listener),
+//! a group whose members come and go, and a watcher that queries the watermark. Each records its operations and
+//! results. Administrators are in `admins`.
 //!
-//! The storm is the phase of a run in which faults are injected; healing ends them all. A process is a client, by its id in the history
-//! (the list of events that the checker reads). The world is the shared state of the simulation.
+//! The storm is the phase of a run in which faults are injected; healing ends them all. A process is a client, by its
+//! id in the history (the list of events that the checker reads). The world is the shared state of the simulation.
 
 use super::{admins, world::World};
 use crate::{
@@ -45,8 +46,8 @@ pub(super) async fn connect(world: &World, process: u32) -> Client {
 /// Pause before a client retries after an error.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// Returns a producer's delivery timeout. That of producer `IMPATIENT` is short, so that some records time out before they are sent and
-/// thus certainly fail; it still allows for a slow disk, so that records do not fail without a fault.
+/// Returns a producer's delivery timeout. That of producer `IMPATIENT` is short, so that some records time out before
+/// they are sent and thus certainly fail; it still allows for a slow disk, so that records do not fail without a fault.
 fn patience(world: &World, process: u32) -> Duration {
     let disk = Duration::from_micros(world.options.storm.sync_us) * 40;
     if process == IMPATIENT {
@@ -104,8 +105,8 @@ pub(super) async fn produce(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Reads all partitions from the start without a group, and now and then starts over as a new reader. A `busy` reader spends time on each
-/// poll and has a small prefetch buffer.
+/// Reads all partitions from the start without a group, and now and then starts over as a new reader. A `busy` reader
+/// spends time on each poll and has a small prefetch buffer.
 pub(super) async fn read(world: Rc<World>, process: u32, busy: bool) {
     let client = connect(&world, process).await;
     while !world.is_calm() {
@@ -163,8 +164,8 @@ thread_local! {
     static LISTENS: RefCell<Option<Rc<World>>> = const { RefCell::new(None) };
 }
 
-/// Runs the listener: a slow push subscriber of all partitions, with little credit, which now and then restarts at the latest offsets. Its
-/// last subscription begins during the storm and must reach the records written after the storm.
+/// Runs the listener: a slow push subscriber of all partitions, with little credit, which now and then restarts at the
+/// latest offsets. Its last subscription begins during the storm and must reach the records written after the storm.
 pub(super) async fn listen(world: Rc<World>, process: u32) {
     LISTENS.set(Some(world.clone()));
     let client = connect(&world, process).await;
@@ -177,7 +178,8 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
                 world.heard.borrow_mut().entry(partition).or_insert(start);
             }
         }
-        // `Latest` may resolve to an offset past the last record: then the listener must restart from its last delivery.
+        // `Latest` may resolve to an offset past the last record: then the listener must restart from its last
+        // delivery.
         let before = (!world.is_calm()).then(|| world.heard.borrow().clone());
         let may_be_past = || {
             let is_silent = |p| before.as_ref().is_some_and(|before| before.get(&p) == world.heard.borrow().get(&p));
@@ -239,8 +241,8 @@ pub(super) async fn listen(world: Rc<World>, process: u32) {
     client.close();
 }
 
-/// Refreshes the client's metadata forever, as other users of a shared client would, so that the client may learn of a new leader before
-/// the old leader's last delivery arrives.
+/// Refreshes the client's metadata forever, as other users of a shared client would, so that the client may learn of a
+/// new leader before the old leader's last delivery arrives.
 async fn ask_for_leaders(client: &Client) {
     let absent = "absent".parse().expect("a good name");
     loop {
@@ -254,7 +256,8 @@ pub(super) fn below(world: &World, limit: u64) -> u32 {
     u32::try_from(world.env.random_below(limit)).unwrap_or(0)
 }
 
-/// Probes availability after healing: retries until every partition has accepted a record and the controller has changed a topic setting.
+/// Probes availability after healing: retries until every partition has accepted a record and the controller has
+/// changed a topic setting.
 pub(super) async fn ask_all(world: Rc<World>, process: u32) {
     let client = connect(&world, process).await;
     let producer = client.producer().delivery_timeout(Duration::from_secs(120)).build();

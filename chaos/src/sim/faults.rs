@@ -1,7 +1,8 @@
-//! Faults of a simulation as data. A storm (the phase of a run in which faults are injected) draws them from its seed, or a script lists
-//! them.
+//! Faults of a simulation as data. A storm (the phase of a run in which faults are injected) draws them from its seed,
+//! or a script lists them.
 //!
-//! In frames mode the simulated network carries whole messages in memory; in full mode it carries datagrams, with QUIC and TLS on top.
+//! In frames mode the simulated network carries whole messages in memory; in full mode it carries datagrams, with QUIC
+//! and TLS on top.
 
 use serde::{Deserialize, Serialize};
 
@@ -202,8 +203,8 @@ pub enum Fault {
         /// Milliseconds until the node restarts.
         down_ms: u64,
     },
-    /// A second disk loss: another node loses its disk as soon as Raft has replaced the voters that were on the last lost disk, even if the
-    /// cluster's metadata does not show that yet.
+    /// A second disk loss: another node loses its disk as soon as Raft has replaced the voters that were on the last
+    /// lost disk, even if the cluster's metadata does not show that yet.
     WipeNext {
         /// Random number that selects the node.
         draw: u64,
@@ -235,7 +236,8 @@ pub enum Fault {
         /// Total duration in milliseconds.
         ms: u64,
     },
-    /// All replicas on a node fail in quick succession, as if each had panicked; after a pause, those that are back fail again.
+    /// All replicas on a node fail in quick succession, as if each had panicked; after a pause, those that are back
+    /// fail again.
     Fail {
         /// The target node.
         node: u32,
@@ -253,16 +255,16 @@ pub enum Fault {
         /// Milliseconds until the node restarts.
         down_ms: u64,
     },
-    /// Assigns a `Role` to each node with a voter of a partition, for later faults to refer to. The variants from `Cut` on do not delay the
-    /// next fault: their effect lasts until it is undone or the storm is over.
+    /// Assigns a `Role` to each node with a voter of a partition, for later faults to refer to. The variants from `Cut`
+    /// on do not delay the next fault: their effect lasts until it is undone or the storm is over.
     Choose {
         /// The partition.
         partition: u32,
         /// Random number; an odd one swaps the followers' roles.
         draw: u64,
     },
-    /// Waits until the partition of the last `Choose` has a new leader, or the same node leads again after a restart. The new leader and
-    /// the old one swap roles.
+    /// Waits until the partition of the last `Choose` has a new leader, or the same node leads again after a restart.
+    /// The new leader and the old one swap roles.
     ChooseAgain {
         /// Longest wait for the new leader, in milliseconds.
         ms: u64,
@@ -315,7 +317,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Names of the kinds of fault that must each have an effect at least once in a set of runs, if coverage is required.
+    /// Names of the kinds of fault that must each have an effect at least once in a set of runs, if coverage is
+    /// required.
     pub const KINDS: [&str; 23] = [
         "crash",
         "kill",

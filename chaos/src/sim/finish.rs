@@ -1,4 +1,5 @@
-//! The last phase of a simulation, after all faults have ended: a fresh reader reads every partition, and the replicas are compared.
+//! The last phase of a simulation, after all faults have ended: a fresh reader reads every partition, and the replicas
+//! are compared.
 
 use super::{
     admins, clients,

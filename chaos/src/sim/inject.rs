@@ -7,13 +7,15 @@ use super::{
 };
 use std::{rc::Rc, time::Duration};
 
-/// Duration in milliseconds of the network partition that stands in for a broken connection when the simulation runs QUIC.
+/// Duration in milliseconds of the network partition that stands in for a broken connection when the simulation runs
+/// QUIC.
 const GAP_MS: u64 = 700;
 /// Period of `Fault::Stutter` in milliseconds: the node is paused once per period, as under a CPU quota.
 const BEAT_MS: u64 = 100;
 /// Time allowed for a replica that failed twice to wait out its restart back-off and return.
 const STAYS_OUT: Duration = Duration::from_secs(12);
-/// Time for which a node counts as impaired after a read error or a flipped bit, so that a damaged replica can be replaced.
+/// Time for which a node counts as impaired after a read error or a flipped bit, so that a damaged replica can be
+/// replaced.
 const RECOVERS: Duration = Duration::from_secs(20);
 
 /// The nodes that `Fault::Choose` gave the roles in a partition: leader, first and second follower.
@@ -33,7 +35,8 @@ impl Chosen {
         }
     }
 
-    /// Assigns the roles to the partition's voters, leader first. If there is no leader, chooses no node and returns false.
+    /// Assigns the roles to the partition's voters, leader first. If there is no leader, chooses no node and returns
+    /// false.
     fn choose(&mut self, world: &World, partition: u32, draw: u64) -> bool {
         *self = Chosen { partition, ..Chosen::default() };
         let Some((life, leader)) = world.leading(partition) else { return false };
@@ -68,7 +71,8 @@ pub(super) async fn wait(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;
 }
 
-/// Injects a fault and waits until it is over. If the fault had an effect, adds it to the run's counters and returns true.
+/// Injects a fault and waits until it is over. If the fault had an effect, adds it to the run's counters and returns
+/// true.
 pub(super) async fn make(world: &Rc<World>, chosen: &mut Chosen, fault: &Fault) -> bool {
     world.fault(serde_json::to_string(fault).unwrap_or_default());
     let bit = bite(world, chosen, fault.clone()).await;
@@ -369,8 +373,8 @@ fn others(world: &World, than: &[u32]) -> Vec<u32> {
     world.everybody().filter(|node| !than.contains(node)).collect()
 }
 
-/// Waits `ms`, then reconnects these pairs of nodes and no others. If both nodes of some pair were up, counts a network partition and
-/// returns true.
+/// Waits `ms`, then reconnects these pairs of nodes and no others. If both nodes of some pair were up, counts a network
+/// partition and returns true.
 async fn parted(world: &World, pairs: Vec<(u32, u32)>, ms: u64) -> bool {
     let bit = pairs.iter().any(|(a, b)| world.lives(*a) && world.lives(*b));
     world.sums.borrow_mut().partitions += u64::from(bit);

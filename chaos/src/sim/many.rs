@@ -1,7 +1,8 @@
 //! Parallel runs of many seeds, reported in seed order.
 //!
-//! A seed determines one simulation; a set is all seeds of one command. A storm is the faults of one run. Its minimum coverage is the
-//! number of acknowledged records, crashes that lose data and network partitions without which the run tests too little.
+//! A seed determines one simulation; a set is all seeds of one command. A storm is the faults of one run. Its minimum
+//! coverage is the number of acknowledged records, crashes that lose data and network partitions without which the run
+//! tests too little.
 
 use super::{Options, Outcome, Sums, run, table};
 use highwater_raft::observe::digest;
@@ -47,7 +48,8 @@ pub struct Many {
     pub minutes: Option<f64>,
     /// Number of seeds that run in parallel.
     pub jobs: u64,
-    /// Whether to stop at the first seed with an anomaly and count that as success: for runs with a deliberate bug switched on.
+    /// Whether to stop at the first seed with an anomaly and count that as success: for runs with a deliberate bug
+    /// switched on.
     pub until_caught: bool,
     /// Whether the set fails unless its runs together reach every coverage point and every kind of fault.
     pub require_sometimes: bool,
@@ -62,7 +64,8 @@ pub struct Tally {
     pub runs: u64,
     /// Seeds whose run had an anomaly, got stuck, or had another failure.
     pub wrong: Vec<u64>,
-    /// Seeds whose storm fell short of the minimum coverage. This is no bug in the product: among many seeds a few always do.
+    /// Seeds whose storm fell short of the minimum coverage. This is no bug in the product: among many seeds a few
+    /// always do.
     pub mild: Vec<u64>,
     /// Hash over the histories' hashes, in seed order.
     pub hash: u64,
@@ -123,7 +126,8 @@ impl Queue {
     }
 }
 
-/// Runs all seeds, configured by `options`, and reports each through `say`. Returns whether the set passed, and the last run.
+/// Runs all seeds, configured by `options`, and reports each through `say`. Returns whether the set passed, and the
+/// last run.
 ///
 /// # Errors
 /// When this build cannot run a seed deterministically.

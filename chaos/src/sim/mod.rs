@@ -1,5 +1,6 @@
-//! Deterministic simulation of a whole cluster in one thread, in virtual time: the product's own code over a simulated network and
-//! simulated disks. The same seed always gives the same history (the list of events that the checker reads).
+//! Deterministic simulation of a whole cluster in one thread, in virtual time: the product's own code over a simulated
+//! network and simulated disks. The same seed always gives the same history (the list of events that the checker
+//! reads).
 //!
 //! ```text
 //!  seed ─▶ runtime (paused clock, seeded scheduler)
@@ -7,13 +8,13 @@
 //!            ├─ clients: producers, readers, a listener, a group, watchers, topics that come and go ─▶ history ─▶ checker
 //!            └─ nemesis: faults drawn from the seed, or as a script says
 //! ```
-//! In frames mode the network carries whole frames in memory (the transport is replaced); in full mode it carries datagrams, with quinn and
-//! TLS on top.
+//! In frames mode the network carries whole frames in memory (the transport is replaced); in full mode it carries
+//! datagrams, with quinn and TLS on top.
 //!
-//! A run has three phases: set-up; the storm, in which the nemesis injects faults for `seconds` of virtual time; then healing, in which
-//! everything must become available again within a bound, and all partitions are read once more. A storm draws its faults from a deck, a
-//! weighted list of kinds of fault; a wide storm has more kinds. Facts are the nodes' internal events; a life is one run of a node's
-//! process.
+//! A run has three phases: set-up; the storm, in which the nemesis injects faults for `seconds` of virtual time; then
+//! healing, in which everything must become available again within a bound, and all partitions are read once more. A
+//! storm draws its faults from a deck, a weighted list of kinds of fault; a wide storm has more kinds. Facts are the
+//! nodes' internal events; a life is one run of a node's process.
 
 mod admins;
 mod clients;
@@ -70,7 +71,8 @@ pub struct Options {
     pub storm: Arc<Storm>,
     /// Scripted faults, used instead of those that the seed would draw.
     pub script: Option<Rc<Vec<Step>>>,
-    /// Whether to run in full mode: QUIC and TLS over simulated UDP, between nodes and to clients. Otherwise frames are passed in memory.
+    /// Whether to run in full mode: QUIC and TLS over simulated UDP, between nodes and to clients. Otherwise frames are
+    /// passed in memory.
     pub full: bool,
     /// The pattern in which faults are drawn.
     pub course: Course,
@@ -84,10 +86,11 @@ pub enum Course {
     /// Faults are drawn from the storm's deck, one after the other.
     #[default]
     Deck,
-    /// A wide storm: like `Deck`, plus pauses, bad links, failing reads and writes, simultaneous faults, and successive disk losses.
+    /// A wide storm: like `Deck`, plus pauses, bad links, failing reads and writes, simultaneous faults, and successive
+    /// disk losses.
     Wide,
-    /// In three of four runs a healthy cluster loses a disk; then come just one to three faults of any kind, close together. Hitting the
-    /// cluster before it has recovered reveals stalls that a long storm misses.
+    /// In three of four runs a healthy cluster loses a disk; then come just one to three faults of any kind, close
+    /// together. Hitting the cluster before it has recovered reveals stalls that a long storm misses.
     Brief,
 }
 
@@ -95,8 +98,9 @@ pub enum Course {
 pub const FULL_EVERY: u64 = 7;
 
 impl Options {
-    /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third a retention time short enough to
-    /// delete records, and every seventh runs in full mode; every fifth and every seventh have a wide storm.
+    /// Returns the options for a run of 60 virtual seconds. Every fourth seed has five nodes, every third a retention
+    /// time short enough to delete records, and every seventh runs in full mode; every fifth and every seventh have a
+    /// wide storm.
     pub fn new(seed: u64) -> Self {
         Self {
             seed,
@@ -112,7 +116,8 @@ impl Options {
         }
     }
 
-    /// Like [`Self::new`], but for 12 virtual seconds of a [brief](Course::Brief) storm, with settings varied by the seed.
+    /// Like [`Self::new`], but for 12 virtual seconds of a [brief](Course::Brief) storm, with settings varied by the
+    /// seed.
     pub fn brief(seed: u64) -> Self {
         Self { seconds: 12, course: Course::Brief, storm: Arc::new(Storm::varied(seed)), ..Self::new(seed) }
     }
@@ -147,7 +152,8 @@ impl Outcome {
         self.verdict.is_clean() && self.stuck.is_none() && self.failures.is_empty()
     }
 
-    /// Returns the findings that count as detecting a deliberate bug: anomalies, or a livelock. A panic or a stuck run does not count.
+    /// Returns the findings that count as detecting a deliberate bug: anomalies, or a livelock. A panic or a stuck run
+    /// does not count.
     pub fn evidence(&self) -> Vec<String> {
         let livelock = self.stuck.iter().filter(|stuck| stuck.starts_with(LIVELOCK));
         self.verdict.lines().chain(livelock.cloned()).collect()

@@ -1,7 +1,9 @@
-//! The nemesis: injects one fault after the other, drawn by the seed from a deck of cards (kinds of fault), or listed in a script.
+//! The nemesis: injects one fault after the other, drawn by the seed from a deck of cards (kinds of fault), or listed
+//! in a script.
 //!
-//! The storm is the phase of a run in which faults are injected. A wide storm has more kinds of fault; a brief one has only a few faults. A
-//! step is a fault with the pause before it. A role names a node as a partition's leader or follower.
+//! The storm is the phase of a run in which faults are injected. A wide storm has more kinds of fault; a brief one has
+//! only a few faults. A step is a fault with the pause before it. A role names a node as a partition's leader or
+//! follower.
 
 use super::{
     Course,
@@ -74,8 +76,8 @@ async fn draw_on(world: &Rc<World>, chosen: &mut Chosen) {
     }
 }
 
-/// Returns the extra cards for a simulation with irregular timing (`Storm::uneven`); none if the storm has fault groups, since it then
-/// targets a single weakness.
+/// Returns the extra cards for a simulation with irregular timing (`Storm::uneven`); none if the storm has fault
+/// groups, since it then targets a single weakness.
 fn uneven(storm: &Storm) -> &'static [Card] {
     let has_more = !storm.uneven.is_even() && storm.groups.is_empty();
     if has_more { &[Card::Stutter, Card::Stutter, Card::Close, Card::Fail, Card::NoFiles, Card::OldDisk] } else { &[] }
@@ -117,7 +119,8 @@ async fn brief(world: &Rc<World>, chosen: &mut Chosen) {
     }
 }
 
-/// Turns a fault into steps. In wide storms a disk loss is usually followed by more, each as soon as the lost voters are replaced.
+/// Turns a fault into steps. In wide storms a disk loss is usually followed by more, each as soon as the lost voters
+/// are replaced.
 fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     let more = if world.options.course == Course::Wide && matches!(fault, Fault::Wipe { .. }) {
         world.env.random_below(4)
@@ -136,8 +139,8 @@ fn one_or_more(world: &World, fault: Fault) -> Vec<Step> {
     [Step { pause_ms: 0, fault }].into_iter().chain(follow).collect()
 }
 
-/// Draws steps that back up a node's disk, restart the node, and restore the backup. Peers then refuse the node, so the last steps wipe its
-/// disk, as their error message advises.
+/// Draws steps that back up a node's disk, restart the node, and restore the backup. Peers then refuse the node, so the
+/// last steps wipe its disk, as their error message advises.
 fn old_disk(world: &World) -> Vec<Step> {
     let node = Who::Node(any(world));
     let restart = |(pause_ms, loses)| {
@@ -150,7 +153,8 @@ fn old_disk(world: &World) -> Vec<Step> {
         .collect()
 }
 
-/// Draws one of the storm's fault groups (fixed sequences of steps), and randomises its partition, follower order and pauses.
+/// Draws one of the storm's fault groups (fixed sequences of steps), and randomises its partition, follower order and
+/// pauses.
 fn group(world: &World, storm: &Storm) -> Vec<Step> {
     let which = usize::try_from(world.env.random_below(storm.groups.len() as u64)).unwrap_or(0);
     let mut steps = storm.groups.get(which).cloned().unwrap_or_default();
@@ -168,8 +172,8 @@ fn group(world: &World, storm: &Storm) -> Vec<Step> {
     steps
 }
 
-/// Returns a card for a leader crash or a network partition if the run has had too few so far to reach its required minimum of them. Aims a
-/// little higher, so that the minimum is reached well before the end.
+/// Returns a card for a leader crash or a network partition if the run has had too few so far to reach its required
+/// minimum of them. Aims a little higher, so that the minimum is reached well before the end.
 fn lacking(world: &World) -> Option<Card> {
     let total = world.options.seconds.max(1) * 1_000_000;
     let due = |least: u64| least * world.now() / total;

@@ -1,8 +1,8 @@
-//! The simulated network of nodes and clients. In frames mode it carries whole messages in memory; in full mode it carries UDP datagrams,
-//! with QUIC and TLS on top.
+//! The simulated network of nodes and clients. In frames mode it carries whole messages in memory; in full mode it
+//! carries UDP datagrams, with QUIC and TLS on top.
 //!
-//! Faults refer to nodes and mean the same in both modes, except for loss, duplication and reordering: only datagrams suffer those,
-//! and QUIC hides them from the frames above.
+//! Faults refer to nodes and mean the same in both modes, except for loss, duplication and reordering: only datagrams
+//! suffer those, and QUIC hides them from the frames above.
 
 use super::{
     Options,
@@ -49,7 +49,8 @@ pub(super) struct Lan {
     wire: Wire,
     certificates: Certificates,
     nodes: u32,
-    /// First byte of all IP addresses: 127 (loopback) makes QUIC send large packets without MTU discovery, 10 small ones with it.
+    /// First byte of all IP addresses: 127 (loopback) makes QUIC send large packets without MTU discovery, 10 small
+    /// ones with it.
     net: u8,
 }
 
@@ -100,7 +101,8 @@ impl Net {
         Net::Full(Lan { wire: Wire::new(seed, LinkQuality::CALM), certificates, nodes: options.nodes, net })
     }
 
-    /// Creates the transport of the client with id `process`. Its tasks belong to no node, so no node's crash ends them.
+    /// Creates the transport of the client with id `process`. Its tasks belong to no node, so no node's crash ends
+    /// them.
     pub(super) fn way(&self, env: &Env, process: u32, line: Line) -> ClientPath {
         match self {
             Net::Frames(_) => ClientPath::Frames(SimDialer::over(line)),
@@ -199,7 +201,8 @@ impl Net {
         }
     }
 
-    /// In full mode: returns how many datagrams were lost, duplicated, delayed and blocked, each under the name of its coverage counter.
+    /// In full mode: returns how many datagrams were lost, duplicated, delayed and blocked, each under the name of its
+    /// coverage counter.
     pub(super) fn reached(&self) -> Vec<(&'static str, u64)> {
         let Net::Full(lan) = self else { return Vec::new() };
         let counts = lan.wire.counts();

@@ -94,8 +94,8 @@ impl World {
         self.nodes.borrow().get(&node)?.server.node.clone()
     }
 
-    /// Whether the error `why` says that peers refuse the node because its disk was restored from a backup. Such a node stays down until it
-    /// gets an empty disk.
+    /// Whether the error `why` says that peers refuse the node because its disk was restored from a backup. Such a node
+    /// stays down until it gets an empty disk.
     fn is_refused_copy(&self, id: u32, why: &str) -> bool {
         why.contains("is an older copy") && self.on_place(id, |place| place.went_back)
     }
@@ -193,7 +193,8 @@ impl World {
         Ok(())
     }
 
-    /// Cuts a node's power: ends its network links first, then its disk, then its tasks. Returns whether the node was up.
+    /// Cuts a node's power: ends its network links first, then its disk, then its tasks. Returns whether the node was
+    /// up.
     pub(super) fn crash(&self, id: u32) -> bool {
         let lived = self.end(id, Outage::PowerLost);
         if lived {
@@ -212,7 +213,8 @@ impl World {
         lived
     }
 
-    /// Starts a node's shutdown and cancels it after `patience`; a second shutdown must then finish. Returns whether the node was up.
+    /// Starts a node's shutdown and cancels it after `patience`; a second shutdown must then finish. Returns whether
+    /// the node was up.
     pub(super) async fn close(&self, id: u32, patience: Duration) -> bool {
         let (Some(node), Some(tasks)) = (self.node(id), self.tasks_of(id)) else { return false };
         if let Some(life) = self.nodes.borrow().get(&id).and_then(|place| place.life.as_ref()) {
@@ -279,8 +281,8 @@ impl World {
         self.is_ill(id, true);
     }
 
-    /// Flips a bit, chosen by the random number `draw`, in one of the node's files whose path contains `within`. Returns whether there was
-    /// such a file.
+    /// Flips a bit, chosen by the random number `draw`, in one of the node's files whose path contains `within`.
+    /// Returns whether there was such a file.
     pub(super) fn flip(&self, id: u32, within: &str, draw: u64) -> bool {
         let mut bit = false;
         self.on_disk(id, |disk| {
@@ -297,7 +299,8 @@ impl World {
             bit = true;
         });
         if bit {
-            // Damage in a segment stays unnoticed until it is read, so no other node's files may be damaged for the rest of the run.
+            // Damage in a segment stays unnoticed until it is read, so no other node's files may be damaged for the
+            // rest of the run.
             let hidden = if within.contains("wal") { Duration::ZERO } else { Duration::from_secs(86_400) };
             let now = Instant::now() + hidden;
             let at = self.damaged.get().filter(|damage| damage.node == id).map_or(now, |damage| damage.at.max(now));
@@ -325,7 +328,8 @@ impl World {
         self.nodes.borrow().get(&node).map(|place| place.server.disk.failures()).unwrap_or_default()
     }
 
-    /// Adds a `Tampered` event to the history if the node's disk has failed since the last call, so that the checker accepts damaged files.
+    /// Adds a `Tampered` event to the history if the node's disk has failed since the last call, so that the checker
+    /// accepts damaged files.
     pub(super) fn note_failures(&self, node: u32) {
         let Failures { syncs, writes, reads, .. } = self.failures_of(node);
         let before = self.failed.borrow_mut().insert(node, syncs + writes + reads).unwrap_or(0);
@@ -334,7 +338,8 @@ impl World {
         }
     }
 
-    /// Adds the injected failures of a node's disk to the run's totals. Called once per disk, when it is no longer used.
+    /// Adds the injected failures of a node's disk to the run's totals. Called once per disk, when it is no longer
+    /// used.
     pub(super) fn count_failures(&self, node: u32) {
         let Failures { syncs, writes, reads, .. } = self.failures_of(node);
         let mut sums = self.sums.borrow_mut();

@@ -1,5 +1,6 @@
-//! A simulated producer that is not idempotent and does not wait for answers: it fills a link (one stream of a connection) with batches of
-//! one record and never resends one. The batches that the broker accepts must keep their order.
+//! A simulated producer that is not idempotent and does not wait for answers: it fills a link (one stream of a
+//! connection) with batches of one record and never resends one. The batches that the broker accepts must keep their
+//! order.
 
 use super::{clients, world::World};
 use crate::history::What;
@@ -15,7 +16,8 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 /// Number of batches that the producer sends on one link before it opens another.
 const FRAMES: u64 = 400;
 
-/// Sends for as long as faults are injected. Each link appears in the history as its own client, with ids counting up from `process + 1`.
+/// Sends for as long as faults are injected. Each link appears in the history as its own client, with ids counting up
+/// from `process + 1`.
 pub(super) async fn produce(world: Rc<World>, process: u32) {
     let client = clients::connect(&world, process).await;
     let dialer = world.way_of(process + 1, Duration::from_micros(500)).dialer();

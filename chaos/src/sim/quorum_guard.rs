@@ -1,4 +1,5 @@
-//! The quorum guard: decides whose files may be damaged next, so that no majority of a group's voters ever loses its disks.
+//! The quorum guard: decides whose files may be damaged next, so that no majority of a group's voters ever loses its
+//! disks.
 
 use super::world::World;
 use crate::history::Fact;
@@ -28,7 +29,8 @@ pub(super) struct Damage {
 pub(super) struct Votes {
     /// Per group, the index and voters of the newest membership entry: two sets during a change.
     newest: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
-    /// Per Raft group and replica: the node that first opened it, and how many disks that node had lost by then, which identifies its disk.
+    /// Per Raft group and replica: the node that first opened it, and how many disks that node had lost by then, which
+    /// identifies its disk.
     began: BTreeMap<(u64, u64), (u32, u32)>,
     /// How many disks each node has lost.
     lost: BTreeMap<u32, u32>,
@@ -85,8 +87,8 @@ impl World {
         }
     }
 
-    /// Picks the next node to lose its disk: any but the last that did. Returns `None` until all nodes are up and Raft has replaced the
-    /// lost voters.
+    /// Picks the next node to lose its disk: any but the last that did. Returns `None` until all nodes are up and Raft
+    /// has replaced the lost voters.
     pub(super) fn next_to_lose(&self, draw: u64) -> Option<u32> {
         let Damage { node: last, disk: true, .. } = self.damaged.get()? else { return None };
         let others: Vec<u32> = self.everybody().filter(|node| *node != last).collect();
@@ -120,14 +122,15 @@ impl World {
         self.newest().is_some() && self.unsettled().is_none()
     }
 
-    /// Returns the newest metadata that any node ever had, if a live node has it. A node that has just started knows nothing until there is
-    /// a leader.
+    /// Returns the newest metadata that any node ever had, if a live node has it. A node that has just started knows
+    /// nothing until there is a leader.
     fn newest(&self) -> Option<Arc<Metadata>> {
         let newest = self.metadata().map(|(_, metadata)| metadata).max_by_key(|metadata| metadata.version);
         newest.filter(|metadata| metadata.version >= self.known.get())
     }
 
-    /// Records the metadata version of a node that is about to stop, so that `newest` does not take an older version for the newest.
+    /// Records the metadata version of a node that is about to stop, so that `newest` does not take an older version
+    /// for the newest.
     pub(super) fn note_known(&self, id: u32) {
         let version = self.node(id).map_or(0, |node| node.controller().metadata().version);
         self.known.set(self.known.get().max(version));

@@ -1,4 +1,5 @@
-//! Tracking of node health and reachability. Each change is recorded in the history, so that the checker can find unexplained stalls.
+//! Tracking of node health and reachability. Each change is recorded in the history, so that the checker can find
+//! unexplained stalls.
 
 use super::world::World;
 use crate::history::What;
@@ -47,8 +48,8 @@ fn count<T: Ord>(counts: &mut BTreeMap<T, u32>, of: T, more: bool) {
 }
 
 impl World {
-    /// Applies `change` to the health and reachability state, and records the new state in the history if it differs. That includes a
-    /// further fault on a node that is impaired already, since that node may still lead.
+    /// Applies `change` to the health and reachability state, and records the new state in the history if it differs.
+    /// That includes a further fault on a node that is impaired already, since that node may still lead.
     fn reaches(&self, change: impl FnOnce(&mut Reach)) {
         let before = self.reach.borrow().clone();
         change(&mut self.reach.borrow_mut());

@@ -1,7 +1,7 @@
 //! Scripts: runs saved as a seed plus the faults that it drew, so that a finding stays reproducible when storms change.
 //!
-//! A storm is the mix of random faults that a simulation injects. An interesting state is a named coverage point, such as a split vote. A
-//! control is a script that tests the checker: it runs with a deliberate bug switched on.
+//! A storm is the mix of random faults that a simulation injects. An interesting state is a named coverage point, such
+//! as a split vote. A control is a script that tests the checker: it runs with a deliberate bug switched on.
 
 use super::{Course, Options, Outcome, Step, Storm, run};
 use serde::{Deserialize, Serialize};
@@ -37,8 +37,8 @@ pub struct Script {
     /// The storm's mix of faults and its settings; the default storm if absent.
     #[serde(default, skip_serializing_if = "Storm::is_ordinary")]
     pub storm: Storm,
-    /// Interesting states that a replay must reach, and kinds of fault that must have an effect in it, or it fails. A newly saved script
-    /// lists all that its run reached: remove those that are irrelevant.
+    /// Interesting states that a replay must reach, and kinds of fault that must have an effect in it, or it fails. A
+    /// newly saved script lists all that its run reached: remove those that are irrelevant.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reaches: Vec<String>,
     /// For a control, the name of the checker's rule that its bug must break; any rule, if absent.
@@ -84,7 +84,8 @@ impl Script {
         Ok(format!("{head}[\n    {}\n  ]\n}}\n", faults.join(",\n    ")))
     }
 
-    /// Runs the script with successive seeds until a run reaches all states in `reaches`, and reports the result. Each run must pass.
+    /// Runs the script with successive seeds until a run reaches all states in `reaches`, and reports the result. Each
+    /// run must pass.
     ///
     /// # Errors
     /// When this build cannot run a seed deterministically.

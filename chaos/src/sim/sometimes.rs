@@ -1,11 +1,12 @@
-//! Coverage of simulations. A storm (the faults of one run) that did little proves little: a run below the minima is flagged, and so is a
-//! set of runs that never reached one of the interesting states, which are named coverage points such as a split vote.
+//! Coverage of simulations. A storm (the faults of one run) that did little proves little: a run below the minima is
+//! flagged, and so is a set of runs that never reached one of the interesting states, which are named coverage points
+//! such as a split vote.
 
 use super::{Course, Fault, Options};
 use std::{collections::BTreeMap, fmt::Write as _};
 
-/// States that a set of runs must reach. The string literals are reported by the product's `observe::reached`; the simulator itself counts
-/// the states that are named by constants.
+/// States that a set of runs must reach. The string literals are reported by the product's `observe::reached`; the
+/// simulator itself counts the states that are named by constants.
 const INTERESTING: [&str; 22] = [
     LOSSY,
     TORN,
@@ -110,8 +111,8 @@ impl Sums {
         format!("simulated: {:.2} h of frames, {:.2} h of QUIC over UDP", hours(self.frames_ms), hours(self.full_ms))
     }
 
-    /// Describes the first counter that is below its minimum in `LEAST`, scaled by the storm's length; `None` if there is none. A run of
-    /// `Course::Brief` only needs the minimum of acknowledged records.
+    /// Describes the first counter that is below its minimum in `LEAST`, scaled by the storm's length; `None` if there
+    /// is none. A run of `Course::Brief` only needs the minimum of acknowledged records.
     pub fn short_of(&self, options: &Options) -> Option<String> {
         let reached = [self.acked, self.lossy_crashes, self.partitions];
         let names = ["acknowledged records", "crashes that lose bytes", "partitions"];

@@ -1,5 +1,6 @@
-//! The definition of a storm (the random faults of one simulation) as data: which faults occur, how often, and the settings of the
-//! simulated world. The default is the ordinary storm; a script may define another that targets a single weakness.
+//! The definition of a storm (the random faults of one simulation) as data: which faults occur, how often, and the
+//! settings of the simulated world. The default is the ordinary storm; a script may define another that targets a
+//! single weakness.
 //!
 //! Faults are drawn like cards from a deck, in which each kind of fault has a number of cards.
 
@@ -46,7 +47,8 @@ pub enum Card {
     NoFiles,
     /// A disk is restored from a backup, and wiped a while later.
     OldDisk,
-    /// A fault of the kinds that `Course::Wide` adds, such as a paused node, a bad link, a failed read or write, or two faults at once.
+    /// A fault of the kinds that `Course::Wide` adds, such as a paused node, a bad link, a failed read or write, or two
+    /// faults at once.
     Wide,
     /// A fault group from the storm's [groups](Storm::groups).
     Group,

@@ -1,8 +1,8 @@
-//! Irregularities of a simulated world: time passes while code runs, tasks start late, clocks are skewed, and some clients are farther
-//! away, have a slow link, or cancel calls midway.
+//! Irregularities of a simulated world: time passes while code runs, tasks start late, clocks are skewed, and some
+//! clients are farther away, have a slow link, or cancel calls midway.
 //!
-//! Settings marked "Frames" apply only when the simulated network passes whole messages in memory, not when it runs QUIC. A busy reader is
-//! a consumer that has a small prefetch buffer and takes time to process each poll's records.
+//! Settings marked "Frames" apply only when the simulated network passes whole messages in memory, not when it runs
+//! QUIC. A busy reader is a consumer that has a small prefetch buffer and takes time to process each poll's records.
 
 use super::{Options, link::Line, world::World};
 use highwater::limits::TIMESTAMP_AFTER_MS_DEFAULT;
@@ -10,19 +10,20 @@ use highwater_raft::{clock, env::TaskSet, observe::digest};
 use serde::{Deserialize, Serialize};
 use std::{num::NonZeroU64, time::Duration};
 
-/// Maximum error of a wall clock in seconds. Two clocks stay within an hour of each other even if each jumps by ten minutes: leaders refuse
-/// records from further ahead, and a producer whose records are all refused tests nothing else.
+/// Maximum error of a wall clock in seconds. Two clocks stay within an hour of each other even if each jumps by ten
+/// minutes: leaders refuse records from further ahead, and a producer whose records are all refused tests nothing else.
 const WRONG_S_MAX: u64 = 1_000;
 const _: () = assert!(2 * (WRONG_S_MAX + 600) * 1_000 < TIMESTAMP_AFTER_MS_DEFAULT, "clocks too far apart");
 
 /// Estimated bytes per record in a fetch answer, with the batch header: most records are alone in their batch.
 const RECORD_BYTES: u64 = 200;
-/// Bytes that QUIC delivers per round trip in a simulation. Simulated datagrams overtake each other, which QUIC takes for loss, so its
-/// congestion window stays small.
+/// Bytes that QUIC delivers per round trip in a simulation. Simulated datagrams overtake each other, which QUIC takes
+/// for loss, so its congestion window stays small.
 const QUIC_WINDOW: u64 = 12_000;
 /// Number of polls needed to empty a busy reader's prefetch buffer.
 const POLLS: u64 = 10;
-/// Number of times that one partition may fill a busy reader's prefetch buffer before another is served: two fetches are in flight.
+/// Number of times that one partition may fill a busy reader's prefetch buffer before another is served: two fetches
+/// are in flight.
 const TURNS: u64 = 2;
 
 /// Settings of the irregularities. All zero: time stands still while code runs, and all links are equal.
@@ -43,8 +44,8 @@ pub struct Uneven {
     pub slow_line: u64,
     /// Wall clocks of nodes and clients are wrong by up to so many seconds.
     pub clocks_s: u64,
-    /// Client calls are cancelled midway with a chance of 1 in this number; 0: never. If set, half of the node starts also have their
-    /// `Node::run` future dropped during shutdown.
+    /// Client calls are cancelled midway with a chance of 1 in this number; 0: never. If set, half of the node starts
+    /// also have their `Node::run` future dropped during shutdown.
     pub dropped_one_in: u64,
     /// Maximum time that a busy reader, which has a small buffer, spends on a poll's records, milliseconds.
     pub busy_ms: u64,
@@ -90,7 +91,8 @@ impl World {
         &self.options.storm.uneven
     }
 
-    /// Derives a pseudo-random number less than `below` from the run's seed, `what` and `of`; equal arguments give the same number.
+    /// Derives a pseudo-random number less than `below` from the run's seed, `what` and `of`; equal arguments give the
+    /// same number.
     fn fixed(&self, what: &str, of: u64, below: u64) -> u64 {
         let parts = [what.as_bytes(), &self.options.seed.to_be_bytes(), &of.to_be_bytes()];
         digest(parts) % below.max(1)
@@ -108,8 +110,9 @@ impl World {
         Line { delay, farther, rate: NonZeroU64::new(slow_line).filter(|_| is_slow) }
     }
 
-    /// Returns the milliseconds by which a reader that starts now may exceed the checker's usual limit for a delivery. On a slow link an
-    /// answer's first record arrives only with its last, and a busy reader works through one partition after the other.
+    /// Returns the milliseconds by which a reader that starts now may exceed the checker's usual limit for a delivery.
+    /// On a slow link an answer's first record arrives only with its last, and a busy reader works through one
+    /// partition after the other.
     pub(super) fn reads_late_by(&self, process: u32, busy: bool) -> u64 {
         let rate = match self.options.full {
             true => (QUIC_WINDOW * 1_000).checked_div(2 * self.uneven().far_ms),

@@ -1,7 +1,8 @@
 //! The world of one simulation run: nodes with their disks, the network and the history, plus the phases of the run.
 //!
-//! The phases are set-up, the storm (in which faults are injected), and healing, in which the cluster must recover and is read once more.
-//! The history is the list of events that the checker reads; a process is a client, by its id there. A boot is one run of a node's process.
+//! The phases are set-up, the storm (in which faults are injected), and healing, in which the cluster must recover and
+//! is read once more. The history is the list of events that the checker reads; a process is a client, by its id there.
+//! A boot is one run of a node's process.
 
 use super::{
     Options, Step, Sums, admins, clients, finish, jobs, nemesis,
@@ -35,7 +36,8 @@ use tokio::{sync::mpsc, time::Instant};
 
 /// Time limit for set-up, and for each step of healing; beyond it the run counts as stuck.
 const BOUND: Duration = Duration::from_secs(90);
-/// Budget of task polls per virtual second, over all nodes: a hundred times what a storm needs. Exceeding it is a livelock.
+/// Budget of task polls per virtual second, over all nodes: a hundred times what a storm needs. Exceeding it is a
+/// livelock.
 const POLLS_MAX: u64 = 20_000_000;
 
 /// The shared state of one simulation run.
@@ -353,7 +355,8 @@ impl World {
         self.calm.get()
     }
 
-    /// Whether the storm is over and the listener (the push subscriber) has received each partition's record in `asked`.
+    /// Whether the storm is over and the listener (the push subscriber) has received each partition's record in
+    /// `asked`.
     pub(super) fn has_arrived(&self) -> bool {
         let (heard, asked) = (self.heard.borrow(), self.asked.borrow());
         let has =
@@ -392,7 +395,8 @@ impl World {
         way
     }
 
-    /// Cuts client `process` off from all nodes for `time`. Returns whether there is such a client; waits for `time` in either case.
+    /// Cuts client `process` off from all nodes for `time`. Returns whether there is such a client; waits for `time` in
+    /// either case.
     pub(super) async fn deafen(&self, process: u32, time: Duration) -> bool {
         let way = self.ways.borrow().iter().find(|(of, _)| *of == process).map(|(_, way)| way.clone());
         let Some(way) = way else {
@@ -417,7 +421,8 @@ fn node_of(label: u64) -> u32 {
     u32::try_from(label & 0xff).unwrap_or(0)
 }
 
-/// A simulated client's source of time, randomness and tasks. It is outside the nodes, so their crashes do not affect it.
+/// A simulated client's source of time, randomness and tasks. It is outside the nodes, so their crashes do not affect
+/// it.
 pub(super) struct WorldHost {
     env: Env,
     /// Error of the client's wall clock, milliseconds.

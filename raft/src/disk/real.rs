@@ -31,7 +31,8 @@ pub struct RealDisk {
 }
 
 impl RealDisk {
-    /// Opens the data directory `root` and creates it if it is missing. Fails while another `RealDisk`, in any process, has it locked.
+    /// Opens the data directory `root` and creates it if it is missing. Fails while another `RealDisk`, in any process,
+    /// has it locked.
     pub fn new(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
         make_root(&root, sync_folder).map_err(|e| named(e, "create", &root))?;
@@ -81,8 +82,8 @@ impl RealDisk {
     }
 }
 
-/// Creates the data directory and its parents, durably: if its name were lost, all data synced in it would be too. Other users of the
-/// machine get no access.
+/// Creates the data directory and its parents, durably: if its name were lost, all data synced in it would be too.
+/// Other users of the machine get no access.
 fn make_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
     let missing = root.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
     let missing: Vec<&Path> = missing.collect();
@@ -97,7 +98,8 @@ fn make_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<
     for made in missing {
         let above = made.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
         match sync(above) {
-            // The parent is writable but not readable, so it cannot be synced: its file system decides when the name is durable.
+            // The parent is writable but not readable, so it cannot be synced: its file system decides when the name is
+            // durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 tracing::warn!(path = %above.display(), %error, "a new data directory's name may not survive a loss of power now");
             }
@@ -135,8 +137,8 @@ fn warn_if_open(root: &Path) {
 #[cfg(not(unix))]
 fn warn_if_open(_: &Path) {}
 
-/// Makes the names in a folder durable. Some file systems (shared folders of virtual machines) refuse the call as invalid; that is not
-/// treated as an error.
+/// Makes the names in a folder durable. Some file systems (shared folders of virtual machines) refuse the call as
+/// invalid; that is not treated as an error.
 fn sync_folder(path: &Path) -> io::Result<()> {
     match fs::File::open(path)?.sync_all() {
         Err(error) if is_no_such_sync(&error) => {
@@ -151,8 +153,8 @@ fn is_no_such_sync(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
-/// Raises this process's limit of open files to the hard limit and returns the limit then in force. Many systems default to 1,024 for the
-/// sake of old programs; the connections and segments of a busy node need more.
+/// Raises this process's limit of open files to the hard limit and returns the limit then in force. Many systems
+/// default to 1,024 for the sake of old programs; the connections and segments of a busy node need more.
 #[cfg(unix)]
 pub fn raise_files_limit() -> Option<u64> {
     use rustix::process::{Resource, getrlimit, setrlimit};
@@ -290,7 +292,8 @@ fn past_the_cache(_: &fs::File) -> io::Result<fs::File> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Evicts the file's cached pages. Some kernels keep stale pages after a direct write (btrfs, when a readahead runs into the write).
+/// Evicts the file's cached pages. Some kernels keep stale pages after a direct write (btrfs, when a readahead runs
+/// into the write).
 #[cfg(target_os = "linux")]
 fn forget(file: &fs::File) -> io::Result<()> {
     // Dirty pages would not be evicted, so they are written first.
@@ -416,7 +419,8 @@ mod tests {
         let plain = RealFile { file: open(), path: path.clone(), direct: OnceLock::from(None) };
         plain.write_blocks_now(4_096, &parts).unwrap();
         assert_eq!(plain.read_now(4_096, 9_999).unwrap(), parts.concat());
-        // Some file systems accept `O_DIRECT` but refuse the write. An unaligned position provokes that, if alignment is enforced.
+        // Some file systems accept `O_DIRECT` but refuse the write. An unaligned position provokes that, if alignment
+        // is enforced.
         let Ok(direct) = past_the_cache(&open()) else { return };
         let refuses = RealFile { file: open(), path, direct: OnceLock::from(Some(direct)) };
         if let Err(refused) = refuses.write_direct(1, &parts) {

@@ -1,4 +1,5 @@
-//! The contract of [`Disk`] and [`File`] that the log relies on: the real and the simulated disk must give the same transcript of results.
+//! The contract of [`Disk`] and [`File`] that the log relies on: the real and the simulated disk must give the same
+//! transcript of results.
 
 use super::{BLOCK, Disk, File, RealDisk};
 use crate::{
@@ -125,7 +126,8 @@ async fn told(disk: &dyn Disk) -> String {
     told.line("write 3000 parts at 2", many.write_at(2, &parts).await, |()| "ok".into());
     let all = many.read_at(2, 99_999).await.unwrap();
     told.line("they are there", Ok(all == parts.concat()), |same| same.to_string());
-    // Block writes: parts of any length, more than one gather buffer, over existing data and past the end; then mixed with plain writes.
+    // Block writes: parts of any length, more than one gather buffer, over existing data and past the end; then mixed
+    // with plain writes.
     let blocks = told.open("blocks", true).await.unwrap();
     let mut expected = vec![0; 3 << 20];
     for (position, len) in [(4_096, 12_288), (0, 8_192), (1 << 20, (2 << 20) - 4_096), (12_288, 1 << 20)] {
@@ -232,7 +234,8 @@ async fn the_simulated_disk_does_as_the_real_one() {
     "#);
 }
 
-/// Blocks are readable through a handle while another thread writes through it, as readers and the writer of the current WAL file do.
+/// Blocks are readable through a handle while another thread writes through it, as readers and the writer of the
+/// current WAL file do.
 #[test]
 fn what_is_written_in_blocks_is_read_by_others_meanwhile() {
     const BLOCKS: u64 = 2_000;

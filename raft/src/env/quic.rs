@@ -1,7 +1,7 @@
 //! The QUIC part of `Env`: sockets, timers, tasks and randomness of an endpoint.
 //!
-//! On a real node sockets and randomness are the operating system's. In simulation sockets come from the source given to
-//! [`Env::take_sockets_from`], and quinn's random numbers come from the seed. The exception is random bytes inside
+//! On a real node sockets and randomness are the operating system's. In simulation sockets come from the source given
+//! to [`Env::take_sockets_from`], and quinn's random numbers come from the seed. The exception is random bytes inside
 //! TLS (keys, nonces, the order of extensions): they change the content of packets, never their number, length or time.
 
 use super::{Env, Kind};
@@ -59,8 +59,8 @@ impl Env {
         }
     }
 
-    /// Binds a socket and returns it with the buffer size in bytes that the system granted. Calls `real` to bind, except in a simulation
-    /// with a source of sockets, where the size is `usize::MAX`.
+    /// Binds a socket and returns it with the buffer size in bytes that the system granted. Calls `real` to bind,
+    /// except in a simulation with a source of sockets, where the size is `usize::MAX`.
     ///
     /// # Errors
     /// When the address cannot be bound.

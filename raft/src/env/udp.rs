@@ -1,7 +1,7 @@
 //! UDP sockets of real nodes.
 //!
-//! **Invariant:** a socket registers for writability only after a send found the buffer full. tokio's sockets always do, so each packet
-//! that a peer on the same host reads causes a needless wake-up of its sender.
+//! **Invariant:** a socket registers for writability only after a send found the buffer full. tokio's sockets always
+//! do, so each packet that a peer on the same host reads causes a needless wake-up of its sender.
 //! **Invariant:** only persistent receive errors reach QUIC, which treats any error as the end of the socket.
 
 use super::Seldom;
@@ -45,8 +45,8 @@ struct Socket {
 const TRIES_AT_ONCE: u32 = 8;
 /// Pause between retries after the first `TRIES_AT_ONCE`, since the system may be short of memory.
 const TRY_AGAIN: Duration = Duration::from_millis(10);
-/// Number of consecutive failed receives after which the error is passed to QUIC: about five seconds of retries, after which the
-/// connections are gone anyway.
+/// Number of consecutive failed receives after which the error is passed to QUIC: about five seconds of retries, after
+/// which the connections are gone anyway.
 const TRIES_MAX: u32 = 500;
 
 pub(super) fn wrap(socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
@@ -76,7 +76,8 @@ fn registered(socket: std::net::UdpSocket, interest: Interest) -> io::Result<Asy
 }
 
 impl Socket {
-    /// Waits for room in the send buffer. A `duplicate` of the descriptor is registered, so that the main one never reports writability.
+    /// Waits for room in the send buffer. A `duplicate` of the descriptor is registered, so that the main one never
+    /// reports writability.
     async fn room(self: Arc<Self>, duplicate: io::Result<std::net::UdpSocket>) -> io::Result<()> {
         match duplicate.and_then(|socket| registered(socket, Interest::WRITABLE)) {
             Ok(socket) => drop(socket.writable().await?),
@@ -151,7 +152,8 @@ impl AsyncUdpSocket for Socket {
             }
             match received {
                 Ok(count) => {
-                    // Linux fills as many buffers as it can, so the socket is drained; the next datagram signals readiness again.
+                    // Linux fills as many buffers as it can, so the socket is drained; the next datagram signals
+                    // readiness again.
                     if cfg!(target_os = "linux") && count < bufs.len() {
                         ready.clear_ready();
                     }

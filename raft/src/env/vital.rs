@@ -1,7 +1,7 @@
 //! Vital tasks: those whose unnoticed end would leave their dependents waiting for ever.
 //!
-//! **Invariant:** such a task ends cleanly, or its name and reason are reported. A node's task reports through [`Env::failed`], and the
-//! node must stop; a replica's task fails only that replica.
+//! **Invariant:** such a task ends cleanly, or its name and reason are reported. A node's task reports through
+//! [`Env::failed`], and the node must stop; a replica's task fails only that replica.
 
 use super::Env;
 use futures_util::FutureExt as _;
@@ -13,7 +13,8 @@ use std::{
 /// The result of a vital task: a clean end, or the reason for its failure.
 pub(crate) type Ended = Result<(), String>;
 
-/// Runs a task and turns its panic into an error that names the task (`what`). The caller must not read state that the task was changing.
+/// Runs a task and turns its panic into an error that names the task (`what`). The caller must not read state that the
+/// task was changing.
 pub(crate) async fn caught<T>(what: &'static str, task: impl Future<Output = T>) -> Result<T, String> {
     #[cfg(test)]
     let task = tests::mortal(what, task);
@@ -46,12 +47,14 @@ fn words(panic: &(dyn Any + Send)) -> String {
 }
 
 impl Env {
-    /// Spawns a task that the node relies on: its error or panic fails the node. `what` names the task in the failure's reason.
+    /// Spawns a task that the node relies on: its error or panic fails the node. `what` names the task in the failure's
+    /// reason.
     pub(crate) fn spawn_vital(&self, what: &'static str, task: impl Future<Output = Ended> + Send + 'static) {
         self.spawn(self.vital(what, task));
     }
 
-    /// Wraps a task so that its error or panic fails the node; for tasks that run elsewhere, such as on their own thread.
+    /// Wraps a task so that its error or panic fails the node; for tasks that run elsewhere, such as on their own
+    /// thread.
     pub(crate) fn vital<F: Future<Output = Ended>>(
         &self,
         what: &'static str,
@@ -67,15 +70,16 @@ impl Env {
         }
     }
 
-    /// Runs `work`, one of several independent steps. A panic in it fails the node but is caught, so that the other steps still run and the
-    /// node can stop cleanly.
+    /// Runs `work`, one of several independent steps. A panic in it fails the node but is caught, so that the other
+    /// steps still run and the node can stop cleanly.
     pub(crate) fn attempt(&self, what: &'static str, work: impl FnOnce()) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
             self.fail(ended(what, &words(&*panic)));
         }
     }
 
-    /// Marks the node as failed, because a task or resource that it needs has ended. [`Env::failed`] returns the first reason given.
+    /// Marks the node as failed, because a task or resource that it needs has ended. [`Env::failed`] returns the first
+    /// reason given.
     pub fn fail(&self, why: String) {
         tracing::error!(%why, "this node cannot go on");
         self.1.send_if_modified(|first| {
@@ -85,8 +89,8 @@ impl Env {
         });
     }
 
-    /// Waits until a vital task fails, and returns the task's name and the reason. The node must then be restarted, since it may look alive
-    /// to its peers while part of it is stuck.
+    /// Waits until a vital task fails, and returns the task's name and the reason. The node must then be restarted,
+    /// since it may look alive to its peers while part of it is stuck.
     pub async fn failed(&self) -> String {
         let mut failure = self.1.subscribe();
         // The sender is in `self`: it cannot be gone while this waits.

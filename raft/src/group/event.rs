@@ -1,7 +1,7 @@
 //! Events that a Raft group sends to the owner of its state machine.
 //!
-//! A checkpoint is the serialized state of the state machine at one log index (Raft's snapshot). A `Stamp` holds the record offsets and
-//! the highest timestamp that applying gave to one entry; the log stores it beside that entry.
+//! A checkpoint is the serialized state of the state machine at one log index (Raft's snapshot). A `Stamp` holds the
+//! record offsets and the highest timestamp that applying gave to one entry; the log stores it beside that entry.
 
 use crate::{
     NodeId, Payload, ReplicaId,
@@ -12,7 +12,8 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::sync::oneshot;
 
-/// The owner of a group's state machine. Called on the group's thread, from Raft's tasks: an implementation only enqueues and wakes.
+/// The owner of a group's state machine. Called on the group's thread, from Raft's tasks: an implementation only
+/// enqueues and wakes.
 pub trait Owner: Send + Sync + 'static {
     /// Receives one event of the group.
     fn event(&self, event: Event);
@@ -25,7 +26,8 @@ pub enum Event {
     Committed {
         /// Consecutive entries, bounded in bytes.
         entries: Vec<Committed>,
-        /// Whether a log segment ends with the last entry. If so, the answer must include the machine's state after that entry.
+        /// Whether a log segment ends with the last entry. If so, the answer must include the machine's state after
+        /// that entry.
         checkpoint_after: bool,
         /// Channel for the answer.
         done: oneshot::Sender<AppliedAnswer>,
@@ -111,8 +113,8 @@ pub enum Refusal {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
-    /// The proposal is in no log: this replica leads, but its leader lease has run out or it is handing over leadership. Propose again
-    /// after [`super::Group::barrier`].
+    /// The proposal is in no log: this replica leads, but its leader lease has run out or it is handing over
+    /// leadership. Propose again after [`super::Group::barrier`].
     NotNow,
     /// The proposal was in the log of a leader that lost its role: it may or may not be applied later.
     Unknown,

@@ -31,8 +31,9 @@ impl Group {
         self.replica.shared.replica
     }
 
-    /// Proposes an entry that may be appended only in `term`, and returns at once. The outcome comes as [`Event`](super::Event)s to the
-    /// [`Owner`](super::Owner) that opened this replica; they repeat `proposal`, a number of the caller's choice, to be matched to this call.
+    /// Proposes an entry that may be appended only in `term`, and returns at once. The outcome comes as
+    /// [`Event`](super::Event)s to the [`Owner`](super::Owner) that opened this replica; they repeat `proposal`, a
+    /// number of the caller's choice, to be matched to this call.
     pub fn propose(&self, proposal: u64, term: u64, payload: Payload) {
         self.replica.propose(Proposed { proposal, term, payload });
     }
@@ -42,14 +43,14 @@ impl Group {
         self.replica.role.subscribe()
     }
 
-    /// Runs a read-index barrier: confirms with a quorum that this replica still leads, then waits until all entries committed before the
-    /// call are applied here. Returns the index of the last of those entries.
+    /// Runs a read-index barrier: confirms with a quorum that this replica still leads, then waits until all entries
+    /// committed before the call are applied here. Returns the index of the last of those entries.
     pub async fn barrier(&self) -> Result<u64, BarrierError> {
         self.replica.barrier().await
     }
 
-    /// Makes this replica campaign at once, while the other voters wait for the length of a leader lease. Meant for a group that was just
-    /// [founded](super::RaftHost::found), where no lease can exist.
+    /// Makes this replica campaign at once, while the other voters wait for the length of a leader lease. Meant for a
+    /// group that was just [founded](super::RaftHost::found), where no lease can exist.
     pub fn stand_first(&self) {
         self.replica.stand_first();
     }
@@ -59,13 +60,14 @@ impl Group {
         self.replica.add_learner(replica, node).await
     }
 
-    /// Sets the voters, which must be members already. Former voters leave the group if `remove_others` is set, else they stay as learners.
+    /// Sets the voters, which must be members already. Former voters leave the group if `remove_others` is set, else
+    /// they stay as learners.
     pub async fn set_voters(&self, voters: BTreeSet<ReplicaId>, remove_others: bool) -> Result<(), ChangeError> {
         self.replica.set_voters(voters, remove_others).await
     }
 
-    /// Hands leadership to another voter. If `to` has not taken over within `Timing::transfer`, the other voters are asked to start an
-    /// election.
+    /// Hands leadership to another voter. If `to` has not taken over within `Timing::transfer`, the other voters are
+    /// asked to start an election.
     pub async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
         self.replica.transfer(to).await
     }

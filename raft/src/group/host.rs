@@ -1,7 +1,8 @@
 //! The host of a node's Raft groups, and its settings.
 //!
-//! Nodes exchange messages over three lanes, each with connections of its own: control (heartbeats, votes), data (appends, requests between
-//! brokers) and bulk (catch-up, checkpoints). A checkpoint is Raft's snapshot of a state machine. An arbiter is a thread that runs actors.
+//! Nodes exchange messages over three lanes, each with connections of its own: control (heartbeats, votes), data
+//! (appends, requests between brokers) and bulk (catch-up, checkpoints). A checkpoint is Raft's snapshot of a state
+//! machine. An arbiter is a thread that runs actors.
 
 use super::{Group, OpenError, Owner, RequestError};
 use crate::{
@@ -20,7 +21,8 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, future::Future, io, pin::Pin, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
-/// A callback that returns, for each arbiter, the time since it last made progress. Runs on the failure detector's thread; must not block.
+/// A callback that returns, for each arbiter, the time since it last made progress. Runs on the failure detector's
+/// thread; must not block.
 pub type Arbiters = Arc<dyn Fn() -> Vec<Duration> + Send + Sync>;
 
 /// A node's identity, and the timing and limits of its Raft groups.
@@ -36,17 +38,19 @@ pub struct HostOptions {
     pub append_window: usize,
     /// Maximum bytes of unanswered append requests to one follower.
     pub append_window_bytes: usize,
-    /// Maximum time for which a new commit index is held back, so that it can travel with the next entry. Zero sends it at once, which
-    /// costs a lone entry a second round trip. Under load, 1 append in 100 carries only a commit index if this is 3 ms, and 1 in 12 if it
-    /// is 1 ms.
+    /// Maximum time for which a new commit index is held back, so that it can travel with the next entry. Zero sends it
+    /// at once, which costs a lone entry a second round trip. Under load, 1 append in 100 carries only a commit index
+    /// if this is 3 ms, and 1 in 12 if it is 1 ms.
     pub commit_hold: Duration,
     /// Limit on the entry bytes in one append request.
     pub append_bytes: usize,
-    /// This node's limit, in bytes per second, for sending checkpoints and entries that are no longer in memory. Both take the bulk lane.
+    /// This node's limit, in bytes per second, for sending checkpoints and entries that are no longer in memory. Both
+    /// take the bulk lane.
     pub catch_up_bytes_per_s: u64,
     /// Limit on the payload bytes in one [`super::Event::Committed`].
     pub apply_bytes: usize,
-    /// Source of the arbiters' progress, which the failure detector's heartbeats report to peers along with the disk's progress.
+    /// Source of the arbiters' progress, which the failure detector's heartbeats report to peers along with the disk's
+    /// progress.
     pub arbiters: Option<Arbiters>,
 }
 
@@ -71,7 +75,8 @@ impl HostOptions {
 /// Periods and deadlines of Raft and of the failure detector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// Heartbeat interval of a group that is not idle; also how long a campaign, or a request to start an election, waits for its answers.
+    /// Heartbeat interval of a group that is not idle; also how long a campaign, or a request to start an election,
+    /// waits for its answers.
     pub heartbeat: Duration,
     /// Time after a follower's answer during which the leader sends that follower no heartbeat.
     pub heartbeat_min: Duration,
@@ -81,7 +86,8 @@ pub struct Timing {
     pub election_max: Duration,
     /// Time without a heartbeat from a node after which the failure detector suspects that node.
     pub suspicion: Duration,
-    /// Delay between the first election attempts of two successive live voters: voters campaign one after the other, in a fixed order.
+    /// Delay between the first election attempts of two successive live voters: voters campaign one after the other, in
+    /// a fixed order.
     pub rank_step: Duration,
     /// Initial pause between election attempts while no leader is known; it doubles with each attempt.
     pub retry: Duration,
@@ -94,7 +100,8 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Returns how long an arbiter may make no progress before its node is suspected: long enough to tell stuck from overloaded.
+    /// Returns how long an arbiter may make no progress before its node is suspected: long enough to tell stuck from
+    /// overloaded.
     pub fn arbiter_age_max(&self) -> Duration {
         self.suspicion * 4
     }
@@ -124,7 +131,8 @@ pub trait Server: Send + Sync + 'static {
     fn request(&self, from: NodeId, body: Payload) -> Pin<Box<dyn Future<Output = Payload> + Send>>;
 }
 
-/// The Raft groups of one node, with their message routing, failure detector and election timers. Clones refer to the same host.
+/// The Raft groups of one node, with their message routing, failure detector and election timers. Clones refer to the
+/// same host.
 #[derive(Clone)]
 pub struct RaftHost {
     node: Arc<Node>,
@@ -132,8 +140,8 @@ pub struct RaftHost {
 }
 
 impl RaftHost {
-    /// Starts the host, which serves other nodes from then on. Call it on the runtime that is to run the network; the failure detector gets
-    /// a thread of its own.
+    /// Starts the host, which serves other nodes from then on. Call it on the runtime that is to run the network; the
+    /// failure detector gets a thread of its own.
     pub fn start(
         options: HostOptions,
         directory: log::Directory,
@@ -143,8 +151,9 @@ impl RaftHost {
         Ok(RaftHost { node: Node::start(options, directory, network, env)?, server: Arc::default() })
     }
 
-    /// Durably writes a group's initial membership into the empty log of a replica that is not open; returns whether it was written. Each
-    /// voter writes the same membership before it opens, so the group needs only a majority of them from the start.
+    /// Durably writes a group's initial membership into the empty log of a replica that is not open; returns whether it
+    /// was written. Each voter writes the same membership before it opens, so the group needs only a majority of them
+    /// from the start.
     pub async fn found(
         &self,
         group: GroupId,
@@ -154,15 +163,17 @@ impl RaftHost {
         self.node.found(group, replica, voters).await
     }
 
-    /// Opens a group on the current runtime, where all its tasks then live. Creates the group's log if it is not there. If the log has a
-    /// checkpoint, `owner` first gets [`super::Event::Restore`], and must answer it while this call waits.
+    /// Opens a group on the current runtime, where all its tasks then live. Creates the group's log if it is not there.
+    /// If the log has a checkpoint, `owner` first gets [`super::Event::Restore`], and must answer it while this call
+    /// waits.
     pub fn open(
         &self,
         group: GroupId,
         replica: ReplicaId,
         owner: Arc<dyn Owner>,
     ) -> BoxFuture<'_, Result<Group, OpenError>> {
-        // Boxed, so that openraft is compiled once, here. The body of an `async fn` is compiled in each crate that awaits it.
+        // Boxed, so that openraft is compiled once, here. The body of an `async fn` is compiled in each crate that
+        // awaits it.
         Box::pin(
             async move { Ok(Group { replica: self.node.open(group, replica, owner).await?, node: self.node.clone() }) },
         )
@@ -206,8 +217,8 @@ impl RaftHost {
         self.node.net.rpc.serve(BROKER, Arc::new(Requests { server, env: self.node.env.clone() }));
     }
 
-    /// Drops the registered `Server` and stops serving. The server may hold this host, so a node that ended without a shutdown would
-    /// otherwise leak both.
+    /// Drops the registered `Server` and stops serving. The server may hold this host, so a node that ended without a
+    /// shutdown would otherwise leak both.
     pub fn let_go(&self) {
         self.server.lock().take();
         self.node.net.rpc.close();
@@ -237,7 +248,8 @@ impl RaftHost {
     }
 }
 
-/// The key that selects the stream for broker requests on the data lane. Groups use their id as key, and no group has this id.
+/// The key that selects the stream for broker requests on the data lane. Groups use their id as key, and no group has
+/// this id.
 const REQUESTS: u64 = u64::MAX;
 
 struct Requests {

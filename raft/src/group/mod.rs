@@ -7,7 +7,8 @@
 //!                             └────▶ Refused (in the order of proposals, before any later outcome)
 //! ```
 //!
-//! **Invariant:** `Committed` comes in index order, one batch at a time: the next only after the previous batch's `done` is answered.
+//! **Invariant:** `Committed` comes in index order, one batch at a time: the next only after the previous batch's
+//! `done` is answered.
 //! **Invariant:** `HandedOver` and `Refused` of one group come in the order of its proposals.
 //! **Invariant:** a refused proposal is in no log, unless its refusal says [`Refusal::Unknown`].
 //! **Invariant:** all tasks of a group run on the runtime on which [`RaftHost::open`] was called.

@@ -1,7 +1,7 @@
 //! Reads of applied entries by offset, index or time; reads from segments; and the replacement of damaged segments.
 //!
-//! An entry's *stamp* holds the record offsets and the highest timestamp that apply gave it. The *open* segment is the last one, which is
-//! still being written; all others are *sealed*.
+//! An entry's *stamp* holds the record offsets and the highest timestamp that apply gave it. The *open* segment is the
+//! last one, which is still being written; all others are *sealed*.
 
 use super::{
     Applied, Checkpoint, Entry, Group, ReadError, Stamp, checkpoint,
@@ -25,7 +25,8 @@ struct Found {
     end: u64,
 }
 
-/// Result of planning a read of applied entries: the entries themselves if they are cached, else where on disk to find them.
+/// Result of planning a read of applied entries: the entries themselves if they are cached, else where on disk to find
+/// them.
 enum Plan {
     Ready(Vec<Applied>),
     /// Entries to read from WAL files, each with its stamp.
@@ -232,7 +233,8 @@ impl Group {
         }
     }
 
-    /// Returns the offset of the first entry with `max_timestamp >= timestamp_ms`; entries wholly below the log start are skipped.
+    /// Returns the offset of the first entry with `max_timestamp >= timestamp_ms`; entries wholly below the log start
+    /// are skipped.
     pub async fn find_time(&self, timestamp_ms: i64) -> io::Result<Option<u64>> {
         for _ in 0..super::group::TRIES {
             if let Some(found) = self.search_time(timestamp_ms).await? {
@@ -242,7 +244,8 @@ impl Group {
         Err(io::Error::other("entries move faster than they can be searched"))
     }
 
-    /// Makes one attempt of `find_time`. The outer `None` asks for another attempt, since entries were moved or trimmed meanwhile.
+    /// Makes one attempt of `find_time`. The outer `None` asks for another attempt, since entries were moved or trimmed
+    /// meanwhile.
     async fn search_time(&self, timestamp_ms: i64) -> io::Result<Option<Option<u64>>> {
         let (segments, log_start): (Vec<Found>, u64) = {
             let state = self.shared.state();
@@ -276,8 +279,8 @@ impl Group {
         Ok(Some(stamps.find(|stamp| hit(stamp)).map(|stamp| stamp.offset)))
     }
 
-    /// Reads the checkpoint at the start of the first retained segment. A follower that lags behind the log start is initialised from that
-    /// checkpoint.
+    /// Reads the checkpoint at the start of the first retained segment. A follower that lags behind the log start is
+    /// initialised from that checkpoint.
     pub async fn base_checkpoint(&self) -> io::Result<Option<Checkpoint>> {
         let mut missing = None;
         loop {
@@ -295,8 +298,8 @@ impl Group {
             let (common, owner, file) = (self.core.common.clone(), self.shared.owner, path.clone());
             let read = move || async move { checkpoint::read(&*common.disk, owner, &file).await };
             match self.core.readers.run(For::Replicas, read).await? {
-                // The file may be gone with its segment: look up again which segment is first. A second miss means that there is
-                // no checkpoint.
+                // The file may be gone with its segment: look up again which segment is first. A second miss means that
+                // there is no checkpoint.
                 Ok(None) => missing = Some(path),
                 other => return other.inspect_err(|error| self.mark_faulty_if_damaged(error)),
             }
@@ -416,7 +419,8 @@ async fn collect(
             return Ok(entries);
         }
         entries.push(applied);
-        // The peeked length is unverified. If it is damaged, this read only ends early, and the next read detects the damage.
+        // The peeked length is unverified. If it is damaged, this read only ends early, and the next read detects the
+        // damage.
         if bytes >= bytes_max || cursor.peek_len().await? > bytes_max - bytes {
             return Ok(entries);
         }

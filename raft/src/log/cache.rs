@@ -1,5 +1,5 @@
-//! Eviction queue that limits the cached payloads of a data directory to a number of bytes. Evicted payloads are read from disk.
-//! The WAL thread owns the queue: it adds each flushed append and evicts the oldest.
+//! Eviction queue that limits the cached payloads of a data directory to a number of bytes. Evicted payloads are read
+//! from disk. The WAL thread owns the queue: it adds each flushed append and evicts the oldest.
 
 use super::state::Shared;
 use std::{

@@ -1,4 +1,5 @@
-//! Checkpoint files of a group: `restart` (the newest state) and `<first index of a segment>.base` (the state before that segment).
+//! Checkpoint files of a group: `restart` (the newest state) and `<first index of a segment>.base` (the state before
+//! that segment).
 //!
 //! ```text
 //!  magic u32 | version u16 | 0 ×2 | group u64 | replica u64 | checkpoint | crc u32

@@ -1,4 +1,5 @@
-//! State that all threads and handles of one data directory share: options, disk, files, groups, gauges, and the error that stopped it.
+//! State that all threads and handles of one data directory share: options, disk, files, groups, gauges, and the error
+//! that stopped it.
 //!
 //! The *recycler* is the thread that empties full files of the write-ahead log (WAL), so that they can be used again.
 
@@ -71,8 +72,8 @@ pub struct Stats {
     pub cached_bytes: usize,
 }
 
-/// State of a data directory that its threads and handles share. It holds no sender of the threads' queues, since the threads end only when
-/// all senders are dropped.
+/// State of a data directory that its threads and handles share. It holds no sender of the threads' queues, since the
+/// threads end only when all senders are dropped.
 pub(super) struct Common {
     pub(super) id: DirectoryId,
     pub(super) disk: Arc<dyn Disk>,
@@ -137,7 +138,8 @@ impl Common {
     }
 }
 
-/// Guard that each thread of the log holds. If the thread panics, the guard fails the directory, since no other thread takes over the work.
+/// Guard that each thread of the log holds. If the thread panics, the guard fails the directory, since no other thread
+/// takes over the work.
 pub(super) struct Running(pub(super) Arc<Common>);
 
 impl Drop for Running {
@@ -189,8 +191,8 @@ impl Gauges {
         u64::try_from(self.base.elapsed().as_micros()).unwrap_or(u64::MAX - 1)
     }
 
-    /// Starts timing a flush, unless the timer runs already. The time includes creating the next WAL file, since the disk may hang there
-    /// too.
+    /// Starts timing a flush, unless the timer runs already. The time includes creating the next WAL file, since the
+    /// disk may hang there too.
     pub(super) fn flush_begins(&self) {
         let _ = self.flush_began.compare_exchange(0, self.now() + 1, Relaxed, Relaxed);
     }

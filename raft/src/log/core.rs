@@ -1,7 +1,7 @@
 //! Queues from the handles of a data directory to its threads: the WAL thread, the readers and the recycler.
 //!
-//! The WAL thread writes the write-ahead log. The recycler *retires* a full WAL file: it moves the entries that are still needed elsewhere,
-//! so that the file can be used again. WAL files are identified by a *sequence* number.
+//! The WAL thread writes the write-ahead log. The recycler *retires* a full WAL file: it moves the entries that are
+//! still needed elsewhere, so that the file can be used again. WAL files are identified by a *sequence* number.
 
 use super::{
     Done, LogId,
@@ -20,7 +20,8 @@ use tokio::sync::{mpsc, oneshot};
 /// Senders to the threads of a data directory, shared by its handles. The threads end when the last handle is dropped.
 pub(super) struct Core {
     pub(super) common: Arc<Common>,
-    /// Queue of the WAL thread. It needs no bound of its own, because proposers hold permits from a byte budget for all that is in it.
+    /// Queue of the WAL thread. It needs no bound of its own, because proposers hold permits from a byte budget for all
+    /// that is in it.
     pub(super) ops: mpsc::UnboundedSender<Op>,
     pub(super) readers: Readers,
     pub(super) jobs: mpsc::UnboundedSender<Job>,
@@ -58,10 +59,11 @@ pub(super) struct Append {
 pub(super) enum Job {
     /// Retires WAL files up to and including this sequence.
     Retire(u64),
-    /// Writes the checkpoint (snapshot) that was installed at this entry to checkpoint files. The WAL record of that install is durable; a
-    /// later install may already be queued.
+    /// Writes the checkpoint (snapshot) that was installed at this entry to checkpoint files. The WAL record of that
+    /// install is durable; a later install may already be queued.
     Installed(Arc<Shared>, LogId),
-    /// Deletes segments below both the log start and this purge point (the last entry that Raft has dropped). The purge is durable.
+    /// Deletes segments below both the log start and this purge point (the last entry that Raft has dropped). The purge
+    /// is durable.
     Purged(Arc<Shared>, LogId),
     /// Deletes the files of a replica whose removal or replacement is durable.
     Forgotten(Owner),
@@ -72,7 +74,8 @@ pub(super) enum Job {
 }
 
 impl Core {
-    /// Queues an operation. If the WAL thread has ended, `done` is called with an error at once: the caller must hold no lock.
+    /// Queues an operation. If the WAL thread has ended, `done` is called with an error at once: the caller must hold
+    /// no lock.
     pub(super) fn submit(&self, body: Body, done: Done) {
         if let Err(refused) = self.queue(body, done) {
             refused.answer();

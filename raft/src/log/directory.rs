@@ -36,7 +36,8 @@ pub(super) struct Inner {
     pub(super) core: Arc<Core>,
     pub(super) faulty: Mutex<BTreeMap<GroupId, (ReplicaId, String)>>,
     pub(super) notes: Mutex<BTreeMap<String, Bytes>>,
-    /// Locks that serialise the creation and removal of a group. Other groups are created or removed concurrently and share flushes.
+    /// Locks that serialise the creation and removal of a group. Other groups are created or removed concurrently and
+    /// share flushes.
     pub(super) changes: Changes,
 }
 
@@ -51,7 +52,8 @@ impl Inner {
 }
 
 impl Directory {
-    /// Opens a directory and recovers its groups. A damaged group is marked faulty; if damage cannot be traced to a group, all groups are.
+    /// Opens a directory and recovers its groups. A damaged group is marked faulty; if damage cannot be traced to a
+    /// group, all groups are.
     pub fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> BoxFuture<'static, Result<Directory, OpenError>> {
         // Boxed, so that the log is compiled once, here.
         Box::pin(async move {
@@ -62,14 +64,15 @@ impl Directory {
         })
     }
 
-    /// Returns the directory's random id, stored at the first start. It changes when the directory as a whole is found damaged.
+    /// Returns the directory's random id, stored at the first start. It changes when the directory as a whole is found
+    /// damaged.
     pub fn id(&self) -> DirectoryId {
         let since = self.noted(LIFE).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
         since.map_or(self.inner.core.common.id, DirectoryId)
     }
 
-    /// Returns how often the directory was opened, this time included; the count is durable before `open` returns. A lower
-    /// count than before shows that the disk was replaced by an older copy of itself.
+    /// Returns how often the directory was opened, this time included; the count is durable before `open` returns. A
+    /// lower count than before shows that the disk was replaced by an older copy of itself.
     pub fn starts(&self) -> u64 {
         open::starts(&self.notes())
     }
@@ -86,8 +89,8 @@ impl Directory {
         all.into_iter().map(|(group, (replica, health))| (group, replica, health)).collect()
     }
 
-    /// Creates a group's replica, durable on return. If that replica exists already, returns its handle. The files of a faulty earlier
-    /// replica of the group are deleted.
+    /// Creates a group's replica, durable on return. If that replica exists already, returns its handle. The files of a
+    /// faulty earlier replica of the group are deleted.
     pub async fn create(&self, group: GroupId, replica: ReplicaId) -> Result<Group, CreateError> {
         let _one = self.inner.change(group).await;
         if let Some(known) = self.group(group) {
@@ -112,7 +115,8 @@ impl Directory {
         Ok(Group::new(shared, self.inner.core.clone()))
     }
 
-    /// Returns the handle of a group; `None` when the group is unknown or was found faulty when the directory was opened.
+    /// Returns the handle of a group; `None` when the group is unknown or was found faulty when the directory was
+    /// opened.
     pub fn group(&self, group: GroupId) -> Option<Group> {
         let shared = self.inner.core.common.groups().get(&group).cloned()?;
         Some(Group::new(shared, self.inner.core.clone()))
@@ -147,7 +151,8 @@ impl Directory {
     }
 
     /// Returns why groups may be missing from [`Directory::groups`]: the write-ahead log as a whole was found damaged,
-    /// now or at an earlier start. No replica id that was assigned to this directory before the damage may be used again.
+    /// now or at an earlier start. No replica id that was assigned to this directory before the damage may be used
+    /// again.
     pub fn damaged(&self) -> Option<String> {
         self.noted(DAMAGED).map(|why| String::from_utf8_lossy(&why).into_owned())
     }
@@ -167,20 +172,23 @@ impl Directory {
         self.inner.core.common.measure();
     }
 
-    /// Sets the callback that is given the duration of each flush, `fdatasync` included. It runs on the WAL thread. A second call panics.
+    /// Sets the callback that is given the duration of each flush, `fdatasync` included. It runs on the WAL thread. A
+    /// second call panics.
     pub fn observe_flushes(&self, see: impl Fn(Duration) + Send + Sync + 'static) {
         assert!(self.inner.core.common.gauges.observer.set(Box::new(see)).is_ok(), "flushes have one observer");
     }
 
-    /// Whether free space is below [`Options::free_bytes_min`]. Reads one atomic, so it is cheap enough for every produce request.
+    /// Whether free space is below [`Options::free_bytes_min`]. Reads one atomic, so it is cheap enough for every
+    /// produce request.
     pub fn is_low(&self) -> bool {
         self.inner.core.common.gauges.is_low(self.inner.core.common.options.free_bytes_min)
     }
 
-    /// Flushes, stops the WAL thread and waits for the background jobs of the recycler thread. Returns the storage error that stopped the
-    /// directory, if there was one.
+    /// Flushes, stops the WAL thread and waits for the background jobs of the recycler thread. Returns the storage
+    /// error that stopped the directory, if there was one.
     pub async fn close(&self) -> Option<io::Error> {
-        // If storage fails during a `Close`, that `Close` gets no answer. The second one is answered once the failure is recorded.
+        // If storage fails during a `Close`, that `Close` gets no answer. The second one is answered once the failure
+        // is recorded.
         for _ in 0..2 {
             let (done, wait) = waiter();
             self.inner.core.submit(Body::Close, done);

@@ -13,10 +13,12 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Size in bytes of an entry's head: the fixed fields before its payload.
 pub(super) const HEAD: usize = 32;
-/// Exclusive upper bound of indexes. No log reaches it, so a higher index means damage, and adding one to a valid index cannot overflow.
+/// Exclusive upper bound of indexes. No log reaches it, so a higher index means damage, and adding one to a valid index
+/// cannot overflow.
 pub(super) const INDEX_END: u64 = 1 << 62;
-/// Average part size in bytes at or above which a payload's parts are shared instead of copied. Smaller parts are copied
-/// once, so that they pin no receive buffer and so that replication and apply find one part instead of a thousand.
+/// Average part size in bytes at or above which a payload's parts are shared instead of copied. Smaller parts are
+/// copied once, so that they pin no receive buffer and so that replication and apply find one part instead of a
+/// thousand.
 pub(super) const SHARE_FROM: usize = 16 << 10;
 
 /// Replica that an entry belongs to; seeds the CRC of the entry's head.
@@ -80,7 +82,8 @@ impl EntryHead {
         HEAD as u64 + u64::from(self.len)
     }
 
-    /// Builds the entry from this head and its payload; `None` when the payload's length or CRC does not match the head.
+    /// Builds the entry from this head and its payload; `None` when the payload's length or CRC does not match the
+    /// head.
     pub(super) fn entry(&self, payload: Payload) -> Option<Entry> {
         let good = payload.len() == self.len as usize && same_crc(payload_crc(&payload), self.payload_crc);
         good.then_some(Entry { index: self.id.index, term: self.id.term, kind: self.kind, payload })
@@ -107,8 +110,8 @@ pub(super) struct EncodedEntry {
     pub(super) at: u64,
 }
 
-/// Encodes entries into one record. Payloads that consist of small parts (see `SHARE_FROM`) are copied into the record's own buffer; other
-/// payloads are shared.
+/// Encodes entries into one record. Payloads that consist of small parts (see `SHARE_FROM`) are copied into the
+/// record's own buffer; other payloads are shared.
 pub(super) fn encode(owner: Owner, entries: Vec<Entry>) -> Encoded {
     let small = |e: &Entry| if is_small(&e.payload) { e.payload.len() } else { 0 };
     let mut buffer = BytesMut::with_capacity(entries.iter().map(|e| HEAD + small(e)).sum());

@@ -8,8 +8,8 @@
 //!  footer   sync_seq u64 | digest of the frame before u32 | crc of the header u32 | crc u32
 //!  zeros to the next 4 KiB boundary
 //! ```
-//! Every CRC is seeded with the data directory's id and the sequence number *in the file's name*, so the old content of a
-//! recycled file never verifies. The footer's CRC is the frame's digest.
+//! Every CRC is seeded with the data directory's id and the sequence number *in the file's name*, so the old content of
+//! a recycled file never verifies. The footer's CRC is the frame's digest.
 
 use crate::{DirectoryId, disk::BLOCK};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -25,8 +25,8 @@ const MAGIC: u32 = 0x4657_5748;
 pub(super) const VERSION: u16 = 2;
 /// Flag of a seal: an empty frame, which only proves that the frame before it was synced.
 const SEAL: u16 = 1;
-/// Exclusive upper bound of a frame's body length in bytes and of `sync_seq` (the flush's number). No real log reaches it, and sums of
-/// values below it cannot overflow.
+/// Exclusive upper bound of a frame's body length in bytes and of `sync_seq` (the flush's number). No real log reaches
+/// it, and sums of values below it cannot overflow.
 const END: u64 = 1 << 48;
 
 /// Seed of the CRCs in one WAL file.
@@ -48,7 +48,8 @@ impl Seed {
 pub(super) struct Item {
     pub(super) group: u64,
     pub(super) kind: u8,
-    /// Start of the half-open range `first..end` of entry indexes that the record concerns; the range is empty if it concerns no entries.
+    /// Start of the half-open range `first..end` of entry indexes that the record concerns; the range is empty if it
+    /// concerns no entries.
     pub(super) first: u64,
     pub(super) end: u64,
     pub(super) len: u64,
@@ -80,7 +81,8 @@ pub(super) fn size(count: usize, body: u64) -> u64 {
     ((HEADER + count * ITEM + 4 + FOOTER) as u64 + body).next_multiple_of(ALIGN)
 }
 
-/// Encodes a frame with the records `pieces`; `before` is the previous frame's digest. A frame without records gets the flag `SEAL`.
+/// Encodes a frame with the records `pieces`; `before` is the previous frame's digest. A frame without records gets the
+/// flag `SEAL`.
 pub(super) fn encode(seed: Seed, sync_seq: u64, before: u32, pieces: &[Piece<'_>]) -> Encoded {
     let body: u64 = pieces.iter().map(|p| p.len).sum();
     let front = HEADER + pieces.len() * ITEM + 4;
@@ -160,7 +162,8 @@ pub(super) enum Front {
     Good(Header),
     /// Bytes that do not verify as a frame.
     Bad,
-    /// A frame of a later release, with its format version. Recognised only if that release keeps the directory's CRC in the same place.
+    /// A frame of a later release, with its format version. Recognised only if that release keeps the directory's CRC
+    /// in the same place.
     Version(u16),
 }
 

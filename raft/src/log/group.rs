@@ -1,8 +1,9 @@
 //! Handle of one group's log.
 //!
-//! The *owner* is the replica code that uses the log. The *purge point* is the last entry that Raft has dropped. An applied entry
-//! has a *stamp*: the record offsets and the timestamp that apply gave it. A *checkpoint* is a snapshot of the state machine: a start
-//! resumes applying from the *restart* checkpoint, and a segment's *base* checkpoint is the state before its first entry.
+//! The *owner* is the replica code that uses the log. The *purge point* is the last entry that Raft has dropped. An
+//! applied entry has a *stamp*: the record offsets and the timestamp that apply gave it. A *checkpoint* is a snapshot
+//! of the state machine: a start resumes applying from the *restart* checkpoint, and a segment's *base* checkpoint is
+//! the state before its first entry.
 
 use super::{
     Checkpoint, Checkpointer, Done, Entry, LogId, Stamp,
@@ -55,7 +56,8 @@ impl Group {
         });
     }
 
-    /// Returns the id of the last entry; in a log without entries, the purge point or the last entry of the installed checkpoint.
+    /// Returns the id of the last entry; in a log without entries, the purge point or the last entry of the installed
+    /// checkpoint.
     pub fn last(&self) -> Option<LogId> {
         self.shared.state().last
     }
@@ -70,7 +72,8 @@ impl Group {
         self.shared.state().terms.clone()
     }
 
-    /// Appends entries, which are readable on return. Their indexes must continue the log; `done` is called when they are durable.
+    /// Appends entries, which are readable on return. Their indexes must continue the log; `done` is called when they
+    /// are durable.
     pub fn append(&self, entries: Vec<Entry>, done: Done) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return self.change(done, |_| Record::Truncate { next: u64::MAX });
@@ -102,8 +105,8 @@ impl Group {
         }
     }
 
-    /// Checks that entries from index `next` on may be truncated. Applied entries may not: they were committed, so a peer that wants them
-    /// truncated has lost them, and this log may have the last copy.
+    /// Checks that entries from index `next` on may be truncated. Applied entries may not: they were committed, so a
+    /// peer that wants them truncated has lost them, and this log may have the last copy.
     pub fn may_cut(&self, next: u64) -> io::Result<()> {
         let Some(applied) = self.shared.state().applied_from(next) else { return Ok(()) };
         let Owner { group, replica } = self.shared.owner;
@@ -140,8 +143,8 @@ impl Group {
         });
     }
 
-    /// Installs `checkpoint` as the new start of the log, with one durable record. Entries and segments that it covers are
-    /// removed; later entries stay only if the log's entry at `checkpoint.last` has the same term.
+    /// Installs `checkpoint` as the new start of the log, with one durable record. Entries and segments that it covers
+    /// are removed; later entries stay only if the log's entry at `checkpoint.last` has the same term.
     pub fn install(&self, checkpoint: Checkpoint, done: Done) {
         if self.shared.state().contradicts(checkpoint.last) {
             self.truncate(checkpoint.last.index + 1, Box::new(|_| ()));
@@ -152,7 +155,8 @@ impl Group {
         });
     }
 
-    /// Wraps `done`, so that a success also queues `job` for the recycler thread, which does the log's background file work.
+    /// Wraps `done`, so that a success also queues `job` for the recycler thread, which does the log's background file
+    /// work.
     fn and_then(&self, job: fn(Arc<Shared>, LogId) -> Job, id: LogId, done: Done) -> Done {
         let (jobs, shared) = (self.core.jobs.clone(), self.shared.clone());
         Box::new(move |result| {
@@ -179,7 +183,8 @@ impl Group {
         }
     }
 
-    /// Reads entries `from..to`: at least one, then as many as fit into `bytes_max`; fewer (or none) at the end of the log.
+    /// Reads entries `from..to`: at least one, then as many as fit into `bytes_max`; fewer (or none) at the end of the
+    /// log.
     pub async fn read(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
@@ -202,7 +207,8 @@ impl Group {
         }
     }
 
-    /// Reads the entry at `from` and the following ones that are in the same kind of storage (memory, WAL file or segment).
+    /// Reads the entry at `from` and the following ones that are in the same kind of storage (memory, WAL file or
+    /// segment).
     async fn read_some(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         for _ in 0..TRIES {
             let planned = plan(&self.shared.state(), from, to, bytes_max)?;
@@ -225,13 +231,14 @@ impl Group {
         read.inspect_err(|error| self.mark_faulty_if_damaged(error))
     }
 
-    /// Returns why this replica is faulty, if damage was found since the directory was opened. Peers cannot repair a faulty replica: its id
-    /// is never used again, and a new replica takes its place.
+    /// Returns why this replica is faulty, if damage was found since the directory was opened. Peers cannot repair a
+    /// faulty replica: its id is never used again, and a new replica takes its place.
     pub fn fault(&self) -> Option<String> {
         self.shared.state().fault.clone()
     }
 
-    /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason is kept.
+    /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason
+    /// is kept.
     pub fn mark_faulty(&self, why: impl Into<String>) {
         self.shared.mark_faulty(why.into());
     }

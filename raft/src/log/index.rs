@@ -1,5 +1,5 @@
-//! The sparse index of a segment: one item (a *line*) per *block* of about 32 KiB of entries. It is derived data: an index file that does
-//! not verify is rebuilt from the segment.
+//! The sparse index of a segment: one item (a *line*) per *block* of about 32 KiB of entries. It is derived data: an
+//! index file that does not verify is rebuilt from the segment.
 //!
 //! ```text
 //!  magic u32 | version u16 | 0 ×2 | first u64 | bytes u64 | count u32 | 0 ×4
@@ -55,8 +55,8 @@ impl SparseIndex {
         self.before(self.lines.partition_point(|line| line.index <= index))
     }
 
-    /// Returns the byte position in the segment from which to scan for a record offset. If lines share an offset the last is used: the
-    /// entries between them have no records.
+    /// Returns the byte position in the segment from which to scan for a record offset. If lines share an offset the
+    /// last is used: the entries between them have no records.
     pub(super) fn position_of_offset(&self, offset: u64) -> u64 {
         self.before(self.lines.partition_point(|line| line.offset <= offset))
     }
@@ -91,7 +91,8 @@ impl SparseIndex {
         out.freeze()
     }
 
-    /// Decodes an index file; `None` when it is damaged, or not that of a segment that starts at `first` and has `segment_bytes` bytes.
+    /// Decodes an index file; `None` when it is damaged, or not that of a segment that starts at `first` and has
+    /// `segment_bytes` bytes.
     pub(super) fn decode(bytes: &Bytes, first: u64, segment_bytes: u64) -> Option<Self> {
         let body = bytes.len().checked_sub(4)?;
         if (&bytes[body..]).get_u32_le() != crc32c::crc32c(&bytes[..body]) {

@@ -1,6 +1,7 @@
 //! Loads a group at start: hard state and entries from the WAL, segments by their names, checkpoints from their files.
 //!
-//! The *purge point* is the last entry that Raft has dropped. An *install* replaces the start of the log by a checkpoint (a snapshot).
+//! The *purge point* is the last entry that Raft has dropped. An *install* replaces the start of the log by a
+//! checkpoint (a snapshot).
 
 use super::{
     LogId, checkpoint,
@@ -42,7 +43,8 @@ pub(super) async fn load(common: &Common, owner: Owner, known: Replayed) -> io::
     Ok(Ok(shared))
 }
 
-/// Lists the segments that the WAL has recorded, the open one last. Deletes segment files that are unrecorded, replaced or below `from`.
+/// Lists the segments that the WAL has recorded, the open one last. Deletes segment files that are unrecorded, replaced
+/// or below `from`.
 async fn segments(
     common: &Common,
     owner: Owner,
@@ -130,8 +132,8 @@ fn note_term(terms: &mut Vec<LogId>, id: LogId) {
     }
 }
 
-/// Loads the newest checkpoint from which the state machine can restart into `state`. It must lie between the purge point and the last
-/// entry; the inner error says why the group is faulty otherwise.
+/// Loads the newest checkpoint from which the state machine can restart into `state`. It must lie between the purge
+/// point and the last entry; the inner error says why the group is faulty otherwise.
 async fn restart(common: &Common, owner: Owner, state: &mut State) -> io::Result<Result<(), String>> {
     let found = match read(common, owner, &checkpoint::restart_path(owner)).await? {
         Ok(found) => found,

@@ -8,16 +8,20 @@
 //!  recycler thread: applied entries ─▶ segments (synced) ─▶ restart checkpoint ─▶ rest carried forward ─▶ recycle
 //! ```
 //!
-//! * **Invariant:** a `Done` fires with `Ok` only after `fdatasync` of the frame that holds its record and of all before it.
-//! * **Invariant:** flush n+1 is not issued before flush n is synced; so a frame with a later frame behind it was synced.
+//! * **Invariant:** a `Done` fires with `Ok` only after `fdatasync` of the frame that holds its record and of all
+//!   before it.
+//! * **Invariant:** flush n+1 is not issued before flush n is synced; so a frame with a later frame behind it was
+//!   synced.
 //! * **Invariant:** no page of a synced frame is written again (frames start on 4 KiB boundaries).
-//! * **Invariant:** an entry is in the WAL or in a synced segment, never in neither; segments hold applied entries only.
+//! * **Invariant:** an entry is in the WAL or in a synced segment, never in neither; segments hold applied entries
+//!   only.
 //! * **Invariant:** recovery writes to no old file, and what it could not prove flushed is in a new, synced file before
 //!   anybody sees it.
 //!
-//! A *frame* is the data of one flush in the write-ahead log (WAL). A flush is *sealed*, that is proven synced, by the next frame; after 50
-//! ms of idleness an empty frame is written for that. A bit that flips in an unsealed flush cannot be told from a torn write: the flush is
-//! cut off. The group's *owner* (the replica code that uses its log) decides when to trim, what an entry means and who is leader.
+//! A *frame* is the data of one flush in the write-ahead log (WAL). A flush is *sealed*, that is proven synced, by the
+//! next frame; after 50 ms of idleness an empty frame is written for that. A bit that flips in an unsealed flush cannot
+//! be told from a torn write: the flush is cut off. The group's *owner* (the replica code that uses its log) decides
+//! when to trim, what an entry means and who is leader.
 
 mod applied;
 mod cache;
@@ -85,7 +89,8 @@ pub struct LogId {
 /// with the error that stops the node.
 pub type Done = Box<dyn FnOnce(std::io::Result<()>) + Send>;
 
-/// Callback with which the log asks a group's owner for a restart checkpoint: the state from which the next start resumes applying.
+/// Callback with which the log asks a group's owner for a restart checkpoint: the state from which the next start
+/// resumes applying.
 pub type Checkpointer = Box<dyn Fn(tokio::sync::oneshot::Sender<Checkpoint>) + Send + Sync>;
 
 /// Offsets and time that the apply loop gives an applied entry; the log keeps them beside it.
@@ -99,8 +104,8 @@ pub struct Stamp {
     pub offset_end: u64,
     /// Highest record timestamp in milliseconds; -1 when there is none.
     pub max_timestamp: i64,
-    /// Small opaque data from the owner, such as the positions of records in the payload. [`Group::read_applied`] returns it with the
-    /// entry.
+    /// Small opaque data from the owner, such as the positions of records in the payload. [`Group::read_applied`]
+    /// returns it with the entry.
     pub note: Bytes,
 }
 

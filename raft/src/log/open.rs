@@ -1,6 +1,7 @@
 //! Opening a data directory: identity, recovery, the new WAL file, the groups, then the threads.
 //!
-//! A *note* is a small key-value pair of the directory, stored in the write-ahead log (WAL). A *frame* is the data of one flush.
+//! A *note* is a small key-value pair of the directory, stored in the write-ahead log (WAL). A *frame* is the data of
+//! one flush.
 
 use super::{
     OpenError, Options,
@@ -29,7 +30,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::{collections::BTreeMap, io, sync::Arc};
 use tokio::sync::mpsc;
 
-/// Name of the file with the directory's id: `magic u64 | version u16 | id u64 | crc u32`. A first start writes it as its last file.
+/// Name of the file with the directory's id: `magic u64 | version u16 | id u64 | crc u32`. A first start writes it as
+/// its last file.
 const IDENTITY: &str = "directory";
 const MAGIC: u64 = 0x5249_445f_5257_4748;
 const VERSION: u16 = 1;
@@ -79,9 +81,9 @@ async fn identity(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
     decode_identity(&disk.open(IDENTITY, false).await?.read_at(0, 64).await?).map(Some)
 }
 
-/// Finds the id of a directory whose identity file is missing. Returns `None` after an interrupted first start, which leaves no more than
-/// the first frame of a WAL file. A directory with more data was in use and has lost the identity file since (an incomplete restore, a
-/// careless deletion).
+/// Finds the id of a directory whose identity file is missing. Returns `None` after an interrupted first start, which
+/// leaves no more than the first frame of a WAL file. A directory with more data was in use and has lost the identity
+/// file since (an incomplete restore, a careless deletion).
 async fn nameless(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
     let mut used = !disk.list(GROUPS).await?.is_empty();
     for name in disk.list(walfiles::FOLDER).await? {
@@ -133,8 +135,9 @@ async fn store_identity(disk: &dyn Disk, id: DirectoryId) -> io::Result<()> {
     write_whole(disk, "", IDENTITY, encode_identity(id)).await
 }
 
-/// Key of the note that counts the starts of the directory. The note is in each WAL file's first frame, so it is durable before the node
-/// answers anything. A peer that remembers a higher count, or the same count from another process, has seen data that this disk lost.
+/// Key of the note that counts the starts of the directory. The note is in each WAL file's first frame, so it is
+/// durable before the node answers anything. A peer that remembers a higher count, or the same count from another
+/// process, has seen data that this disk lost.
 const STARTS: &str = "log.starts";
 
 /// Returns how often the directory was opened, according to its `STARTS` note; 0 without that note.
@@ -144,8 +147,8 @@ pub(super) fn starts(notes: &BTreeMap<String, Bytes>) -> u64 {
 
 type Jobs = mpsc::UnboundedReceiver<Job>;
 
-/// Creates this process's first WAL file, durably. Its first frame has the hard state of all groups, and a copy of the previous process's
-/// last frame (the tail), which may never have been synced.
+/// Creates this process's first WAL file, durably. Its first frame has the hard state of all groups, and a copy of the
+/// previous process's last frame (the tail), which may never have been synced.
 async fn first_file(common: &Arc<Common>, mut recovered: Recovered) -> io::Result<(Wal, Recovered, Jobs)> {
     recovered.spares.drain(..).for_each(|spare| common.spares.add(spare));
     for (sequence, file, end) in std::mem::take(&mut recovered.files) {
@@ -199,7 +202,8 @@ async fn remove_forgotten(disk: &dyn Disk, replayed: &BTreeMap<GroupId, Replayed
 
 type Faulty = BTreeMap<GroupId, (ReplicaId, String)>;
 
-/// Opens the groups. A group with damaged files is marked faulty in its hard state, which is written at the start of the next WAL file.
+/// Opens the groups. A group with damaged files is marked faulty in its hard state, which is written at the start of
+/// the next WAL file.
 async fn groups(common: &Common, mut wal: Wal, replayed: BTreeMap<GroupId, Replayed>) -> io::Result<(Wal, Faulty)> {
     let mut faulty = Faulty::new();
     for (group, known) in replayed {

@@ -29,7 +29,8 @@ type Work = Box<dyn FnOnce() -> BoxFuture<'static, ()> + Send>;
 /// Purpose of a read, which selects the thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum For {
-    /// Reads by Raft, kept apart so that a replica that catches up or applies does not queue behind consumers of old records.
+    /// Reads by Raft, kept apart so that a replica that catches up or applies does not queue behind consumers of old
+    /// records.
     Replicas,
     Consumers,
 }
@@ -59,7 +60,8 @@ impl Readers {
         Ok(Self { threads, next: AtomicUsize::new(0) })
     }
 
-    /// Runs `work` on a reader thread and returns its result. Thread 0 serves Raft; the other threads serve consumers in turn.
+    /// Runs `work` on a reader thread and returns its result. Thread 0 serves Raft; the other threads serve consumers
+    /// in turn.
     pub(super) async fn run<T, F>(&self, who: For, work: impl FnOnce() -> F + Send + 'static) -> io::Result<T>
     where
         T: Send + 'static,
@@ -84,7 +86,8 @@ pub(super) struct Cold {
     pub(super) position: u64,
 }
 
-/// Returns how many leading entries lie close together in one file, so that one read fetches them, and that read's length in bytes.
+/// Returns how many leading entries lie close together in one file, so that one read fetches them, and that read's
+/// length in bytes.
 fn run(colds: &[Cold]) -> (usize, u64) {
     let first = colds[0];
     let (mut count, mut end) = (1, first.position + first.head.size());
@@ -99,7 +102,8 @@ fn run(colds: &[Cold]) -> (usize, u64) {
     (count, end - first.position)
 }
 
-/// Reads entries from WAL files. The error `NotFound` says that a file was recycled meanwhile: look up the places again.
+/// Reads entries from WAL files. The error `NotFound` says that a file was recycled meanwhile: look up the places
+/// again.
 pub(super) async fn read_wal(common: &Common, shared: &Shared, colds: &[Cold]) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::with_capacity(colds.len());
     let mut rest = colds;
@@ -121,7 +125,8 @@ pub(super) async fn read_wal(common: &Common, shared: &Shared, colds: &[Cold]) -
     Ok(entries)
 }
 
-/// Decodes the entries `colds` from `bytes`, which begin at the first entry's position; `None` for each entry that does not verify.
+/// Decodes the entries `colds` from `bytes`, which begin at the first entry's position; `None` for each entry that does
+/// not verify.
 fn take_apart(bytes: &Bytes, owner: Owner, colds: &[Cold]) -> Vec<Option<Entry>> {
     let entry = |cold: &Cold| {
         let at = usize::try_from(cold.position - colds[0].position).ok()?;

@@ -3,8 +3,9 @@
 //! Records of a group are applied in WAL order to its [`Hard`] state. The WAL thread (for the table that starts the
 //! next file) and recovery use the same function for that.
 //!
-//! A WAL file *retires* when its live entries have been moved elsewhere, so that it can be used again. The *purge point* is the last entry
-//! that Raft has dropped. The *open* segment is a group's last one, which is still being written.
+//! A WAL file *retires* when its live entries have been moved elsewhere, so that it can be used again. The *purge
+//! point* is the last entry that Raft has dropped. The *open* segment is a group's last one, which is still being
+//! written.
 
 use super::{Checkpoint, LogId, entry::INDEX_END};
 use crate::{GroupId, ReplicaId};
@@ -17,8 +18,8 @@ pub(super) const NO_GROUP: u64 = u64::MAX;
 /// Numbers that identify the kinds of records on disk.
 pub(super) mod kind {
     pub(crate) const APPEND: u8 = 1;
-    /// Kind of a record with entries copied from an older WAL file that retires. They replace the entries at their own indexes and no
-    /// others.
+    /// Kind of a record with entries copied from an older WAL file that retires. They replace the entries at their own
+    /// indexes and no others.
     pub(crate) const CARRY: u8 = 2;
     pub(crate) const VOTE: u8 = 3;
     pub(crate) const TRUNCATE: u8 = 4;
@@ -42,8 +43,8 @@ pub(super) enum Record {
     Truncate {
         next: u64,
     },
-    /// Moves the purge point to `upto`. With `skip` the purge point passes unapplied entries: they are dropped, and the segments start
-    /// afresh after `upto`.
+    /// Moves the purge point to `upto`. With `skip` the purge point passes unapplied entries: they are dropped, and the
+    /// segments start afresh after `upto`.
     Purge {
         upto: LogId,
         skip: bool,
@@ -92,17 +93,19 @@ pub(super) struct Hard {
     pub(super) faulty: Option<String>,
     pub(super) purged: Option<LogId>,
     pub(super) moved: Option<Moved>,
-    /// Last entry known to be applied. Not encoded in the table: each WAL file repeats it in an `Applied` record after the table.
+    /// Last entry known to be applied. Not encoded in the table: each WAL file repeats it in an `Applied` record after
+    /// the table.
     pub(super) applied: Option<LogId>,
 }
 
 /// Table with the hard state of all groups: the first record of each WAL file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Table {
-    /// Older WAL files that are still needed (sequence number, end in bytes); bytes past the end are not part of the log.
+    /// Older WAL files that are still needed (sequence number, end in bytes); bytes past the end are not part of the
+    /// log.
     pub(super) files: Vec<(u64, u64)>,
-    /// Locations of known damage, as WAL file and byte position of the record (or of the frame, when the frame's list of records is
-    /// damaged). The groups concerned are marked as faulty in `groups`.
+    /// Locations of known damage, as WAL file and byte position of the record (or of the frame, when the frame's list
+    /// of records is damaged). The groups concerned are marked as faulty in `groups`.
     pub(super) damages: Vec<(u64, u64)>,
     pub(super) groups: BTreeMap<GroupId, Hard>,
     pub(super) notes: BTreeMap<String, Bytes>,
@@ -143,7 +146,8 @@ impl Hard {
 }
 
 impl Moved {
-    /// Returns the `Moved` state of a log whose segments start afresh after `upto`, as after the install of a checkpoint.
+    /// Returns the `Moved` state of a log whose segments start afresh after `upto`, as after the install of a
+    /// checkpoint.
     pub(super) fn restart(upto: LogId, offset: u64) -> Self {
         Self { upto, offset, segment: upto.index + 1, segment_len: 0, segment_offset: offset, terms: vec![upto] }
     }

@@ -6,13 +6,15 @@
 //!  newest file            ─▶ replay; its last frame, if it does not verify, is torn: cut
 //!                            if it verifies but nothing is behind it: maybe in memory only: what came of it goes to a new file
 //! ```
-//! Old files are never appended to. The unproven last frame (the *tail*) is copied to the new file and then ignored in the old one.
+//! Old files are never appended to. The unproven last frame (the *tail*) is copied to the new file and then ignored in
+//! the old one.
 //!
-//! * **Invariant:** files after the newest one with a table hold nothing that was acknowledged. None of them may be missing,
-//!   up to the highest sequence in the folder or in `wal/newest`: a missing file may have held acknowledged data.
+//! * **Invariant:** files after the newest one with a table hold nothing that was acknowledged. None of them may be
+//!   missing, up to the highest sequence in the folder or in `wal/newest`: a missing file may have held acknowledged
+//!   data.
 //!
-//! A *frame* is the data of one flush. A *table* is the record with the hard state of all groups that starts each file. A file's *sequence*
-//! is the number in its name.
+//! A *frame* is the data of one flush. A *table* is the record with the hard state of all groups that starts each file.
+//! A file's *sequence* is the number in its name.
 
 use super::{
     OpenError,
@@ -39,7 +41,8 @@ pub(super) struct Recovered {
     pub(super) replay: Replay,
     /// WAL files that are still needed: sequence, handle, end in bytes.
     pub(super) files: Vec<(u64, Arc<dyn File>, u64)>,
-    /// Records of the last frame, which is not proven synced, each as (group, byte position in the file, length in bytes, record).
+    /// Records of the last frame, which is not proven synced, each as (group, byte position in the file, length in
+    /// bytes, record).
     pub(super) tail: Vec<(u64, u64, u64, Raw)>,
     /// Sequence of the file with the tail.
     pub(super) tail_file: u64,
@@ -198,9 +201,9 @@ impl Recovered {
         }
     }
 
-    /// Takes the tail, rewritten as records for the first frame of the next file. The records restate only those effects of the tail that
-    /// the table lacks, and replaying them twice changes nothing. Returns the old location (group, position, length) of each record, and
-    /// the records.
+    /// Takes the tail, rewritten as records for the first frame of the next file. The records restate only those
+    /// effects of the tail that the table lacks, and replaying them twice changes nothing. Returns the old location
+    /// (group, position, length) of each record, and the records.
     pub(super) fn take_tail(&mut self) -> (Vec<(u64, u64, u64)>, Vec<Raw>) {
         let tail = std::mem::take(&mut self.tail);
         let Some(tail_at) = tail.iter().map(|(_, start, ..)| *start).min() else { return Default::default() };
@@ -239,7 +242,8 @@ impl Recovered {
         carried.into_iter().unzip()
     }
 
-    /// Updates entry locations after the tail was copied: the record at `was[i]` in file `from` is at `starts[i]` in file `now`.
+    /// Updates entry locations after the tail was copied: the record at `was[i]` in file `from` is at `starts[i]` in
+    /// file `now`.
     pub(super) fn relocate(&mut self, was: &[(u64, u64, u64)], from: u64, now: u64, starts: &[u64]) {
         for ((group, start, len), to) in was.iter().zip(starts) {
             self.replay.relocate(GroupId(*group), (from, *start, *len), (now, *to));

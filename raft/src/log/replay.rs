@@ -54,7 +54,8 @@ impl Known {
 }
 
 impl Replay {
-    /// Replays the frames of a file, up to the byte position `limit` if there is one. Damage makes the groups concerned faulty.
+    /// Replays the frames of a file, up to the byte position `limit` if there is one. Damage makes the groups concerned
+    /// faulty.
     pub(super) fn file(&mut self, scan: &Scan, limit: Option<u64>) {
         let mut end = 0;
         for element in &scan.elements {
@@ -90,7 +91,8 @@ impl Replay {
     /// Replays record `i` of a frame.
     pub(super) fn record(&mut self, file: u64, frame: &Frame, i: usize) {
         let (item, start) = &frame.items[i];
-        // The record's own position, not the frame's: several records of one frame may be found damaged, one after the other.
+        // The record's own position, not the frame's: several records of one frame may be found damaged, one after the
+        // other.
         let at = frame.at + start;
         let group = group_of(item);
         let replica = group.and_then(|g| self.groups.get(&g)).map(|g| g.hard.replica);
@@ -172,8 +174,8 @@ impl Replay {
         }
     }
 
-    /// Ends the replay and marks groups that must not be opened as faulty. After damage to the directory as a whole it is unknown
-    /// which replicas were created in it, so the directory gets a new id, which `life` returns.
+    /// Ends the replay and marks groups that must not be opened as faulty. After damage to the directory as a whole it
+    /// is unknown which replicas were created in it, so the directory gets a new id, which `life` returns.
     pub(super) fn finish(&mut self, life: impl FnOnce() -> DirectoryId) {
         if let Some(why) = &self.all_faulty {
             self.notes.insert(DAMAGED.into(), why.clone().into());
@@ -188,7 +190,8 @@ impl Replay {
         }
     }
 
-    /// Updates the locations of a group's entries whose bytes `from..from + len` of `file` were copied to position `to` of `file_now`.
+    /// Updates the locations of a group's entries whose bytes `from..from + len` of `file` were copied to position `to`
+    /// of `file_now`.
     pub(super) fn relocate(&mut self, group: GroupId, (file, from, len): (u64, u64, u64), (file_now, to): (u64, u64)) {
         let Some(known) = self.groups.get_mut(&group) else { return };
         for entry in known.entries.values_mut() {

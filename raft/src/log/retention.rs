@@ -1,11 +1,13 @@
-//! Queries on the size and age of a log's data, from which retention decides. Only whole files are deleted: see [`Group::trim`].
+//! Queries on the size and age of a log's data, from which retention decides. Only whole files are deleted: see
+//! [`Group::trim`].
 
 use super::{Applied, Entry, Group, ReadError, io::damaged, reader::For, segment::Segment, state::Place};
 use std::io;
 
 impl Group {
-    /// Returns the offset of the first entry at or above the log start that `keeps` accepts; entries without records are skipped. `keeps`
-    /// must accept all entries after an accepted one, because the search reads only a few entries: in steps that double, then by bisection.
+    /// Returns the offset of the first entry at or above the log start that `keeps` accepts; entries without records
+    /// are skipped. `keeps` must accept all entries after an accepted one, because the search reads only a few entries:
+    /// in steps that double, then by bisection.
     pub async fn first_kept(&self, keeps: impl Fn(&Entry) -> bool) -> io::Result<Option<u64>> {
         let first = self.read_applied(self.start_offset(), 1).await.map_err(unreadable)?.into_iter().next();
         let Some(first) = first else { return Ok(None) };
@@ -44,8 +46,8 @@ impl Group {
         Ok(None)
     }
 
-    /// Returns the log start offset that keeps at least the newest `bytes` bytes. It is always the start of a segment, so that trimming to
-    /// it frees whole files.
+    /// Returns the log start offset that keeps at least the newest `bytes` bytes. It is always the start of a segment,
+    /// so that trimming to it frees whole files.
     pub async fn offset_within(&self, bytes: u64) -> io::Result<u64> {
         let (mut segments, mut kept) = {
             let state = self.shared.state();
@@ -78,7 +80,8 @@ impl Group {
         Ok(bytes)
     }
 
-    /// Returns the size in bytes of a segment that is no longer written. The size is read from the disk once after a start.
+    /// Returns the size in bytes of a segment that is no longer written. The size is read from the disk once after a
+    /// start.
     async fn weigh(&self, segment: &Segment) -> io::Result<u64> {
         if segment.len > 0 || segment.damaged {
             return Ok(segment.len);

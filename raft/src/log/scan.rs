@@ -1,6 +1,7 @@
 //! Scan of one WAL file: finds its valid frames, the damaged records in them, and the gaps where a frame is unreadable.
 //!
-//! A *frame* is the data of one flush: a *directory* with one *item* per record, then the records. A record *verifies* if its CRC matches.
+//! A *frame* is the data of one flush: a *directory* with one *item* per record, then the records. A record *verifies*
+//! if its CRC matches.
 
 use super::{
     LogId,

@@ -1,5 +1,5 @@
-//! Segments: files of applied entries of one group, each entry with its stamp (the offsets, timestamp and opaque note that apply gave it).
-//! The last segment is *open* for writing; all others are *sealed*.
+//! Segments: files of applied entries of one group, each entry with its stamp (the offsets, timestamp and opaque note
+//! that apply gave it). The last segment is *open* for writing; all others are *sealed*.
 //!
 //! ```text
 //!  <first index>-<offset>-<term before>.seg, three times 16 hex digits, in groups/<group>-<replica>/
@@ -9,8 +9,8 @@
 //! ```
 //! Each write starts on a 4 KiB boundary, so an entry begins either where the previous one ended or at the next block.
 //! Files of version 1 have no such gaps, unless a later release appended to them.
-//! The file name holds all that start-up needs, so sealed segments are not opened then. The index file beside a segment is
-//! derived data: if it is missing or does not verify, the index is rebuilt from the segment.
+//! The file name holds all that start-up needs, so sealed segments are not opened then. The index file beside a segment
+//! is derived data: if it is missing or does not verify, the index is rebuilt from the segment.
 //!
 //! * **Invariant:** no block of a segment is written again once it was synced: the entries in it may be the only copy.
 //! * **Invariant:** a segment is never truncated below its recorded length; bytes behind that do not count.
@@ -100,8 +100,8 @@ impl Segment {
         parts.next().is_none().then_some(Self { first, base, offset, len: 0, index: None, damaged })
     }
 
-    /// Whether `entries` are exactly the content of this segment, given the segment `next` that follows it: their indexes, terms and
-    /// offsets must lead without a gap from the start of this segment to the start of `next`.
+    /// Whether `entries` are exactly the content of this segment, given the segment `next` that follows it: their
+    /// indexes, terms and offsets must lead without a gap from the start of this segment to the start of `next`.
     pub(super) fn is_whole(&self, next: &Segment, entries: &[Applied]) -> bool {
         let (mut last, mut offset) = (self.base, self.offset);
         for Applied { entry, stamp } in entries {
@@ -148,13 +148,14 @@ fn check_header(bytes: &[u8], owner: Owner, segment: &Segment, path: &str) -> io
     )))
 }
 
-/// Appends an encoded applied entry to `parts`: its head with the note, then the payload's parts. Returns the encoded length in bytes.
+/// Appends an encoded applied entry to `parts`: its head with the note, then the payload's parts. Returns the encoded
+/// length in bytes.
 pub(super) fn encode(owner: Owner, applied: &Applied, parts: &mut Vec<Bytes>) -> u64 {
     encode_with(owner, applied, payload_crc(&applied.entry.payload), parts)
 }
 
-/// Encodes an applied entry as `encode` does, but with the CRC that its payload had when it was appended, so that damage in memory since
-/// then is detected on reading.
+/// Encodes an applied entry as `encode` does, but with the CRC that its payload had when it was appended, so that
+/// damage in memory since then is detected on reading.
 pub(super) fn encode_with(owner: Owner, applied: &Applied, payload_crc: u32, parts: &mut Vec<Bytes>) -> u64 {
     let Applied { entry, stamp } = applied;
     let len = |bytes: usize| u32::try_from(bytes).expect("an entry is far below 4 GiB");
@@ -192,7 +193,8 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// Opens a cursor at the byte `position` of an entry (0: the first entry). If the segment is `open`, only its synced length is read.
+    /// Opens a cursor at the byte `position` of an entry (0: the first entry). If the segment is `open`, only its
+    /// synced length is read.
     pub(super) async fn open(
         disk: &dyn Disk,
         owner: Owner,
@@ -249,8 +251,8 @@ impl Cursor {
     pub(super) async fn next(&mut self) -> io::Result<Option<(Applied, u64)>> {
         while let Some(found) = self.here_or_at_the_next_block().await? {
             let index = found.0.entry.index;
-            // The first release appended within the last block. Entries that it wrote there without recording them in the WAL are
-            // repeated from the next block on: skip the duplicates.
+            // The first release appended within the last block. Entries that it wrote there without recording them in
+            // the WAL are repeated from the next block on: skip the duplicates.
             if self.last.is_none_or(|last| index > last) {
                 self.last = Some(index);
                 return Ok(Some(found));

@@ -7,8 +7,9 @@
 //! * **Invariant:** a `Moved` record is queued only after the entries that it names are synced in segments.
 //! * **Invariant:** no segment goes past a boundary whose base checkpoint is not written.
 //!
-//! A *slot* is an entry's state in memory, with its location. A segment's *base checkpoint* is the state machine's snapshot before its
-//! first entry. The last segment is *open* for writing; at a boundary it is *sealed* and the next one begins.
+//! A *slot* is an entry's state in memory, with its location. A segment's *base checkpoint* is the state machine's
+//! snapshot before its first entry. The last segment is *open* for writing; at a boundary it is *sealed* and the next
+//! one begins.
 
 use super::{
     Applied, Checkpoint, LogId, Stamp, checkpoint,
@@ -26,8 +27,9 @@ use crate::disk::BLOCK;
 use bytes::Bytes;
 use std::{io, sync::Arc};
 
-/// Payload bytes that are written to a segment and synced at once: few enough not to delay the WAL's own syncs. With 64 records in flight
-/// the p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the pause.
+/// Payload bytes that are written to a segment and synced at once: few enough not to delay the WAL's own syncs. With 64
+/// records in flight the p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the
+/// pause.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// Applied entries for one write to a segment.
@@ -45,7 +47,8 @@ struct Item {
     payload_crc: u32,
 }
 
-/// Moves all applied entries into segments. Durable on return, unless a checkpoint was installed or the group removed meanwhile.
+/// Moves all applied entries into segments. Durable on return, unless a checkpoint was installed or the group removed
+/// meanwhile.
 pub(super) async fn move_applied(common: &Common, core: &Core, shared: &Shared) -> io::Result<()> {
     if write_applied(common, shared).await? { record(core, shared).await } else { Ok(()) }
 }
@@ -190,7 +193,8 @@ fn publish(shared: &Shared, restarts: u32, len: u64, added: &[(Stamp, u64)]) {
     state.drop_moved();
 }
 
-/// Seals the open segment, whose file has `bytes` bytes: writes the next segment's base checkpoint, then the sealed segment's index.
+/// Seals the open segment, whose file has `bytes` bytes: writes the next segment's base checkpoint, then the sealed
+/// segment's index.
 async fn close(common: &Common, shared: &Shared, restarts: u32, base: Checkpoint, bytes: u64) -> io::Result<()> {
     let next = Segment::behind(Some(base.last), base.offset);
     checkpoint::write(&*common.disk, shared.owner, &next.base_path(shared.owner), &base).await?;

@@ -6,13 +6,15 @@
 //!            ├─ kept while cached ─┤─ in the WAL ─┤─ queued ─┤
 //!                                           applied ▲    last ▲
 //! ```
-//! * **Invariant:** slots have no gaps and end with `last`; every entry after `moved` (the last one in a segment) has a slot.
+//! * **Invariant:** slots have no gaps and end with `last`; every entry after `moved` (the last one in a segment) has a
+//!   slot.
 //! * **Invariant:** a queued slot has its payload; any other slot can be read from disk.
 //! * **Invariant:** slots up to `applied` carry stamps (those up to `moved` have them in segments too).
 //!
-//! A *slot* is an entry's state in memory, and its *stamp* holds the record offsets and the timestamp that apply gave it. The *purge point*
-//! is the last entry that Raft has dropped. A *checkpoint* is a snapshot of the state machine; an *install* makes one the new start of the
-//! log. The *owner* is the replica code that uses the log; the *recycler* thread empties full WAL files, which then *retire*.
+//! A *slot* is an entry's state in memory, and its *stamp* holds the record offsets and the timestamp that apply gave
+//! it. The *purge point* is the last entry that Raft has dropped. A *checkpoint* is a snapshot of the state machine; an
+//! *install* makes one the new start of the log. The *owner* is the replica code that uses the log; the *recycler*
+//! thread empties full WAL files, which then *retire*.
 
 use super::{
     Checkpoint, Checkpointer, Entry, LogId, Stamp,
@@ -41,7 +43,8 @@ impl Shared {
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
-    /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason is kept.
+    /// Marks the replica as faulty, since data that it needs are damaged. If it is faulty already, the earlier reason
+    /// is kept.
     pub(super) fn mark_faulty(&self, why: String) {
         let mut state = self.state();
         if state.fault.is_none() {
@@ -98,11 +101,13 @@ pub(super) struct State {
     pub(super) moved: Option<LogId>,
     /// The next offset after `moved`.
     pub(super) moved_offset: u64,
-    /// Last entry whose move to a segment is durably recorded in the WAL. Only segment boundaries up to it may become the purge point.
+    /// Last entry whose move to a segment is durably recorded in the WAL. Only segment boundaries up to it may become
+    /// the purge point.
     pub(super) recorded: Option<LogId>,
     /// Segments, ascending; the last one is open. Never empty.
     pub(super) segments: Vec<Segment>,
-    /// Points at which a segment is to end and whose entries are still in the WAL, each as the state machine's checkpoint at that point.
+    /// Points at which a segment is to end and whose entries are still in the WAL, each as the state machine's
+    /// checkpoint at that point.
     pub(super) seals: VecDeque<Checkpoint>,
     pub(super) restart: Option<Checkpoint>,
     /// Installed checkpoint that is not yet written to a checkpoint file.
@@ -110,7 +115,8 @@ pub(super) struct State {
     pub(super) start_offset: u64,
     /// Count of truncations and installs, which distinguishes entries that had the same index.
     pub(super) epoch: u32,
-    /// Count of the times that an install or purge reset the segments. A segment write begun under an older count is discarded.
+    /// Count of the times that an install or purge reset the segments. A segment write begun under an older count is
+    /// discarded.
     pub(super) restarts: u32,
     pub(super) checkpointer: Option<Arc<Checkpointer>>,
     /// Whether the replica was removed or replaced.
@@ -141,8 +147,8 @@ impl State {
         self.slots.get_mut(usize::try_from(index.checked_sub(self.first)?).ok()?)
     }
 
-    /// Returns the first retained segment: the last one that begins at or below the log start and whose preceding entry is not past
-    /// `recorded`.
+    /// Returns the first retained segment: the last one that begins at or below the log start and whose preceding entry
+    /// is not past `recorded`.
     pub(super) fn first_kept(&self) -> Option<&Segment> {
         let known = |segment: &&Segment| segment.offset <= self.start_offset && segment.base <= self.recorded;
         self.segments.iter().rev().find(known).or(self.segments.first())
@@ -228,7 +234,8 @@ impl State {
         skip
     }
 
-    /// Whether the log has entries after `last.index` but not the entry `last` itself, so that they conflict with a checkpoint at `last`.
+    /// Whether the log has entries after `last.index` but not the entry `last` itself, so that they conflict with a
+    /// checkpoint at `last`.
     pub(super) fn contradicts(&self, last: LogId) -> bool {
         self.next() > last.index + 1 && self.slot(last.index).is_none_or(|slot| slot.head.id != last)
     }
@@ -260,8 +267,8 @@ impl State {
         self.segments = vec![Segment::behind(Some(last), offset)];
     }
 
-    /// Stores the WAL locations of flushed entries from index `first` on: `at` has their positions in `file`, relative to `base`.
-    /// `carried_from` is the retiring file from which they were copied; `None` for new entries.
+    /// Stores the WAL locations of flushed entries from index `first` on: `at` has their positions in `file`, relative
+    /// to `base`. `carried_from` is the retiring file from which they were copied; `None` for new entries.
     pub(super) fn place(
         &mut self,
         first: u64,

@@ -4,11 +4,12 @@
 //!  wait ─▶ take all that waits ─▶ (rotate) ─▶ one frame ─▶ write ─▶ fdatasync ─▶ places, `Done`s in order ─▶ wait
 //!    └─ idle for `seal_after` with an unsealed flush ─▶ a frame of what was applied since, or of nothing, synced
 //! ```
-//! Operations that arrive during a flush form the next frame. There is no batching timer, so a lone append is written at once.
+//! Operations that arrive during a flush form the next frame. There is no batching timer, so a lone append is written
+//! at once.
 //!
-//! A *frame* is the data of one flush. A *seal* is one more frame, which proves to recovery that the flush before it was synced. Each file
-//! has a *sequence* number and starts with a *table*: the hard state of all groups. The *recycler* thread *retires* full files: it moves
-//! their live entries elsewhere, so that the files can be used again.
+//! A *frame* is the data of one flush. A *seal* is one more frame, which proves to recovery that the flush before it
+//! was synced. Each file has a *sequence* number and starts with a *table*: the hard state of all groups. The
+//! *recycler* thread *retires* full files: it moves their live entries elsewhere, so that the files can be used again.
 
 use super::{
     Done, LogId,
@@ -32,7 +33,8 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Maximum size of a frame's appends in bytes, unless a single one is larger. `FRAME_RECORDS` limits the number of its records.
+/// Maximum size of a frame's appends in bytes, unless a single one is larger. `FRAME_RECORDS` limits the number of its
+/// records.
 const FRAME_BYTES: u64 = 8 << 20;
 const FRAME_RECORDS: usize = 4096;
 /// Number of the newest full files that are not retired yet, since they hold most of the unapplied entries.
@@ -231,7 +233,8 @@ impl Wal {
         Ok(frame.starts.into_iter().map(|at| start + at).collect())
     }
 
-    /// Writes the first frame of a file: the records of `head`, then those in `raw`. Returns the file position of each record in `raw`.
+    /// Writes the first frame of a file: the records of `head`, then those in `raw`. Returns the file position of each
+    /// record in `raw`.
     pub(super) async fn write_first(&mut self, raw: &[Raw]) -> io::Result<Vec<u64>> {
         let head = self.head();
         let pieces: Vec<_> = head.iter().chain(raw).map(Raw::piece).collect();
@@ -240,8 +243,8 @@ impl Wal {
         Ok(starts)
     }
 
-    /// Seals the last flush with one more frame, which proves to recovery that the flush was synced. The frame holds new `Applied`
-    /// records; if the flush is already `sealed` and there are none, nothing is written.
+    /// Seals the last flush with one more frame, which proves to recovery that the flush was synced. The frame holds
+    /// new `Applied` records; if the flush is already `sealed` and there are none, nothing is written.
     async fn seal(&mut self, sealed: bool) -> io::Result<()> {
         let mut raw = self.applied();
         if sealed && raw.is_empty() {
@@ -260,8 +263,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns an `Applied` record for each group that has applied entries since its last such record, so that later starts refuse to
-    /// truncate those entries.
+    /// Returns an `Applied` record for each group that has applied entries since its last such record, so that later
+    /// starts refuse to truncate those entries.
     fn applied(&mut self) -> Vec<Raw> {
         let (mut news, groups) = (Vec::new(), &mut self.groups);
         self.applying.retain(|group, shared| {
@@ -279,8 +282,8 @@ impl Wal {
         news
     }
 
-    /// Returns the records that begin each file: the table, and an `Applied` record for each group that has applied entries beyond its
-    /// segments.
+    /// Returns the records that begin each file: the table, and an `Applied` record for each group that has applied
+    /// entries beyond its segments.
     fn head(&self) -> Vec<Raw> {
         let applied = self.groups.iter().filter(|(_, hard)| hard.applied > hard.moved.as_ref().map(|moved| moved.upto));
         let applied = applied.filter_map(|(group, hard)| Some((*group, hard.applied?)));
@@ -288,7 +291,8 @@ impl Wal {
         std::iter::once(self.table()).chain(applied).collect()
     }
 
-    /// Switches to the next file; all frames of the current one are synced. Returns the records that must come first in the new file.
+    /// Switches to the next file; all frames of the current one are synced. Returns the records that must come first in
+    /// the new file.
     async fn rotate(&mut self) -> io::Result<Vec<Raw>> {
         let next = self.sequence + 1;
         let file = walfiles::create(&*self.common.disk, self.common.id, &self.common.spares, next).await?;
@@ -306,8 +310,9 @@ impl Wal {
         Raw::of(None, &Record::Table(table))
     }
 
-    /// Asks the recycler to free the oldest files, after a switch to a new file (`rotated`) or when there are too many (each start adds a
-    /// file). Asks only if half a file was written since the last request. After a switch also asks for a spare file.
+    /// Asks the recycler to free the oldest files, after a switch to a new file (`rotated`) or when there are too many
+    /// (each start adds a file). Asks only if half a file was written since the last request. After a switch also asks
+    /// for a spare file.
     fn written(&mut self, rotated: bool) {
         let is_due = rotated || self.common.files.totals().0 > self.common.options.wal_files_max;
         if is_due && self.fresh >= self.common.options.wal_file_bytes / 2 {
@@ -323,9 +328,9 @@ impl Wal {
         }
     }
 
-    /// Returns how many of a frame's `len` bytes count towards `fresh`, which triggers the recycler's next round. The recycler's own
-    /// records, and seals that follow only those, do not count: otherwise each round would trigger the next, and a long run of unapplied
-    /// entries would be copied for ever.
+    /// Returns how many of a frame's `len` bytes count towards `fresh`, which triggers the recycler's next round. The
+    /// recycler's own records, and seals that follow only those, do not count: otherwise each round would trigger the
+    /// next, and a long run of unapplied entries would be copied for ever.
     fn fresh_in(&self, pieces: &[Piece<'_>], len: u64) -> u64 {
         if pieces.is_empty() {
             return if self.fresh > 0 { len } else { 0 };
@@ -339,7 +344,8 @@ impl Wal {
         len - pieces.iter().filter(own).map(|piece| piece.len).sum::<u64>()
     }
 
-    /// Completes synced operations: updates hard state and entry locations, calls `done` in order, then shrinks the cache.
+    /// Completes synced operations: updates hard state and entry locations, calls `done` in order, then shrinks the
+    /// cache.
     fn complete(&mut self, batch: Vec<Op>, starts: &[u64]) {
         for (op, start) in batch.into_iter().zip(starts) {
             match op.body {

@@ -1,10 +1,12 @@
 //! The recycler thread: recycles WAL files, and does all other work that no append should wait for.
 //!
-//! A WAL file is retired in these steps: move applied entries to segments (synced) → write restart checkpoints → copy the other
-//! entries to the newest file ("carry forward") → sync a `Retired` record → recycle. A crash in between repeats work but loses none.
+//! A WAL file is retired in these steps: move applied entries to segments (synced) → write restart checkpoints → copy
+//! the other entries to the newest file ("carry forward") → sync a `Retired` record → recycle. A crash in between
+//! repeats work but loses none.
 //!
-//! A *checkpoint* is a snapshot of a group's state machine; the next start resumes applying from the *restart* checkpoint, which the
-//! group's *owner* (the replica code that uses its log) supplies. The *purge point* is the last entry that Raft has dropped.
+//! A *checkpoint* is a snapshot of a group's state machine; the next start resumes applying from the *restart*
+//! checkpoint, which the group's *owner* (the replica code that uses its log) supplies. The *purge point* is the last
+//! entry that Raft has dropped.
 
 use super::{
     Checkpoint, Entry, LogId, checkpoint,
@@ -28,14 +30,16 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Time limit for a group's owner to supply a restart checkpoint. A missing checkpoint only makes the next start slower.
+/// Time limit for a group's owner to supply a restart checkpoint. A missing checkpoint only makes the next start
+/// slower.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
-/// Pause before an owner whose checkpoint timed out is asked again. Otherwise each WAL file, which all groups share, would wait for that
-/// owner.
+/// Pause before an owner whose checkpoint timed out is asked again. Otherwise each WAL file, which all groups share,
+/// would wait for that owner.
 const SILENT: Duration = Duration::from_secs(60);
 /// Maximum payload bytes that are carried forward in one WAL record, unless a single entry is larger.
 const CARRY_BYTES: usize = 1 << 20;
-/// Number of attempts to move one group's entries out of a WAL file; after them the file stays until the next `Retire` job.
+/// Number of attempts to move one group's entries out of a WAL file; after them the file stays until the next `Retire`
+/// job.
 const ROUNDS: usize = 4;
 
 pub(super) struct WalRecycler {
@@ -96,8 +100,8 @@ impl WalRecycler {
         walfiles::make_spare(&*self.common.disk, &self.common.spares, name, self.common.options.wal_file_bytes).await
     }
 
-    /// Retires the WAL files with numbers up to `upto`, oldest first. Stops early after a file of which more than a quarter had to be
-    /// carried forward.
+    /// Retires the WAL files with numbers up to `upto`, oldest first. Stops early after a file of which more than a
+    /// quarter had to be carried forward.
     async fn retire(&mut self, upto: u64) -> io::Result<()> {
         let files = self.common.files.ends();
         let usual = self.common.options.wal_file_bytes.next_multiple_of(BLOCK);
@@ -118,7 +122,8 @@ impl WalRecycler {
         Ok(())
     }
 
-    /// Moves the live entries of all groups out of a WAL file. Returns the bytes carried forward; `None` when the file is still needed.
+    /// Moves the live entries of all groups out of a WAL file. Returns the bytes carried forward; `None` when the file
+    /// is still needed.
     async fn empty(&self, core: &Core, file: u64) -> io::Result<Option<u64>> {
         let groups: Vec<_> = self.common.groups().values().cloned().collect();
         let mut carried = 0;
@@ -137,7 +142,8 @@ impl WalRecycler {
         Ok(Some(carried))
     }
 
-    /// Moves one group's live entries out of a WAL file. Returns the bytes carried forward; `None` when the group still needs the file.
+    /// Moves one group's live entries out of a WAL file. Returns the bytes carried forward; `None` when the group still
+    /// needs the file.
     async fn empty_of(&self, core: &Core, shared: &Arc<Shared>, file: u64) -> io::Result<Option<u64>> {
         if note_fault(core, shared).await? {
             return Ok(Some(0));
@@ -159,8 +165,8 @@ impl WalRecycler {
         Ok(Some(carried))
     }
 
-    /// Moves applied entries to segments. Then saves the state machine's checkpoint as the restart checkpoint, if it is newer than the saved
-    /// one and all entries that it covers are in segments.
+    /// Moves applied entries to segments. Then saves the state machine's checkpoint as the restart checkpoint, if it is
+    /// newer than the saved one and all entries that it covers are in segments.
     async fn checkpointed(&self, core: &Core, shared: &Shared) -> io::Result<()> {
         let found = ask(shared).await;
         if Bug::CheckpointAhead.is_injected()
@@ -209,7 +215,8 @@ impl WalRecycler {
         Ok(bytes)
     }
 
-    /// Deletes whole segments that are below both the log start and `upto`, the purge point that the next start would find.
+    /// Deletes whole segments that are below both the log start and `upto`, the purge point that the next start would
+    /// find.
     async fn purged(&self, shared: &Shared, upto: LogId) -> io::Result<()> {
         let gone: Vec<Segment> = {
             let mut state = shared.state();
@@ -221,7 +228,8 @@ impl WalRecycler {
     }
 }
 
-/// Returns whether a replica is faulty. If so, records that in the WAL, so that the next start knows it without the damaged file.
+/// Returns whether a replica is faulty. If so, records that in the WAL, so that the next start knows it without the
+/// damaged file.
 async fn note_fault(core: &Core, shared: &Shared) -> io::Result<bool> {
     let written = {
         let state = shared.state();
@@ -258,8 +266,8 @@ fn holds(shared: &Shared, file: u64) -> bool {
     !state.gone && state.slots.iter().any(|slot| matches!(slot.place, Place::Wal { file: f, .. } if f == file))
 }
 
-/// Asks the owner for a restart checkpoint, and waits until the log knows that the entries covered by it are applied. Returns `None` if the
-/// owner gives none in time.
+/// Asks the owner for a restart checkpoint, and waits until the log knows that the entries covered by it are applied.
+/// Returns `None` if the owner gives none in time.
 async fn ask(shared: &Shared) -> Option<Checkpoint> {
     let ask = {
         let state = shared.state();
@@ -285,7 +293,8 @@ async fn ask(shared: &Shared) -> Option<Checkpoint> {
     answer.ok().flatten()
 }
 
-/// Returns the next consecutive entries that are still stored in `file`, up to `CARRY_BYTES` of payload but at least one.
+/// Returns the next consecutive entries that are still stored in `file`, up to `CARRY_BYTES` of payload but at least
+/// one.
 fn next_carry(shared: &Shared, file: u64) -> Option<Vec<Cold>> {
     let state = shared.state();
     let mut run: Vec<Cold> = Vec::new();
@@ -345,8 +354,9 @@ async fn queue_carry(
     wait.await.unwrap_or_else(|_| Err(closed()))
 }
 
-/// Writes the checkpoint that was installed at `last` to checkpoint files, so that the WAL file with the install record can retire, and
-/// deletes the segments that the checkpoint replaced. A later install, which may not be durable yet, has a job of its own.
+/// Writes the checkpoint that was installed at `last` to checkpoint files, so that the WAL file with the install record
+/// can retire, and deletes the segments that the checkpoint replaced. A later install, which may not be durable yet,
+/// has a job of its own.
 pub(super) async fn installed(common: &Common, shared: &Shared, last: LogId) -> io::Result<()> {
     let (checkpoint, newer) = {
         let state = shared.state();

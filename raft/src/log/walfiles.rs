@@ -1,9 +1,11 @@
-//! Files of the write-ahead log: names, handles, and *spares* (zero-filled or recycled files that wait to become the next WAL file).
+//! Files of the write-ahead log: names, handles, and *spares* (zero-filled or recycled files that wait to become the
+//! next WAL file).
 //!
 //! `wal/<sequence, 16 hex digits>.wal`; `wal/spare-<number>`. A file is recycled by renaming it, never by rewriting
 //! it under its name: the sequence in the name seeds every CRC in it.
 //!
-//! `wal/newest` holds the sequence of the newest WAL file: without it a log that lost its last file would look like a shorter one.
+//! `wal/newest` holds the sequence of the newest WAL file: without it a log that lost its last file would look like a
+//! shorter one.
 //!
 //! ```text
 //!  magic u32 | version u16 | 0 ×2 | directory id u64 | sequence u64 | crc u32
@@ -25,7 +27,8 @@ use std::{
 pub(super) const FOLDER: &str = "wal";
 /// Maximum number of spares that recycling keeps; further WAL files that are no longer needed are deleted.
 pub(super) const SPARES: usize = 2;
-/// Exclusive upper bound of WAL file sequence numbers. No directory reaches it, so adding one to a valid number cannot overflow.
+/// Exclusive upper bound of WAL file sequence numbers. No directory reaches it, so adding one to a valid number cannot
+/// overflow.
 const SEQUENCE_END: u64 = 1 << 62;
 const ZEROS: usize = 1 << 20;
 pub(super) const NEWEST: &str = "wal/newest";
@@ -43,7 +46,8 @@ pub(super) fn sequence(name: &str) -> Option<u64> {
     (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok())?.filter(|sequence| *sequence < SEQUENCE_END)
 }
 
-/// Open WAL files whose records are still needed, by sequence number; the file with the highest number is being written.
+/// Open WAL files whose records are still needed, by sequence number; the file with the highest number is being
+/// written.
 #[derive(Default)]
 pub(super) struct LiveFiles(Mutex<BTreeMap<u64, Live>>);
 
@@ -114,8 +118,8 @@ pub(super) fn encode_newest(id: DirectoryId, sequence: u64) -> Bytes {
     out.freeze()
 }
 
-/// Returns the newest WAL file's sequence from `wal/newest`. A damaged `wal/newest` is ignored, so a second fault (a lost WAL file) would
-/// go unnoticed.
+/// Returns the newest WAL file's sequence from `wal/newest`. A damaged `wal/newest` is ignored, so a second fault (a
+/// lost WAL file) would go unnoticed.
 pub(super) async fn newest(disk: &dyn Disk, id: DirectoryId) -> io::Result<Option<u64>> {
     let noted = noted(disk).await?;
     let ours = noted.filter(|(of, _)| *of == id).map(|(_, sequence)| sequence);
@@ -125,7 +129,8 @@ pub(super) async fn newest(disk: &dyn Disk, id: DirectoryId) -> io::Result<Optio
     Ok(ours)
 }
 
-/// Reads the directory's id and the sequence of its newest file from `wal/newest`; `None` when that is missing or damaged.
+/// Reads the directory's id and the sequence of its newest file from `wal/newest`; `None` when that is missing or
+/// damaged.
 pub(super) async fn noted(disk: &dyn Disk) -> io::Result<Option<(DirectoryId, u64)>> {
     let file = match disk.open(NEWEST, false).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -173,8 +178,8 @@ pub(super) async fn make_spare(disk: &dyn Disk, spares: &Spares, name: u64, byte
     Ok(())
 }
 
-/// Turns a WAL file that is no longer needed into a spare, or deletes it if there are enough spares. A file that a large record made
-/// `oversized` is deleted too: it would never shrink, and each start reads WAL files whole.
+/// Turns a WAL file that is no longer needed into a spare, or deletes it if there are enough spares. A file that a
+/// large record made `oversized` is deleted too: it would never shrink, and each start reads WAL files whole.
 pub(super) async fn recycle(disk: &dyn Disk, spares: &Spares, sequence: u64, oversized: bool) -> io::Result<()> {
     let from = path(sequence);
     if oversized || spares.count() >= SPARES {

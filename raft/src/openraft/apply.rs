@@ -1,12 +1,13 @@
-//! openraft's state machine: hands committed entries to the owner, and gives the log the resulting stamps and checkpoints.
+//! openraft's state machine: hands committed entries to the owner, and gives the log the resulting stamps and
+//! checkpoints.
 //!
 //! **Invariant:** one `Committed` at a time: the next is sent after the answer to the one before.
-//! **Invariant:** segment boundaries depend on the log alone, so they are the same on every replica: a segment ends with the entry that
-//! brings the payload bytes since the last boundary to the log's limit.
+//! **Invariant:** segment boundaries depend on the log alone, so they are the same on every replica: a segment ends
+//! with the entry that brings the payload bytes since the last boundary to the log's limit.
 //! **Invariant:** a checkpoint is taken between two applies, so machine, membership and applied id belong together.
 //!
-//! The owner holds the application's state machine. A stamp holds the record offsets and the highest timestamp that applying gave to one
-//! entry. A checkpoint is the serialized state at one log index, and serves as Raft's snapshot.
+//! The owner holds the application's state machine. A stamp holds the record offsets and the highest timestamp that
+//! applying gave to one entry. A checkpoint is the serialized state at one log index, and serves as Raft's snapshot.
 
 use super::{
     codec::{Beside, MEMBERSHIP, from_log},
@@ -68,7 +69,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes a checkpoint at the last applied entry; `None` if no entry is applied yet, or if the owner does not answer.
+    /// Takes a checkpoint at the last applied entry; `None` if no entry is applied yet, or if the owner does not
+    /// answer.
     pub(super) async fn checkpoint(&self) -> Option<log::Checkpoint> {
         let last = own_id(self.applied.as_ref()?);
         let (reply, state) = oneshot::channel();
@@ -100,8 +102,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Takes entries up to and including the next segment boundary, and records their bytes and memberships in `self.beside`. Also returns
-    /// whether a boundary was reached.
+    /// Takes entries up to and including the next segment boundary, and records their bytes and memberships in
+    /// `self.beside`. Also returns whether a boundary was reached.
     fn chunk(&mut self, entries: &mut impl Iterator<Item = log::Entry>) -> io::Result<(Vec<Committed>, bool)> {
         let limit = self.shared.log.boundary_bytes();
         let mut chunk = Vec::new();
@@ -207,7 +209,8 @@ impl RaftStateMachine<Types> for Applier {
     }
 }
 
-/// A snapshot builder that builds nothing: it returns the checkpoint that the log keeps at the start of its first retained segment.
+/// A snapshot builder that builds nothing: it returns the checkpoint that the log keeps at the start of its first
+/// retained segment.
 pub(crate) struct Builder(Arc<Shared>);
 
 impl RaftSnapshotBuilder<Types> for Builder {

@@ -26,12 +26,13 @@ use std::{
 const TRANSFER_BEHIND_MAX: u64 = 1_024;
 /// Deadline of a membership change, which may need two entries committed (joint consensus).
 const CHANGE: Duration = Duration::from_secs(10);
-/// Deadline for openraft's snapshot during compaction. No state is serialized: the snapshot is a checkpoint that the log already has.
+/// Deadline for openraft's snapshot during compaction. No state is serialized: the snapshot is a checkpoint that the
+/// log already has.
 const COMPACT: Duration = Duration::from_secs(10);
 
 impl Replica {
-    /// Confirms with a quorum that this replica still leads, and waits until all that is committed is applied (a read-index barrier); see
-    /// [`crate::group::Group::barrier`].
+    /// Confirms with a quorum that this replica still leads, and waits until all that is committed is applied (a
+    /// read-index barrier); see [`crate::group::Group::barrier`].
     pub(crate) async fn barrier(&self) -> Result<u64, BarrierError> {
         let after = self.shared.options.timing.election_max;
         if self.is_silent() {
@@ -137,8 +138,8 @@ impl Replica {
         Some(replication.iter().map(|(replica, matching)| (*replica, matching.as_ref().map(own_id))).collect())
     }
 
-    /// Compacts the log: moves its start to `start_offset`, has openraft take a snapshot, then purges the entries before the start. The log
-    /// deletes files after the purge.
+    /// Compacts the log: moves its start to `start_offset`, has openraft take a snapshot, then purges the entries
+    /// before the start. The log deletes files after the purge.
     pub(crate) async fn compact(&self, start_offset: u64) -> io::Result<()> {
         let Some(upto) = self.shared.log.trim(start_offset) else { return Ok(()) };
         let behind = |matching: &Option<log::LogId>| matching.is_none_or(|id| id.index < upto.index);
@@ -168,8 +169,9 @@ impl Replica {
     }
 }
 
-/// Guard of a leadership transfer in progress; dropped before the transfer has ended, it asks the other voters to start an election.
-/// openraft never cancels a transfer: after a failed or abandoned one, the leader accepts no write and no read barrier in its term.
+/// Guard of a leadership transfer in progress; dropped before the transfer has ended, it asks the other voters to start
+/// an election. openraft never cancels a transfer: after a failed or abandoned one, the leader accepts no write and no
+/// read barrier in its term.
 struct Begun<'r> {
     replica: &'r Replica,
     term: u64,

@@ -14,7 +14,8 @@ use ::openraft::raft::{
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Kind byte of a blank log entry, which a new leader appends. The next two are the kind bytes of a proposal and of a membership.
+/// Kind byte of a blank log entry, which a new leader appends. The next two are the kind bytes of a proposal and of a
+/// membership.
 pub(super) const BLANK: u8 = 0;
 pub(super) const COMMAND: u8 = 1;
 pub(super) const MEMBERSHIP: u8 = 2;
@@ -55,7 +56,8 @@ const ROUTE_BYTES: usize = 26;
 /// A request between replicas.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// An append, with the number of its stream (the leader's pipeline to one follower). Each new stream of a sender has a new number.
+    /// An append, with the number of its stream (the leader's pipeline to one follower). Each new stream of a sender
+    /// has a new number.
     Append {
         stream: u64,
         append: AppendEntriesRequest<Types>,
@@ -488,7 +490,8 @@ mod tests {
         assert!(shared && !proposal.payload.is_empty(), "the payload was copied");
     }
 
-    /// Indexes near `u64::MAX` would overflow when incremented, and terms must fit the 31 bits of the leader epochs that clients see.
+    /// Indexes near `u64::MAX` would overflow when incremented, and terms must fit the 31 bits of the leader epochs
+    /// that clients see.
     #[test]
     fn indexes_and_terms_that_no_log_has_are_refused() {
         let append = |change: fn(&mut AppendEntriesRequest<Types>)| {

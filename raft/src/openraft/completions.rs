@@ -1,7 +1,7 @@
 //! Delivery of I/O completions from the log's threads to the runtimes that groups run on.
 //!
-//! **Invariant:** completions from one thread of the log run in order. All completions of a flush cost a runtime one wake-up, not one per
-//! waiting task.
+//! **Invariant:** completions from one thread of the log run in order. All completions of a flush cost a runtime one
+//! wake-up, not one per waiting task.
 
 use crate::{env::Env, log::Done};
 use parking_lot::Mutex;

@@ -1,15 +1,19 @@
-//! The election driver, which replaces openraft's timers (ticks): it sends a leader's heartbeats and starts a follower's elections.
+//! The election driver, which replaces openraft's timers (ticks): it sends a leader's heartbeats and starts a
+//! follower's elections.
 //!
-//! A leader sends heartbeats while it has recent proposals or uncommitted entries; otherwise the group is idle and its lease lapses.
-//! A follower starts elections when its leader's node is suspected or has restarted, when its leader has left the group, when no leader is
-//! known, or when it is asked to. Live voters campaign by rank: rank k waits k times `rank_step` after the lease that it granted ends,
-//! and retries until a leader is known. In a newly founded group one replica campaigns first; the others wait out a lease.
+//! A leader sends heartbeats while it has recent proposals or uncommitted entries; otherwise the group is idle and its
+//! lease lapses. A follower starts elections when its leader's node is suspected or has restarted, when its leader has
+//! left the group, when no leader is known, or when it is asked to. Live voters campaign by rank: rank k waits k times
+//! `rank_step` after the lease that it granted ends, and retries until a leader is known. In a newly founded group one
+//! replica campaigns first; the others wait out a lease.
 //!
-//! **Invariant:** a group with a live quorum is not leaderless for ever: after `Timing::backstop`, openraft's own election timer is on.
+//! **Invariant:** a group with a live quorum is not leaderless for ever: after `Timing::backstop`, openraft's own
+//! election timer is on.
 //! **Invariant:** the heartbeat timers of all groups of a node are aligned, so that their heartbeats leave together.
 //!
-//! A lease is the time (`Timing::election_max`) after hearing a leader during which a follower refuses other candidates. A voter's rank is
-//! the number of live voters that campaign before it. A node is suspected when the failure detector takes it for dead.
+//! A lease is the time (`Timing::election_max`) after hearing a leader during which a follower refuses other
+//! candidates. A voter's rank is the number of live voters that campaign before it. A node is suspected when the
+//! failure detector takes it for dead.
 
 use super::{
     codec::Request,
@@ -61,11 +65,12 @@ pub(super) enum Command {
 
 /// Number of election attempts after which the pauses between attempts get random jitter.
 const TRIES_APART: u32 = 4;
-/// Time for which a stopped leader keeps asking the voters to start an election. A voter that is unreachable for longer notices the loss of
-/// the leader in other ways.
+/// Time for which a stopped leader keeps asking the voters to start an election. A voter that is unreachable for longer
+/// notices the loss of the leader in other ways.
 const ASKED_AT_MOST: Duration = Duration::from_secs(60);
 
-/// Factor on a simulated delay: the number of drivers assumed to run before this one when the failure detector wakes all of them at once.
+/// Factor on a simulated delay: the number of drivers assumed to run before this one when the failure detector wakes
+/// all of them at once.
 const DRIVERS_BEFORE: u32 = 50;
 
 type Lives = BTreeMap<NodeId, Life>;
@@ -86,7 +91,8 @@ struct Driver {
     ticking: bool,
     /// The term for which this replica has already done the set-up of a new leader.
     leads: Option<u64>,
-    /// The time at which the leader last began to send heartbeats, after being idle or silent; `None` while it is idle or does not lead.
+    /// The time at which the leader last began to send heartbeats, after being idle or silent; `None` while it is idle
+    /// or does not lead.
     active_since: Option<Instant>,
     /// Number of the heartbeat interval, counted from the node's `Net::epoch`, in which the last heartbeat was sent.
     sent: Option<u32>,
@@ -110,8 +116,8 @@ struct Leaderless {
     next: Option<Instant>,
     /// The term before the last election attempt.
     before: Option<u64>,
-    /// Number of election attempts so far. The pause doubles with each, so that the vote requests of many groups never crowd out the
-    /// answers.
+    /// Number of election attempts so far. The pause doubles with each, so that the vote requests of many groups never
+    /// crowd out the answers.
     tries: u32,
 }
 
@@ -246,9 +252,9 @@ impl Driver {
         active.then(|| self.next_beat(now))
     }
 
-    /// Stops the heartbeats of a leader that no quorum answers, and returns when that silence ends. Followers that still heard the leader
-    /// would refuse other candidates for ever. The leader is silent for two leases, then sends heartbeats for one lease to probe for a
-    /// quorum.
+    /// Stops the heartbeats of a leader that no quorum answers, and returns when that silence ends. Followers that
+    /// still heard the leader would refuse other candidates for ever. The leader is silent for two leases, then sends
+    /// heartbeats for one lease to probe for a quorum.
     fn silence(&mut self, now: Instant, role: &Role) -> Option<Instant> {
         let lease = self.timing().election_max;
         let patience = self.patience.stretch(lease);
@@ -308,7 +314,8 @@ impl Driver {
         u32::try_from(beats).unwrap_or(u32::MAX)
     }
 
-    /// Whether `now` is in the first eighth of a heartbeat interval. Used only by `Bug::LateLeaderGivesUp`, a bug that tests switch on.
+    /// Whether `now` is in the first eighth of a heartbeat interval. Used only by `Bug::LateLeaderGivesUp`, a bug that
+    /// tests switch on.
     fn on_beat(&self, now: Instant) -> bool {
         let beat = self.replica.shared.net.epoch + self.timing().heartbeat * self.beats(now);
         now - beat < self.timing().heartbeat / 8
@@ -349,8 +356,8 @@ impl Driver {
         let unknown = if waits { self.opened + lease } else { self.opened };
         let lease_end = self.replica.shared.contact().map_or(unknown, |contact| contact.at + lease);
         let campaigning = self.replica.raft.server_metrics().borrow_watched().state == ServerState::Candidate;
-        // A new term without a leader means that another replica campaigns, most likely the target of a leadership transfer. It has passed
-        // a pre-vote, and campaigning against it now would end its term.
+        // A new term without a leader means that another replica campaigns, most likely the target of a leadership
+        // transfer. It has passed a pre-vote, and campaigning against it now would end its term.
         let another = !campaigning && self.seen_term.is_some_and(|seen| seen < role.term);
         let request = self.patience.stretch(self.timing().heartbeat);
         let head_start = if another { request } else { Duration::ZERO };
@@ -381,7 +388,8 @@ impl Driver {
             let timing = &self.replica.shared.options.timing;
             let most = self.patience.stretch(timing.election_min);
             let pause = (timing.retry * (1 << standing.tries.min(8))).min(most);
-            // Jitter keeps two candidates from splitting the vote repeatedly. The first attempts need none: they meet unexpired leases.
+            // Jitter keeps two candidates from splitting the vote repeatedly. The first attempts need none: they meet
+            // unexpired leases.
             let apart = if standing.tries < TRIES_APART { Duration::ZERO } else { pause };
             let spread = u64::try_from(apart.as_micros()).unwrap_or(u64::MAX);
             due = now + pause + Duration::from_micros(self.replica.env.random_below(spread));
@@ -399,8 +407,9 @@ impl Driver {
         Some(if self.ticking { due } else { due.min(backstop) })
     }
 
-    /// Whether this replica may campaign: it is a voter in the newest or in the last committed membership. The latter matters for a leader
-    /// that removed itself: it may be the only replica left with the entry that removes it, and no candidate without that entry can win.
+    /// Whether this replica may campaign: it is a voter in the newest or in the last committed membership. The latter
+    /// matters for a leader that removed itself: it may be the only replica left with the entry that removes it, and no
+    /// candidate without that entry can win.
     fn may_stand(&self, role: &Role) -> bool {
         let me = self.replica.shared.replica;
         let metrics = self.replica.raft.server_metrics();
@@ -475,7 +484,8 @@ fn rank(
 /// A follower's view of the leader.
 enum Leader {
     Alive,
-    /// The leader is no longer a member of the group: it is about to step down, and counts as dead from `until`, when its lease ends.
+    /// The leader is no longer a member of the group: it is about to step down, and counts as dead from `until`, when
+    /// its lease ends.
     Leaving {
         until: Instant,
     },
@@ -486,7 +496,8 @@ enum Leader {
     Dead,
 }
 
-/// Whether a node has restarted or recovered since the last check, even from a suspicion that began and ended in between.
+/// Whether a node has restarted or recovered since the last check, even from a suspicion that began and ended in
+/// between.
 fn is_back(before: Option<&Life>, now: Option<&Life>) -> bool {
     match (before, now) {
         (Some(before), Some(now)) if now.state == State::Alive => {
@@ -508,8 +519,8 @@ pub(super) fn ask_to_elect(replica: &Replica) {
     tell_voters(replica, &role, &Request::Elect { term: role.term });
 }
 
-/// Asks the other voters to start an election, retrying until each has answered or `ASKED_AT_MOST` has passed. Used when a leading replica
-/// stops: its node lives on, so the failure detector would not tell the voters.
+/// Asks the other voters to start an election, retrying until each has answered or `ASKED_AT_MOST` has passed. Used
+/// when a leading replica stops: its node lives on, so the failure detector would not tell the voters.
 pub(super) fn ask_until_heard(replica: &Replica) {
     let role = replica.role.borrow().clone();
     let timing = &replica.shared.options.timing;

@@ -9,7 +9,8 @@ use ::openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRe
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Decodes `data` with the decoder that `what` selects, and checks that a decoded value survives another encoding and decoding.
+/// Decodes `data` with the decoder that `what` selects, and checks that a decoded value survives another encoding and
+/// decoding.
 pub(crate) fn message(what: u8, data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let payload = Payload::from(bytes.clone());

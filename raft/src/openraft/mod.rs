@@ -1,5 +1,5 @@
-//! The adapter to openraft, which no other module names. openraft decides commits and the outcome of elections; this module decides when to
-//! elect, how appends are sent and how state is stored.
+//! The adapter to openraft, which no other module names. openraft decides commits and the outcome of elections; this
+//! module decides when to elect, how appends are sent and how state is stored.
 //!
 //! ```text
 //!     RaftHost ─▶ Node ─┬─ Replica ─ proposer ─▶ ╔══════════╗ ─▶ Store   ─▶ log::Group
@@ -10,7 +10,8 @@
 //! **Invariant:** openraft's node id is a [`ReplicaId`](crate::ReplicaId); its node is the [`NodeId`](crate::NodeId)
 //! where that replica lives. Nothing creates a replica because of a message.
 //! **Invariant:** `IOFlushed` fires only after `fdatasync`, and `save_vote` returns only after it.
-//! **Invariant:** openraft's timers (ticks) are off, except in a group that has had no leader for longer than `Timing::backstop`.
+//! **Invariant:** openraft's timers (ticks) are off, except in a group that has had no leader for longer than
+//! `Timing::backstop`.
 
 mod apply;
 mod change;

@@ -1,8 +1,9 @@
 //! openraft's network layer to the other replicas of its group, over [`Rpc`](crate::transport::rpc::Rpc).
 //!
-//! A lane is one of three separate connections to a node. Votes, heartbeats and leadership transfers are single calls on the control lane;
-//! appends are a pipelined [`Stream`](super::stream) on the data lane; checkpoints (Raft's snapshots) take the bulk lane. Each message
-//! names its target replica; the group's membership gives the node to send it to.
+//! A lane is one of three separate connections to a node. Votes, heartbeats and leadership transfers are single calls
+//! on the control lane; appends are a pipelined [`Stream`](super::stream) on the data lane; checkpoints (Raft's
+//! snapshots) take the bulk lane. Each message names its target replica; the group's membership gives the node to send
+//! it to.
 
 use super::{
     codec::{Malformed, Reply, Request, Route},
@@ -31,7 +32,8 @@ use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
 /// Deadline for sending and installing an empty checkpoint; `time_for_checkpoint` adds time in proportion to the size.
 const CHECKPOINT: Duration = Duration::from_secs(60);
-/// Lowest transfer rate, in bytes per second, that a checkpoint's deadline allows for: a slower transfer would restart for ever.
+/// Lowest transfer rate, in bytes per second, that a checkpoint's deadline allows for: a slower transfer would restart
+/// for ever.
 const CHECKPOINT_BYTES_PER_S: usize = 64 << 10;
 
 /// Pause before retrying a checkpoint that was too large to send; it may be smaller by then.
@@ -124,8 +126,8 @@ impl Client {
         }
     }
 
-    /// Rejects an answer in which a follower lacks entries that it acknowledged before: openraft would resend the same entries for ever,
-    /// and panic in debug builds.
+    /// Rejects an answer in which a follower lacks entries that it acknowledged before: openraft would resend the same
+    /// entries for ever, and panic in debug builds.
     pub(super) fn check(
         &self,
         term: u64,
@@ -272,7 +274,8 @@ impl RaftNetworkV2<Types> for Client {
     }
 }
 
-/// Returns the deadline for sending a checkpoint of `bytes` bytes. It can be long, since a call to an unreachable node fails much earlier.
+/// Returns the deadline for sending a checkpoint of `bytes` bytes. It can be long, since a call to an unreachable node
+/// fails much earlier.
 fn time_for_checkpoint(bytes: usize) -> Duration {
     CHECKPOINT + Duration::from_secs(u64::try_from(bytes / CHECKPOINT_BYTES_PER_S).unwrap_or(u64::MAX))
 }

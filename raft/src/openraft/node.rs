@@ -49,8 +49,8 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    /// Returns a new number for an append stream (a leader's pipeline to one follower). Numbers count up from a random start, so that they
-    /// do not repeat after a restart.
+    /// Returns a new number for an append stream (a leader's pipeline to one follower). Numbers count up from a random
+    /// start, so that they do not repeat after a restart.
     pub(super) fn next_stream(&self) -> u64 {
         self.streams.fetch_add(1, Relaxed)
     }
@@ -153,7 +153,8 @@ impl Node {
         self.replicas.lock()
     }
 
-    /// Marks the group as being opened. The returned guard ends that state however the opening ends, also when a future is dropped.
+    /// Marks the group as being opened. The returned guard ends that state however the opening ends, also when a future
+    /// is dropped.
     fn begin(&self, group: GroupId, replica: ReplicaId) -> Result<Opening<'_>, OpenError> {
         match self.lock().entry(group) {
             std::collections::btree_map::Entry::Occupied(slot) => {
@@ -219,7 +220,8 @@ impl Node {
         Ok(started)
     }
 
-    /// Flushes the log of a reopened group: a starting replica assumes that its whole log is durable, and would acknowledge it.
+    /// Flushes the log of a reopened group: a starting replica assumes that its whole log is durable, and would
+    /// acknowledge it.
     async fn settle(&self, group: GroupId, log: &log::Group) -> io::Result<()> {
         if self.left().contains(&group) {
             flushed(log, Vec::new()).await?;
@@ -249,7 +251,8 @@ impl Node {
         }
     }
 
-    /// Waits until the group is no longer being opened. `close` needs this, or the tasks that the opening starts would outlive it.
+    /// Waits until the group is no longer being opened. `close` needs this, or the tasks that the opening starts would
+    /// outlive it.
     async fn opened(&self, group: GroupId) {
         loop {
             let settled = self.settled.notified();

@@ -1,10 +1,11 @@
 //! Back-off of election timeouts in a group that cannot elect a leader, or cannot keep one.
 //!
-//! On an overloaded machine answers come late, and each election adds load. So timeouts double with each failed term until the answers
-//! arrive in time; a stable leader resets them.
+//! On an overloaded machine answers come late, and each election adds load. So timeouts double with each failed term
+//! until the answers arrive in time; a stable leader resets them.
 //!
 //! **Invariant:** a single loss of the leader causes no back-off.
-//! **Invariant:** no replica relies on another's back-off: it delays a replica's own actions, never what it grants or refuses.
+//! **Invariant:** no replica relies on another's back-off: it delays a replica's own actions, never what it grants or
+//! refuses.
 //!
 //! A term has failed if it ended without committing an entry, or if its leader lost its quorum.
 

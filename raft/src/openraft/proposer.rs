@@ -1,7 +1,7 @@
 //! The task that feeds a group's proposals to Raft, in order.
 //!
-//! **Invariant:** Raft gets proposals in the order of [`Replica::propose`]; each has exactly one outcome: it is applied,
-//! or refused.
+//! **Invariant:** Raft gets proposals in the order of [`Replica::propose`]; each has exactly one outcome: it is
+//! applied, or refused.
 //! The queue needs no bound, because the caller of `propose` limits the bytes of its unanswered proposals.
 
 use super::{

@@ -1,7 +1,8 @@
 //! A replica: an openraft instance over its log, and its helper tasks, which end at the latest with [`Replica::stop`].
 //!
-//! The owner is the holder of the group's state machine, and receives the replica's events. The driver is the task that sends heartbeats
-//! and starts elections in place of openraft's timers (ticks). A checkpoint is a snapshot of the state machine.
+//! The owner is the holder of the group's state machine, and receives the replica's events. The driver is the task that
+//! sends heartbeats and starts elections in place of openraft's timers (ticks). A checkpoint is a snapshot of the state
+//! machine.
 
 use super::{
     apply::Applier,
@@ -87,8 +88,8 @@ impl Shared {
 }
 
 impl Shared {
-    /// Records a follower's answer to an append that this replica sent in `term`. Returns false if the follower now lacks entries that it
-    /// acknowledged before, which never happens to a healthy replica.
+    /// Records a follower's answer to an append that this replica sent in `term`. Returns false if the follower now
+    /// lacks entries that it acknowledged before, which never happens to a healthy replica.
     pub(super) fn plausible(&self, follower: ReplicaId, term: u64, answer: &StreamAppendResult<Types>) -> bool {
         let mut acked = self.acked.lock();
         let before = acked.get(&follower).filter(|(of, _)| *of == term).map(|(_, index)| *index);
@@ -112,7 +113,8 @@ pub(crate) struct Replica {
     proposals: mpsc::UnboundedSender<Proposed>,
     /// Time of the last proposal or membership change. The driver of an idle group waits for this value to change.
     pub(super) stirred: watch::Sender<Instant>,
-    /// The time until which this replica, a leader without a quorum, sends no heartbeats, so that its followers' leases expire.
+    /// The time until which this replica, a leader without a quorum, sends no heartbeats, so that its followers' leases
+    /// expire.
     pub(super) silent_until: Mutex<Option<Instant>>,
     stop: watch::Sender<bool>,
     /// Whether the owner was told that this replica failed.
@@ -179,7 +181,8 @@ impl Replica {
         Ok(this)
     }
 
-    /// Runs a task that this replica cannot do without: a panic in the task fails the replica, which the owner may then open again.
+    /// Runs a task that this replica cannot do without: a panic in the task fails the replica, which the owner may then
+    /// open again.
     fn spawn_vital(self: &Arc<Self>, what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let this = self.clone();
         self.spawn(async move {
@@ -225,7 +228,8 @@ impl Replica {
         }
     }
 
-    /// Whether this replica leads without a quorum and has paused its heartbeats, so that the others can elect a leader.
+    /// Whether this replica leads without a quorum and has paused its heartbeats, so that the others can elect a
+    /// leader.
     pub(super) fn is_silent(&self) -> bool {
         let until = self.silent_until.lock();
         until.is_some_and(|until| clock::now() < until)
@@ -295,28 +299,31 @@ impl Replica {
     }
 }
 
-/// Capacity, in commands, of the queue from openraft's core to the state machine. While the queue is full the core waits, so a replica that
-/// applies nothing for minutes stops taking appends.
+/// Capacity, in commands, of the queue from openraft's core to the state machine. While the queue is full the core
+/// waits, so a replica that applies nothing for minutes stops taking appends.
 const COMMITS_MAX: u64 = 1 << 16;
-/// Capacity, in notifications, of the queue from the state machine and replication to openraft's core. If this queue and that of
-/// `COMMITS_MAX` were both full, core and state machine would deadlock. So the capacity exceeds the number of answers that followers can
-/// send while the core waits: they get only entries that the core appended before. Unused capacity costs nothing.
+/// Capacity, in notifications, of the queue from the state machine and replication to openraft's core. If this queue
+/// and that of `COMMITS_MAX` were both full, core and state machine would deadlock. So the capacity exceeds the number
+/// of answers that followers can send while the core waits: they get only entries that the core appended before. Unused
+/// capacity costs nothing.
 const TOLD_MAX: u64 = 1 << 20;
 
 /// Deadline for Raft's shutdown.
 const LEAVE: Duration = Duration::from_secs(5);
 
-/// Returns the deadlines for answers to heartbeats and to vote requests, which openraft gets as its heartbeat interval and minimum election
-/// timeout. openraft drops later answers, so with shorter deadlines a leader whose followers are slow, but answer within its lease, would
-/// never hear from a quorum.
+/// Returns the deadlines for answers to heartbeats and to vote requests, which openraft gets as its heartbeat interval
+/// and minimum election timeout. openraft drops later answers, so with shorter deadlines a leader whose followers are
+/// slow, but answer within its lease, would never hear from a quorum.
 fn answered_within(timing: &Timing) -> (Duration, Duration) {
     let vote = timing.election_min.max(timing.election_max * 7 / 8);
-    // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election timeout.
+    // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election
+    // timeout.
     let answer = vote.saturating_sub(timing.heartbeat_min) * 4 / 5;
     (timing.heartbeat.max(answer), vote)
 }
 
-/// Returns openraft's settings: ticks are off, since the driver starts elections, and openraft never builds snapshots on its own.
+/// Returns openraft's settings: ticks are off, since the driver starts elections, and openraft never builds snapshots
+/// on its own.
 fn config(options: &HostOptions) -> Config {
     let timing = &options.timing;
     let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -339,8 +346,8 @@ fn config(options: &HostOptions) -> Config {
         enable_tick: false,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(Bug::LeaderRestore.is_injected()),
-        // openraft's probing after a quorum loss would also hold back the read-index that wakes an idle group; the driver itself
-        // silences a leader without a quorum.
+        // openraft's probing after a quorum loss would also hold back the read-index that wakes an idle group; the
+        // driver itself silences a leader without a quorum.
         quorum_loss_probe_interval: None,
         ..Config::default()
     }
@@ -354,7 +361,8 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
     loop {
         let changed = tokio::select! {
             biased;
-            // openraft's core may outlive a task that panicked, and anything that waits for that task would wait for ever.
+            // openraft's core may outlive a task that panicked, and anything that waits for that task would wait for
+            // ever.
             Ok(_) = panic_report.wait_for(Option::is_some) => false,
             changed = metrics.changed() => changed.is_ok(),
             // The first entry of a term makes its leader ready.

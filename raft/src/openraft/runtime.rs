@@ -1,6 +1,7 @@
-//! The async runtime given to openraft: tokio, with four changes. Tasks that openraft spawns join the `TaskSet` of the spawning task, so
-//! that a simulated crash drops them too. A panic in such a task is reported ([`watched`]), since tasks that wait for it would not notice.
-//! Random numbers come from a seed that `Env` supplies. Watch channels are the cheaper ones of the module `watch`.
+//! The async runtime given to openraft: tokio, with four changes. Tasks that openraft spawns join the `TaskSet` of the
+//! spawning task, so that a simulated crash drops them too. A panic in such a task is reported ([`watched`]), since
+//! tasks that wait for it would not notice. Random numbers come from a seed that `Env` supplies. Watch channels are the
+//! cheaper ones of the module `watch`.
 
 use crate::env::{Env, TaskSet, vital};
 use futures_util::FutureExt;

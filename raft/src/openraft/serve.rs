@@ -1,12 +1,13 @@
 //! The server side of requests between replicas.
 //!
-//! [`Demux`] runs on the network's thread: it reads a message's group and recipient, and queues the message for that replica; it never
-//! waits and never creates a replica. The rest runs on the group's runtime.
+//! [`Demux`] runs on the network's thread: it reads a message's group and recipient, and queues the message for that
+//! replica; it never waits and never creates a replica. The rest runs on the group's runtime.
 //!
 //! **Invariant:** appends of one sender are given to Raft in the order in which they came, and answered in that order.
 //! **Invariant:** the queues here are bounded, because each sender limits its unanswered appends.
-//! **Invariant:** a leader whose node reports a hung disk is ignored. Otherwise its followers, a majority on their own, would keep
-//! acknowledging the entries that pile up for that disk, and its appends would renew the leases that block the next election.
+//! **Invariant:** a leader whose node reports a hung disk is ignored. Otherwise its followers, a majority on their own,
+//! would keep acknowledging the entries that pile up for that disk, and its appends would renew the leases that block
+//! the next election.
 
 use super::{
     codec::{Reply, Request},
@@ -97,8 +98,8 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
                 continue;
             }
         };
-        // Messages of non-members are accepted: a new leader may have been added by entries that this replica lacks. A removed member wins
-        // no pre-vote, as every majority has the entry that removed it, and so raises no term.
+        // Messages of non-members are accepted: a new leader may have been added by entries that this replica lacks. A
+        // removed member wins no pre-vote, as every majority has the entry that removed it, and so raises no term.
         if replica.role.borrow().members.get(&route.from).is_some_and(|member| member.node != from) {
             tracing::warn!(%from, replica = %route.from, "a message in the name of another node's replica");
             continue;
@@ -109,8 +110,8 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
                 answer.send(Reply::Stopped.encode());
                 continue;
             }
-            // Use the boot id (id of the sender's process) of the message's connection, not the failure detector's current one: messages of
-            // an earlier process may arrive late.
+            // Use the boot id (id of the sender's process) of the message's connection, not the failure detector's
+            // current one: messages of an earlier process may arrive late.
             let boot = answer.boot();
             replica.shared.heard(Contact {
                 term: append.vote.leader_id.term,
@@ -125,7 +126,8 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
                 let current =
                     incoming.take().filter(|current: &Incoming| current.from == route.from && current.number == stream);
                 let current = current.unwrap_or_else(|| accept(&replica, route.from, stream));
-                // Both channels live as long as `current`; requests to a stream that has ended are answered with `StreamEnded`.
+                // Both channels live as long as `current`; requests to a stream that has ended are answered with
+                // `StreamEnded`.
                 let _ = current.requests.send(append);
                 let _ = current.answers.send(answer);
                 incoming = Some(current);

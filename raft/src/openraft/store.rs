@@ -1,7 +1,7 @@
 //! openraft's log storage over [`log::Group`].
 //!
-//! **Invariant:** the entries that openraft reads for apply and at start carry no content except memberships. Payloads are read only by
-//! the [`Applier`](super::apply::Applier), once, and by replication.
+//! **Invariant:** the entries that openraft reads for apply and at start carry no content except memberships. Payloads
+//! are read only by the [`Applier`](super::apply::Applier), once, and by replication.
 //! **Invariant:** `Tail` holds the content of all unapplied entries that are not commands.
 //!
 //! A command is an entry that holds a proposal, as opposed to Raft's own blank and membership entries.
@@ -105,7 +105,8 @@ impl Store {
         start.max(first)..end.min(behind)
     }
 
-    /// Reports to the test checkers (`observe`) that entries up to `upto` are flushed: they must survive a restart, unless truncated first.
+    /// Reports to the test checkers (`observe`) that entries up to `upto` are flushed: they must survive a restart,
+    /// unless truncated first.
     fn note_kept(&self, upto: log::LogId) {
         let shared = &self.0;
         if !observe::is_on() || shared.log.last().is_none_or(|last| last.index < upto.index) {
@@ -164,7 +165,8 @@ impl RaftLogReader<Types> for Store {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        // openraft treats an error as fatal for this replica, although only one follower is waiting: transient errors are retried.
+        // openraft treats an error as fatal for this replica, although only one follower is waiting: transient errors
+        // are retried.
         let mut tries = 0;
         let entries = loop {
             let read = self.0.log.read(start, end, self.0.options.append_bytes).await;
@@ -265,7 +267,8 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        // No need to wait: a group's records become durable in order, so later appends are flushed with or after the truncation.
+        // No need to wait: a group's records become durable in order, so later appends are flushed with or after the
+        // truncation.
         let log = &self.0.log;
         log.may_cut(last.as_ref().map_or(0, |last| last.index + 1))?;
         observe::cut(self.0.group, self.0.replica, last.as_ref().map_or(0, |last| last.index + 1));

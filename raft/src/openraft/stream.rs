@@ -1,14 +1,16 @@
 //! The pipeline of appends to one follower: many in flight, bounded in number and in bytes, answered in order.
 //!
-//! **Invariant:** a stream uses one lane (the data or the bulk connection) at a time, and one ordered channel in it. It ends at the first
-//! error and forgets the appends in flight; openraft then starts another from the last entry known to match.
-//! **Invariant:** only an append without entries (a commit notification) is held back, for `commit_hold`; the next append, which carries
-//! the same commit index or a later one, replaces it. Otherwise each lone entry would cost two round trips.
-//! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no other traffic. The
-//! stream switches connections only with nothing in flight, which preserves order.
+//! **Invariant:** a stream uses one lane (the data or the bulk connection) at a time, and one ordered channel in it. It
+//! ends at the first error and forgets the appends in flight; openraft then starts another from the last entry known to
+//! match.
+//! **Invariant:** only an append without entries (a commit notification) is held back, for `commit_hold`; the next
+//! append, which carries the same commit index or a later one, replaces it. Otherwise each lone entry would cost two
+//! round trips.
+//! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no
+//! other traffic. The stream switches connections only with nothing in flight, which preserves order.
 //!
-//! The deadline of an append is very long, because openraft answers an error by resending from an earlier entry. Instead, the failure
-//! detector ends the calls to a node that it suspects.
+//! The deadline of an append is very long, because openraft answers an error by resending from an earlier entry.
+//! Instead, the failure detector ends the calls to a node that it suspects.
 
 use super::{
     codec::{Reply, Request},
@@ -37,10 +39,11 @@ use std::{
 };
 use tokio::time::Sleep;
 
-/// Deadline of an append: far above the time after which the failure detector suspects a node, and above the time that a full send queue
-/// takes to drain over a slow network.
+/// Deadline of an append: far above the time after which the failure detector suspects a node, and above the time that
+/// a full send queue takes to drain over a slow network.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Pause between retries while a connection's send queue is full. Either the queue drains, or the connection and this stream end.
+/// Pause between retries while a connection's send queue is full. Either the queue drains, or the connection and this
+/// stream end.
 const ROOM: Duration = Duration::from_millis(2);
 
 /// A stream that sends the appends of `input` and yields their answers.
@@ -60,7 +63,8 @@ pub(super) struct Pipeline<'c, S> {
     turning: Option<AppendEntriesRequest<Types>>,
     /// Pause before the next send: for the bulk rate limit, or while the connection is full.
     paced: Option<Pin<Box<Sleep>>>,
-    /// The next append, if the network refused it because the connection's send queue is full; it is tried again after `ROOM`.
+    /// The next append, if the network refused it because the connection's send queue is full; it is tried again after
+    /// `ROOM`.
     refused: Option<AppendEntriesRequest<Types>>,
 }
 
@@ -99,8 +103,8 @@ impl<'c, S> Pipeline<'c, S> {
             && self.bytes < options.append_window_bytes
     }
 
-    /// Chooses the lane for an append: data if its first entry is in memory, else bulk. An append without entries stays on the current
-    /// lane.
+    /// Chooses the lane for an append: data if its first entry is in memory, else bulk. An append without entries stays
+    /// on the current lane.
     fn lane_of(&self, append: &AppendEntriesRequest<Types>) -> Lane {
         match append.entries.first() {
             None => self.lane,
@@ -132,8 +136,8 @@ impl<'c, S> Pipeline<'c, S> {
         self.bytes += bytes;
     }
 
-    /// Sends an append, or holds it back if it has no entries, is not the stream's first and `commit_hold` is not zero. Either way, an append
-    /// that was held back before is dropped.
+    /// Sends an append, or holds it back if it has no entries, is not the stream's first and `commit_hold` is not zero.
+    /// Either way, an append that was held back before is dropped.
     fn take(&mut self, append: AppendEntriesRequest<Types>) {
         let before = self.held.take();
         let hold = self.client.shared.options.commit_hold;

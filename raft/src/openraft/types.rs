@@ -58,7 +58,8 @@ pub(super) fn own_id(id: &LogId) -> log::LogId {
     log::LogId { term: id.leader_id.term, index: id.index }
 }
 
-/// The application data of an openraft entry. It is empty in the entries that openraft reads back from the log for applying.
+/// The application data of an openraft entry. It is empty in the entries that openraft reads back from the log for
+/// applying.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Proposal {
     /// The proposed bytes.
@@ -79,7 +80,8 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// The responder of one proposal: it sends `Event::Refused` to the owner of the state machine unless the proposal is applied.
+/// The responder of one proposal: it sends `Event::Refused` to the owner of the state machine unless the proposal is
+/// applied.
 pub(crate) struct Outcome {
     shared: Arc<Shared>,
     proposal: u64,

@@ -1,16 +1,17 @@
 //! Watch channels for openraft, which sends on several of them for each entry, often while nobody waits: such a send
 //! takes the value's lock and no other. The channels behave like tokio's.
 //!
-//! **Invariant:** the version counts the values sent. It changes only under the value's write lock, so a reader that holds the value's
-//! lock knows the version of the value that it reads.
-//! **Invariant:** no wake-up is lost. A receiver registers its waker, *then* reads the sender count and the version again; a sender
-//! raises the version (or, when dropped, lowers the sender count), *then* reads the number of waiters. All four steps are `SeqCst`, so
-//! at least one side sees the other. A sender that sees a waiter takes the whole list; a receiver that registers later reads the newer
-//! version, since both hold the list's lock.
+//! **Invariant:** the version counts the values sent. It changes only under the value's write lock, so a reader that
+//! holds the value's lock knows the version of the value that it reads.
+//! **Invariant:** no wake-up is lost. A receiver registers its waker, *then* reads the sender count and the version
+//! again; a sender raises the version (or, when dropped, lowers the sender count), *then* reads the number of waiters.
+//! All four steps are `SeqCst`, so at least one side sees the other. A sender that sees a waiter takes the whole list;
+//! a receiver that registers later reads the newer version, since both hold the list's lock.
 //! **Invariant:** wakers are called and dropped outside of all locks: either may run a task, or drop a task with its
 //! receivers.
-//! **Invariant:** a receiver has at most one waker in the list, removed when the receiver is dropped. It stays when a `changed` future is
-//! dropped, since the same task usually calls `changed` again at once (`select`); a send may then wake that task in vain.
+//! **Invariant:** a receiver has at most one waker in the list, removed when the receiver is dropped. It stays when a
+//! `changed` future is dropped, since the same task usually calls `changed` again at once (`select`); a send may then
+//! wake that task in vain.
 //!
 //! A panic in a closure, or while a guard is held, leaves the value as it then is; lock poisoning is ignored.
 
@@ -174,7 +175,8 @@ impl<T> Receiver<T> {
     }
 
     fn news(&mut self) -> Option<Result<(), RecvError>> {
-        // Read the sender count first, so that the last sender's final value is seen before the channel counts as closed.
+        // Read the sender count first, so that the last sender's final value is seen before the channel counts as
+        // closed.
         let closed = self.shared.senders.load(SeqCst) == 0;
         let version = self.shared.version.load(SeqCst);
         if mem::replace(&mut self.seen, version) != version {
@@ -210,7 +212,8 @@ impl Waiting {
         self.list.lock()
     }
 
-    /// Registers a receiver's waker in place of its previous one. `waiter` is the receiver's key, and is assigned on the first call.
+    /// Registers a receiver's waker in place of its previous one. `waiter` is the receiver's key, and is assigned on
+    /// the first call.
     fn enter(&self, waiter: &mut Option<u64>, waker: &Waker) {
         let mut list = self.lock();
         let waiter = *waiter.get_or_insert_with(|| {

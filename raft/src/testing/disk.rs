@@ -1,12 +1,13 @@
 //! A disk in memory that loses what was not synced.
 //!
-//! Each file has the content that programs read (`current`) and the content that survives a power loss (`synced`). Of each unsynced
-//! write none, some or all sectors survive, as the seed decides. A name survives once its folder was synced; of later name changes a
-//! prefix survives. A folder is itself a name in its parent: if that name is lost, so is all content of the folder, synced or not.
-//! A failed sync behaves as on Linux: the pages count as clean afterwards and are never written.
-//! After [`SimDisk::crash`] no call of that boot completes any more.
+//! Each file has the content that programs read (`current`) and the content that survives a power loss (`synced`). Of
+//! each unsynced write none, some or all sectors survive, as the seed decides. A name survives once its folder was
+//! synced; of later name changes a prefix survives. A folder is itself a name in its parent: if that name is lost, so
+//! is all content of the folder, synced or not. A failed sync behaves as on Linux: the pages count as clean afterwards
+//! and are never written. After [`SimDisk::crash`] no call of that boot completes any more.
 //!
-//! A *boot* is one run of the node's process, from its start to its crash. The *medium* is the storage that survives a power loss.
+//! A *boot* is one run of the node's process, from its start to its crash. The *medium* is the storage that survives a
+//! power loss.
 
 mod names;
 #[cfg(test)]
@@ -344,7 +345,8 @@ impl SimDisk {
         self.world().full = full;
     }
 
-    /// Delays every access until `time` has passed. Has no effect on a disk without sync latency (`SimLimits::instant`).
+    /// Delays every access until `time` has passed. Has no effect on a disk without sync latency
+    /// (`SimLimits::instant`).
     pub fn stall(&self, time: Duration) {
         self.world().stall_until = Some(tokio::time::Instant::now() + time);
     }
@@ -435,8 +437,8 @@ impl SimDisk {
     }
 }
 
-/// Applies a power loss to a file's unsynced writes: each is lost, kept whole, or kept in some of its sectors. Returns the bytes lost and
-/// the number of torn writes.
+/// Applies a power loss to a file's unsynced writes: each is lost, kept whole, or kept in some of its sectors. Returns
+/// the bytes lost and the number of torn writes.
 fn tear(inode: &mut Inode, env: &Env) -> (u64, u64) {
     let (mut lost, mut torn) = (0, 0);
     for change in inode.pending.drain(..) {

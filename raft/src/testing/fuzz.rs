@@ -4,8 +4,8 @@
 //! end, and allocate no more than [`Target::allocates_max`]. libFuzzer calls them through thin shells (`chaos/fuzz`);
 //! a plain test replays the inputs that were kept (`chaos/tests/corpora.rs`).
 //!
-//! Checksums would keep a fuzzer out of the code behind them. So, if an input's first byte says so, the body corrects them, as if the
-//! damage had happened in memory rather than on disk.
+//! Checksums would keep a fuzzer out of the code behind them. So, if an input's first byte says so, the body corrects
+//! them, as if the damage had happened in memory rather than on disk.
 
 use crate::{log, transport};
 
@@ -85,8 +85,8 @@ impl<'a> Input<'a> {
     pub fn u16(&mut self) -> u16 {
         u16::from_le_bytes([self.u8(), self.u8()])
     }
-    /// Reads a number. The first byte either is the number (a small one), selects a boundary value such as `u64::MAX`, or says that the
-    /// next eight bytes are the number.
+    /// Reads a number. The first byte either is the number (a small one), selects a boundary value such as `u64::MAX`,
+    /// or says that the next eight bytes are the number.
     pub fn u64(&mut self) -> u64 {
         match self.u8() {
             0xff => u64::from_le_bytes(std::array::from_fn(|_| self.u8())),
@@ -112,13 +112,14 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Offers a peer's entries (from index 5, offset 40) in place of a damaged segment; returns whether they are accepted. Checks that accepted
-/// entries read back unchanged, with contiguous indexes and offsets.
+/// Offers a peer's entries (from index 5, offset 40) in place of a damaged segment; returns whether they are accepted.
+/// Checks that accepted entries read back unchanged, with contiguous indexes and offsets.
 pub fn replacement(entries: &[log::Applied]) -> bool {
     log::fuzz::replacement(entries)
 }
 
-/// Value of the first input byte that makes `peer_message` fuzz the heartbeat decoder; other values select a decoder modulo 8.
+/// Value of the first input byte that makes `peer_message` fuzz the heartbeat decoder; other values select a decoder
+/// modulo 8.
 pub(crate) const HEARTBEAT: u8 = 8;
 
 /// Checks that any peer message that decodes survives a round trip.
@@ -133,7 +134,8 @@ fn peer_message(data: &[u8]) {
     }
 }
 
-/// Checks that an entry's payload that decodes has as many commands as its header lists, and encodes to the same bytes again.
+/// Checks that an entry's payload that decodes has as many commands as its header lists, and encodes to the same bytes
+/// again.
 fn entry(data: &[u8]) {
     let payload = crate::Payload::from(bytes::Bytes::copy_from_slice(data));
     let Ok((head, commands)) = crate::machine::decode(&payload) else { return };

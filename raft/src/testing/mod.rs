@@ -1,4 +1,5 @@
-//! Simulated disk and networks (of messages, and of datagrams below QUIC), golden files, and the bodies of fuzz targets.
+//! Simulated disk and networks (of messages, and of datagrams below QUIC), golden files, and the bodies of fuzz
+//! targets.
 
 pub mod disk;
 pub mod fuzz;

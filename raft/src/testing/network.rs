@@ -1,10 +1,11 @@
 //! A network in virtual time: one [`Hub`] per simulation, one [`SimNetwork`] per boot (one run of a node's process).
 //!
-//! Models QUIC as the transport sees it: each node dials each peer once per lane, and a connection carries four ordered streams.
-//! A message is either delayed, or lost together with all later ones when its connection breaks. Both ends then get `down`: at once, or
-//! one of them up to [`Timing::apart`] later, and messages that this end sends meanwhile are lost.
-//! While a link is blocked, messages are held as by retransmission: they arrive after healing, unless the connection
-//! timed out ([`Timing::notice`]) before. Each message arrives as one newly allocated `Bytes`, as from a real network.
+//! Models QUIC as the transport sees it: each node dials each peer once per lane, and a connection carries four ordered
+//! streams. A message is either delayed, or lost together with all later ones when its connection breaks. Both ends
+//! then get `down`: at once, or one of them up to [`Timing::apart`] later, and messages that this end sends meanwhile
+//! are lost. While a link is blocked, messages are held as by retransmission: they arrive after healing, unless the
+//! connection timed out ([`Timing::notice`]) before. Each message arrives as one newly allocated `Bytes`, as from a
+//! real network.
 //!
 //! **Invariant:** same seed and same calls, same history ([`Hub::fingerprint`]).
 //! **Invariant:** nothing that a boot (one run of a node's process) sends after `Hub::cut` is delivered (asserted).

@@ -1,12 +1,12 @@
-//! UDP in virtual time: one [`Wire`] per simulation, one [`SimHost`] per *boot* (one run of a node's or client's process), and sockets for
-//! quinn. To *cut* a host is to end its boot.
+//! UDP in virtual time: one [`Wire`] per simulation, one [`SimHost`] per *boot* (one run of a node's or client's
+//! process), and sockets for quinn. To *cut* a host is to end its boot.
 //!
-//! As on a real network, datagrams are delayed unevenly and so reordered, lost, duplicated, or blocked in one direction. Each directed link
-//! can have its own [`LinkQuality`].
+//! As on a real network, datagrams are delayed unevenly and so reordered, lost, duplicated, or blocked in one
+//! direction. Each directed link can have its own [`LinkQuality`].
 //!
 //! **Invariant:** same seed and same calls, same history ([`Wire::fingerprint`]).
-//! **Invariant:** nothing that a host sends after it was cut is delivered (asserted). Earlier datagrams are, also to the next boot at the
-//! same address.
+//! **Invariant:** nothing that a host sends after it was cut is delivered (asserted). Earlier datagrams are, also to
+//! the next boot at the same address.
 //! The content of datagrams is not interpreted.
 
 mod socket;
@@ -132,7 +132,8 @@ impl Wire {
         self.0.lock()
     }
 
-    /// Attaches a new boot of a host and cuts the previous one. Each socket of the new boot works until it is dropped or the host is cut.
+    /// Attaches a new boot of a host and cuts the previous one. Each socket of the new boot works until it is dropped
+    /// or the host is cut.
     pub fn join(&self, host: IpAddr) -> Arc<SimHost> {
         let mut state = self.state();
         state.cut(host);

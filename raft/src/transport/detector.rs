@@ -1,15 +1,17 @@
 //! The failure detector.
 //!
-//! The module has a pure state machine (time is an argument) and the task around it. Every 100 ms each node sends each peer a heartbeat
-//! with its [`BootId`] and the health of its arbiters and disk: a node whose network answers while an arbiter is wedged or a flush hangs is
-//! as good as dead.
+//! The module has a pure state machine (time is an argument) and the task around it. Every 100 ms each node sends each
+//! peer a heartbeat with its [`BootId`] and the health of its arbiters and disk: a node whose network answers while an
+//! arbiter is wedged or a flush hangs is as good as dead.
 //!
-//! **Invariant:** late heartbeats with a boot id that was replaced by another change nothing. The old boot id is accepted again only if its
-//! heartbeats go on while the new one is silent: then the new one was a second process with the same node id.
+//! **Invariant:** late heartbeats with a boot id that was replaced by another change nothing. The old boot id is
+//! accepted again only if its heartbeats go on while the new one is silent: then the new one was a second process with
+//! the same node id.
 //! **Invariant:** a stall of the detector itself is not taken for the silence of its peers.
 //! Acting on a suspicion, by electing a new leader, is left to each Raft group.
 //!
-//! A boot id is the random id of one run of a node's process; that run is a boot. An arbiter is a thread that runs actors.
+//! A boot id is the random id of one run of a node's process; that run is a boot. An arbiter is a thread that runs
+//! actors.
 
 use super::{
     Lane,
@@ -34,12 +36,13 @@ use tokio::{
 /// The liveness of a peer, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Life {
-    /// The peer's boot id; `None` before its first heartbeat. A change means that the former process is dead, even when the state is
-    /// `Alive` before and after.
+    /// The peer's boot id; `None` before its first heartbeat. A change means that the former process is dead, even when
+    /// the state is `Alive` before and after.
     pub boot: Option<BootId>,
     /// Whether the peer is alive, suspected or not heard yet.
     pub state: State,
-    /// Number of times that the peer became suspected, so that an observer also notices a suspicion that is already over.
+    /// Number of times that the peer became suspected, so that an observer also notices a suspicion that is already
+    /// over.
     pub suspicions: u32,
 }
 
@@ -197,8 +200,8 @@ struct Seen {
     heard: Instant,
     /// The peer's earlier boot ids, which a newer one replaced; the latest comes last.
     dead: Vec<BootId>,
-    /// The replaced boot id that was heard most recently, with the arrival times of the first and the last heartbeat of its current
-    /// unbroken series.
+    /// The replaced boot id that was heard most recently, with the arrival times of the first and the last heartbeat of
+    /// its current unbroken series.
     former: Option<(BootId, Instant, Instant)>,
 }
 
@@ -209,8 +212,8 @@ impl Seen {
         self.life.state = State::Suspected(why);
     }
 
-    /// Records a heartbeat of a replaced boot. Returns whether that boot has kept sending for the time `suspicion` while its successor was
-    /// silent.
+    /// Records a heartbeat of a replaced boot. Returns whether that boot has kept sending for the time `suspicion`
+    /// while its successor was silent.
     fn outlives(&mut self, now: Instant, boot: BootId, suspicion: Duration) -> bool {
         let goes_on = |(of, _, last): &(BootId, Instant, Instant)| *of == boot && now - *last < suspicion;
         let since = self.former.filter(goes_on).map_or(now, |(_, since, _)| since);
@@ -292,8 +295,8 @@ impl Machine {
     }
 
     fn tick(&mut self, now: Instant) -> Vec<Output> {
-        // Silence while this detector was stalled says nothing about the peers. Each tick still counts as one interval, or a detector
-        // that is always late would never suspect a peer.
+        // Silence while this detector was stalled says nothing about the peers. Each tick still counts as one interval,
+        // or a detector that is always late would never suspect a peer.
         let gap = self.ticked.map_or(Duration::ZERO, |last| now - last);
         let slept = if gap > 2 * self.timing.heartbeat { gap - self.timing.heartbeat } else { Duration::ZERO };
         self.ticked = Some(now);
@@ -338,7 +341,8 @@ pub struct Detector {
     lives: watch::Receiver<BTreeMap<NodeId, Life>>,
 }
 
-/// Maximum number of heartbeats queued for the detector's thread; further ones are dropped, as a network might drop them.
+/// Maximum number of heartbeats queued for the detector's thread; further ones are dropped, as a network might drop
+/// them.
 const WAITING_MAX: usize = 1024;
 
 impl Detector {
@@ -440,10 +444,12 @@ impl Task {
                         tracing::info!(%node, %boot, "node was started anew");
                     }
                 }
-                // The verdict is published first: a caller whose call fails checks at once whether the node is suspected.
+                // The verdict is published first: a caller whose call fails checks at once whether the node is
+                // suspected.
                 self.publish();
                 self.rpc.fail_pending(node);
-                // After a restart the new boot's HELLO ends the old connections; the current ones may already be the new boot's.
+                // After a restart the new boot's HELLO ends the old connections; the current ones may already be the
+                // new boot's.
                 if matches!(ended, Ended::Suspected(_)) {
                     self.rpc.network().disconnect(node, Lane::Data);
                     self.rpc.network().disconnect(node, Lane::Bulk);
@@ -453,7 +459,8 @@ impl Task {
     }
 }
 
-/// Fuzzes heartbeats. Checks that a decoded one round-trips without growing, and that the machine learns the sender's boot id from it.
+/// Fuzzes heartbeats. Checks that a decoded one round-trips without growing, and that the machine learns the sender's
+/// boot id from it.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
     // Split the payload in two, so that a number may straddle the parts.

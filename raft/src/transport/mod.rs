@@ -2,8 +2,8 @@
 //! (`transport::quic`) and the simulated network (`testing::network`) behind it. Requests and answers, the failure
 //! detector and everything above use only this interface.
 //!
-//! A boot id is the random id of one run of a node's process. HELLO is the first message on a connection, in which a node identifies
-//! itself. A peer is suspected when the failure detector takes it for dead.
+//! A boot id is the random id of one run of a node's process. HELLO is the first message on a connection, in which a
+//! node identifies itself. A peer is suspected when the failure detector takes it for dead.
 
 pub mod detector;
 pub mod quic;
@@ -41,18 +41,19 @@ impl fmt::Display for Lane {
 
 /// A transport of ordered, at-most-once messages to known peers.
 ///
-/// Messages with the same `(to, lane, key)` arrive in order or not at all; after a loss [`Inbox::down`] is called on both sides
-/// before any later message of that lane arrives. `send` never waits: it takes the message (bounded by bytes per peer and
-/// lane) or refuses it.
+/// Messages with the same `(to, lane, key)` arrive in order or not at all; after a loss [`Inbox::down`] is called on
+/// both sides before any later message of that lane arrives. `send` never waits: it takes the message (bounded by bytes
+/// per peer and lane) or refuses it.
 pub trait Network: Send + Sync + 'static {
     /// Sends a message; `key` chooses the stream within the lane (a Raft group passes its id).
     fn send(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError>;
-    /// Sets the peers' addresses. Called at start and when the cluster changes; a peer that is left out is disconnected.
+    /// Sets the peers' addresses. Called at start and when the cluster changes; a peer that is left out is
+    /// disconnected.
     fn set_peers(&self, peers: Vec<Peer>);
     /// Registers the receiver of incoming messages; called once, before the first `set_peers`.
     fn set_inbox(&self, inbox: Arc<dyn Inbox>);
-    /// Drops one lane's connections to and from a suspected peer. Queued messages are lost, `Inbox::down` is called soon after (never from
-    /// within this call), and the peer is dialled again.
+    /// Drops one lane's connections to and from a suspected peer. Queued messages are lost, `Inbox::down` is called
+    /// soon after (never from within this call), and the peer is dialled again.
     fn disconnect(&self, peer: NodeId, lane: Lane);
 }
 
@@ -67,15 +68,18 @@ pub struct Peer {
     pub control_address: String,
 }
 
-/// The receiver of messages and connection events. Called on the network's thread: implementations hand over at once and never wait.
+/// The receiver of messages and connection events. Called on the network's thread: implementations hand over at once
+/// and never wait.
 pub trait Inbox: Send + Sync + 'static {
     /// Delivers a message from an identified peer; `boot` is the boot id from its HELLO.
     fn message(&self, from: NodeId, boot: BootId, lane: Lane, message: Payload);
-    /// Reports that the lane is connected in both directions, so requests sent now can be answered. Not called again before a `down`.
+    /// Reports that the lane is connected in both directions, so requests sent now can be answered. Not called again
+    /// before a `down`.
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);
     /// Reports that the lane to or from the peer broke: answers that were expected over it will not come.
     fn down(&self, peer: NodeId, lane: Lane);
-    /// Reports a message that was queued for a connection that never came up. The peer gets no `down`, and may be waiting for the message.
+    /// Reports a message that was queued for a connection that never came up. The peer gets no `down`, and may be
+    /// waiting for the message.
     fn lost(&self, _peer: NodeId, _lane: Lane, _message: &Payload) {}
 }
 

@@ -1,16 +1,17 @@
 //! Requests and answers over the [`Network`] interface.
 //!
-//! This module keeps the calls that wait for an answer, and the registered services. A lane is one of the three separate connections to a
-//! peer (control, data, bulk). A boot id is the random id of one run of a node's process.
+//! This module keeps the calls that wait for an answer, and the registered services. A lane is one of the three
+//! separate connections to a peer (control, data, bulk). A boot id is the random id of one run of a node's process.
 //!
-//! **Invariant:** a call's message is handed to the network before `call` returns, so calls with one `(to, lane, key)` keep
-//! their order. Answers are matched by id and may overtake each other.
-//! **Invariant:** each call ends once: by its answer, by its deadline, or by the loss of the lane; nothing waits for ever.
-//! **Invariant:** a call whose answer could not be sent fails as soon as the connection back to the caller is up again, not at its
-//! deadline: a lane may have lost its connection in one direction only.
-//! **Invariant:** ids begin at a random number per process, so that an answer to an earlier process of this node never matches a call of
-//! the current one. Retries are left to the caller, which knows what may be repeated. The sender's identity (`from`) is that of the
-//! connection.
+//! **Invariant:** a call's message is handed to the network before `call` returns, so calls with one `(to, lane, key)`
+//! keep their order. Answers are matched by id and may overtake each other.
+//! **Invariant:** each call ends once: by its answer, by its deadline, or by the loss of the lane; nothing waits for
+//! ever.
+//! **Invariant:** a call whose answer could not be sent fails as soon as the connection back to the caller is up again,
+//! not at its deadline: a lane may have lost its connection in one direction only.
+//! **Invariant:** ids begin at a random number per process, so that an answer to an earlier process of this node never
+//! matches a call of the current one. Retries are left to the caller, which knows what may be repeated. The sender's
+//! identity (`from`) is that of the connection.
 //!
 //! ```text
 //!  kind u8 │ service u8 │ zero u16 │ id u64 │ key u64 │ body …          (little-endian)
@@ -54,7 +55,8 @@ pub const HEADER_BYTES: usize = 20;
 /// Maximum number of lost answers remembered per peer and lane, to notify their callers later.
 const OWED_MAX: usize = 4096;
 
-/// The handler of one service's calls. Called on the network's thread: an implementation passes the work on and never waits.
+/// The handler of one service's calls. Called on the network's thread: an implementation passes the work on and never
+/// waits.
 pub trait Service: Send + Sync + 'static {
     /// Handles a message from an identified node. For a one-way message `answer` is discarded.
     fn call(&self, from: NodeId, body: Payload, answer: ReplySender);
@@ -90,7 +92,8 @@ pub enum CallError {
         /// The call's deadline.
         after: Duration,
     },
-    /// The peer's service dropped the request, for example because its target is gone, or the peer could not send the answer.
+    /// The peer's service dropped the request, for example because its target is gone, or the peer could not send the
+    /// answer.
     #[error("node {node} dropped the request")]
     Dropped {
         /// The called node.
@@ -131,8 +134,8 @@ struct Shared {
     network: Arc<dyn Network>,
     next_id: AtomicU64,
     pending: Mutex<BTreeMap<(NodeId, Lane), BTreeMap<u64, Outcome>>>,
-    /// The newest incoming calls whose answer could not be sent. Their callers may still be connected to this node and would wait until
-    /// their deadline, so they are notified when the lane is up again.
+    /// The newest incoming calls whose answer could not be sent. Their callers may still be connected to this node and
+    /// would wait until their deadline, so they are notified when the lane is up again.
     owed: Mutex<BTreeMap<(NodeId, Lane), VecDeque<Header>>>,
     services: ArcSwap<BTreeMap<u8, Arc<dyn Service>>>,
     observers: ArcSwap<Vec<Arc<dyn Observer>>>,
@@ -320,7 +323,8 @@ impl Shared {
         calls.push_back(header);
     }
 
-    /// Tells the peer `to` which answers on `lane` were lost, now that the lane is up again. The callers may have given up since.
+    /// Tells the peer `to` which answers on `lane` were lost, now that the lane is up again. The callers may have given
+    /// up since.
     fn pay(&self, to: NodeId, lane: Lane) {
         let Some(calls) = self.owed().remove(&(to, lane)) else { return };
         for header in calls {

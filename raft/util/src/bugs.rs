@@ -33,14 +33,16 @@ bugs! {
     VoteNotSynced = "vote-not-synced",
     /// A restarted leader goes on leading in its old term, without a new election.
     LeaderRestore = "leader-restore",
-    /// A batch gets the offset that the leader guessed at the proposal, instead of one assigned when the batch is applied.
+    /// A batch gets the offset that the leader guessed at the proposal, instead of one assigned when the batch is
+    /// applied.
     OffsetsAtPropose = "offsets-at-propose",
-    /// Apply accepts proposals without checking that their numbers within the term are consecutive. The proposal queue also keeps proposing
-    /// after Raft refused a proposal, since its usual pause would hide the bug.
+    /// Apply accepts proposals without checking that their numbers within the term are consecutive. The proposal queue
+    /// also keeps proposing after Raft refused a proposal, since its usual pause would hide the bug.
     Unfenced = "unfenced-proposal",
     /// A partition forgets its producers' sequence numbers at each new term.
     ProducersDropped = "producers-dropped",
-    /// A fetch starts to wait for records without checking whether the offset or byte count that it waits for is already reached.
+    /// A fetch starts to wait for records without checking whether the offset or byte count that it waits for is
+    /// already reached.
     ParkBlind = "park-without-compare",
     /// A leader serves records that it has proposed but that are not committed.
     ReadAboveMark = "read-above-watermark",
@@ -56,7 +58,8 @@ bugs! {
     RecycledEarly = "recycled-early",
     /// Offset commits and reports of a consumer group's members are accepted whatever group generation they carry.
     GenerationUnchecked = "generation-unchecked",
-    /// Deliveries to a subscription are not charged to its credit (the records and bytes that the consumer has allowed the broker to send).
+    /// Deliveries to a subscription are not charged to its credit (the records and bytes that the consumer has allowed
+    /// the broker to send).
     CreditOvershot = "credit-overshot",
     /// Retention goes by the node's wall clock, whatever the other nodes' clocks say.
     ClockBelieved = "clock-believed",
@@ -82,11 +85,14 @@ bugs! {
     AnswersIntoNothing = "answers-into-nothing",
     /// A leader whose own task runs late concludes that its followers have stopped answering.
     LateLeaderGivesUp = "late-leader-gives-up",
-    /// Replication to a peer stays in back-off if the failure detector suspected the peer and cleared it again between two checks.
+    /// Replication to a peer stays in back-off if the failure detector suspected the peer and cleared it again between
+    /// two checks.
     SuspicionUnseen = "suspicion-unseen",
-    /// Leases (which worker holds which job) of an ordered queue are not written to the log, so they are lost with the leader.
+    /// Leases (which worker holds which job) of an ordered queue are not written to the log, so they are lost with the
+    /// leader.
     LeasesNotLogged = "leases-not-logged",
-    /// A worker's request to settle (accept, reject or release) a job is answered when it is proposed, before it is committed.
+    /// A worker's request to settle (accept, reject or release) a job is answered when it is proposed, before it is
+    /// committed.
     SettleNotAwaited = "settle-not-awaited",
     /// A job that its worker releases with an explicit delay does not have that delivery attempt counted.
     AttemptNotCounted = "attempt-not-counted",
@@ -94,9 +100,11 @@ bugs! {
     BuriedWithoutCopy = "buried-without-copy",
     /// Dead letters are appended without a producer sequence number, so a retry duplicates them.
     BurialNotIdempotent = "burial-not-idempotent",
-    /// Scheduled records that fall due are appended to their topic without a producer sequence number, so a retry duplicates them.
+    /// Scheduled records that fall due are appended to their topic without a producer sequence number, so a retry
+    /// duplicates them.
     ReleaseNotIdempotent = "release-not-idempotent",
-    /// A job that is handed to a worker is not charged to the worker's credit (the amount of work that it has asked for).
+    /// A job that is handed to a worker is not charged to the worker's credit (the amount of work that it has asked
+    /// for).
     JobsTakeNoCredit = "jobs-take-no-credit",
 }
 

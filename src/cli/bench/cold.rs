@@ -1,5 +1,5 @@
-//! Cold reads: evicts the nodes' files from the page cache, so that reads come from the disk. Only for clusters of `highwater dev`, whose
-//! data directories are known and local.
+//! Cold reads: evicts the nodes' files from the page cache, so that reads come from the disk. Only for clusters of
+//! `highwater dev`, whose data directories are known and local.
 
 use crate::cli::ClusterFile;
 use anyhow::Context as _;
@@ -9,8 +9,8 @@ use std::{
     path::Path,
 };
 
-/// Evicts all files of the nodes' data directories from the page cache. Files are synced first, since only clean pages can
-/// be evicted.
+/// Evicts all files of the nodes' data directories from the page cache. Files are synced first, since only clean pages
+/// can be evicted.
 pub(super) fn forget(cluster: &ClusterFile) -> anyhow::Result<()> {
     anyhow::ensure!(
         cluster.from_dev,

@@ -24,12 +24,12 @@ pub(in crate::cli) struct Args {
     /// Megabytes to write and read
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=MEGABYTES_MAX))]
     megabytes: u64,
-    /// Read this existing topic instead of writing one; it is not deleted. The first read comes from disk for records older than the nodes'
-    /// start or their caches (log.cache_bytes, log.tail_bytes)
+    /// Read this existing topic instead of writing one; it is not deleted. The first read comes from disk for records
+    /// older than the nodes' start or their caches (log.cache_bytes, log.tail_bytes)
     #[arg(long, value_name = "NAME", conflicts_with_all = ["megabytes", "partitions", "replicas"])]
     topic: Option<TopicName>,
-    /// Evict the nodes' files from the page cache before the first read, so that records outside the nodes' own caches (see --topic) come
-    /// from disk
+    /// Evict the nodes' files from the page cache before the first read, so that records outside the nodes' own caches
+    /// (see --topic) come from disk
     #[arg(long)]
     cold: bool,
 }
@@ -65,8 +65,8 @@ struct Latency {
     to_hand: Quantiles,
     /// Latency from the send to the acknowledgement.
     to_ack: Quantiles,
-    /// Wake-up latency of the consumer's waiting fetch: from the producer's acknowledgement to the delivery to the consumer. A record that
-    /// was delivered before its acknowledgement counts as 0.
+    /// Wake-up latency of the consumer's waiting fetch: from the producer's acknowledgement to the delivery to the
+    /// consumer. A record that was delivered before its acknowledgement counts as 0.
     wake_up: Quantiles,
     /// The number of records that arrived before their acknowledgement.
     before_ack: u64,
@@ -98,7 +98,8 @@ impl Quantiles {
 
 /// Largest volume that may be asked for, in megabytes: a terabyte.
 const MEGABYTES_MAX: u64 = 1 << 20;
-/// Pause before the first record, in which the consumer finds its partitions and its first fetch begins to wait at the broker.
+/// Pause before the first record, in which the consumer finds its partitions and its first fetch begins to wait at the
+/// broker.
 const TO_PARK: Duration = Duration::from_millis(200);
 /// Longest wait of the consumer for records that it expects; after that the benchmark fails.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -1,5 +1,5 @@
-//! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again. A *load* is one timed
-//! run with a given number of senders.
+//! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again. A
+//! *load* is one timed run with a given number of senders.
 
 use super::{probe::Probe, usage::Usage};
 use crate::clock;
@@ -75,8 +75,8 @@ impl Tally {
 /// A sender's pause after a failure, so that immediate refusals starve neither other senders nor signal handling.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 
-/// Calls `send(task)` in a loop from `shape.inflight` tasks for `warm + measure`. Only sends that end during `measure` are counted, but all
-/// errors are. At the end `flush` sends the records that still wait for their batch to fill.
+/// Calls `send(task)` in a loop from `shape.inflight` tasks for `warm + measure`. Only sends that end during `measure`
+/// are counted, but all errors are. At the end `flush` sends the records that still wait for their batch to fill.
 pub(super) async fn run<F>(
     shape: Shape,
     warm: Duration,

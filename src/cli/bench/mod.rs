@@ -1,5 +1,6 @@
-//! `highwater bench`: measures a cluster's throughput and latency. The results are shown with the raw latency of its disk and, with
-//! `--beside`, with results of other brokers. A *load* is one timed run with a fixed number of records in flight.
+//! `highwater bench`: measures a cluster's throughput and latency. The results are shown with the raw latency of its
+//! disk and, with `--beside`, with results of other brokers. A *load* is one timed run with a fixed number of records
+//! in flight.
 
 mod cold;
 mod consume;
@@ -51,7 +52,8 @@ pub(super) struct Bed {
     /// Size of each record's value, in bytes
     #[arg(long, default_value_t = 1024, value_parser = up_to(SIZE_MAX))]
     size: usize,
-    /// Where to measure the raw disk; choose the nodes' disk [default: the data directory of a `dev` node, else this folder]
+    /// Where to measure the raw disk; choose the nodes' disk [default: the data directory of a `dev` node, else this
+    /// folder]
     #[arg(long, value_name = "DIR")]
     probe_dir: Option<PathBuf>,
 }
@@ -78,7 +80,8 @@ impl Bed {
     }
 }
 
-/// Returns the data directory of a node of `highwater dev`. The path is relative to the folder of the node's config, where the node runs.
+/// Returns the data directory of a node of `highwater dev`. The path is relative to the folder of the node's config,
+/// where the node runs.
 fn data_dir(node: &ClusterNode) -> anyhow::Result<PathBuf> {
     let folder = node.config.parent().unwrap_or(Path::new("."));
     Ok(folder.join(config::load(&node.config)?.node.data_dir))
@@ -97,8 +100,8 @@ pub(super) struct ProduceArgs {
     /// Seconds of warm-up before each measurement
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
     warm: u64,
-    /// Batch size in bytes; --inflight is raised to fill two batches per partition [default: as large as the records in flight make them,
-    /// at most 262144]
+    /// Batch size in bytes; --inflight is raised to fill two batches per partition [default: as large as the records in
+    /// flight make them, at most 262144]
     #[arg(long, value_parser = up_to(SIZE_MAX))]
     batch_bytes: Option<usize>,
     /// How long a batch waits for more records, milliseconds [default: 0; with --batch-bytes until it is full]
@@ -129,7 +132,8 @@ const UNTIL_FULL: Duration = Duration::from_secs(30);
 const RECORD_BOOKKEEPING: usize = 256;
 
 impl ProduceArgs {
-    /// Raises the number of records in flight to what full batches need: per partition, one batch in flight and one filling.
+    /// Raises the number of records in flight to what full batches need: per partition, one batch in flight and one
+    /// filling.
     fn inflight(&self, asked: usize) -> usize {
         let Some(batch) = self.batch_bytes else { return asked };
         asked.max(2 * self.bed.partitions as usize * batch.div_ceil(self.bed.size.max(1)))
@@ -150,8 +154,8 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     }
 }
 
-/// Creates a temporary topic, runs `measure` on it, and deletes it whatever the result. A first signal aborts the measurement, a second one
-/// aborts the deletion.
+/// Creates a temporary topic, runs `measure` on it, and deletes it whatever the result. A first signal aborts the
+/// measurement, a second one aborts the deletion.
 async fn on_bed(
     client: &Client,
     bed: &Bed,
@@ -247,7 +251,8 @@ async fn load_once(
     let producer = Rc::new(producer.buffer_bytes(buffer).build());
     let (value, topic) = (Bytes::from(vec![b'x'; args.bed.size]), topic.clone());
     let sender = producer.clone();
-    // The mean batch size counts all acknowledged records, warm-up included, because the client's batch counter does too.
+    // The mean batch size counts all acknowledged records, warm-up included, because the client's batch counter does
+    // too.
     let (acknowledged, batches_before) = (Rc::new(Cell::new(0u64)), client.stats().batches_acknowledged);
     let counted = acknowledged.clone();
     // With `--batch-bytes` the senders are spread evenly over the partitions, so that each can fill its batches.

@@ -1,4 +1,5 @@
-//! Disk probe: measures an append and `fdatasync` without a broker, as the baseline that benchmark results are compared with.
+//! Disk probe: measures an append and `fdatasync` without a broker, as the baseline that benchmark results are compared
+//! with.
 
 use crate::clock;
 use anyhow::Context as _;
@@ -22,7 +23,8 @@ pub(super) struct Probe {
 
 /// Appends per probe.
 const ROUNDS: usize = 300;
-/// Size of the probe file in bytes. It is zero-filled first so that, as in the write-ahead log, writes allocate no new blocks.
+/// Size of the probe file in bytes. It is zero-filled first so that, as in the write-ahead log, writes allocate no new
+/// blocks.
 const FILE_BYTES: usize = 4 << 20;
 
 /// Measures the latency of writing and syncing `size` bytes, `ROUNDS` times, in a temporary file in `directory`.

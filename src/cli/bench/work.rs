@@ -1,5 +1,5 @@
-//! Benchmark of a work queue, in jobs per second: each sender produces a record and waits until a worker has completed it before sending
-//! the next. A *load* is one timed run with a fixed number of senders.
+//! Benchmark of a work queue, in jobs per second: each sender produces a record and waits until a worker has completed
+//! it before sending the next. A *load* is one timed run with a fixed number of senders.
 
 use super::{Bed, INFLIGHT_MAX, SECONDS_MAX, Usage, load, load::Shape, on_bed, up_to};
 use crate::{
@@ -56,10 +56,12 @@ pub(in crate::cli) struct Args {
     warm: u64,
 }
 
-/// The records in flight by sender number, each with its send time and the channel that tells its sender of the completion.
+/// The records in flight by sender number, each with its send time and the channel that tells its sender of the
+/// completion.
 type Waiting = Rc<RefCell<BTreeMap<u64, (Instant, oneshot::Sender<()>)>>>;
 
-/// Figures of one load, with the 50th and 99th percentile of a job's two phases: send to delivery, and delivery to completion.
+/// Figures of one load, with the 50th and 99th percentile of a job's two phases: send to delivery, and delivery to
+/// completion.
 #[derive(serde::Serialize)]
 struct Row {
     #[serde(flatten)]

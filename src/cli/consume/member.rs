@@ -1,4 +1,5 @@
-//! `highwater consume` as a member of a group: chooses where the group starts or resumes, and tells the user before the first record.
+//! `highwater consume` as a member of a group: chooses where the group starts or resumes, and tells the user before the
+//! first record.
 
 use super::{Args, READING_MAX, check_range};
 use crate::{
@@ -8,8 +9,8 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Joins the group, and removes from `left` (end offsets by partition) the partitions that the group has read to their end. Also returns
-/// the counts, by topic and partition, of unread records that it reported as removed by retention.
+/// Joins the group, and removes from `left` (end offsets by partition) the partitions that the group has read to their
+/// end. Also returns the counts, by topic and partition, of unread records that it reported as removed by retention.
 pub(super) async fn join(
     client: &Client,
     args: &Args,
@@ -56,8 +57,8 @@ async fn known(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<GroupD
     }
 }
 
-/// Applies `--from` to the partitions that an existing group has not read yet. In the others the group resumes at its committed offsets,
-/// and the user is told so. Returns whether any offset was set.
+/// Applies `--from` to the partitions that an existing group has not read yet. In the others the group resumes at its
+/// committed offsets, and the user is told so. Returns whether any offset was set.
 async fn begin_at(
     admin: &Admin,
     args: &Args,

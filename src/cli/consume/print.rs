@@ -1,4 +1,5 @@
-//! Printing of records, on a thread of its own, so that a stalled reader of stdout (`| less`) blocks neither heartbeats nor Ctrl-C.
+//! Printing of records, on a thread of its own, so that a stalled reader of stdout (`| less`) blocks neither heartbeats
+//! nor Ctrl-C.
 
 use crate::{
     cli::{
@@ -44,7 +45,8 @@ impl Printer {
         Ok(Self { jobs })
     }
 
-    /// Prints the records and returns each one's length in bytes, once all are on stdout. They are printed even if the future is dropped.
+    /// Prints the records and returns each one's length in bytes, once all are on stdout. They are printed even if the
+    /// future is dropped.
     pub(super) async fn print(&self, records: Arc<[Delivery]>) -> anyhow::Result<Vec<usize>> {
         let (done, printed) = oneshot::channel();
         let _ = self.jobs.send((records, done)).await;

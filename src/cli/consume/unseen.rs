@@ -23,8 +23,8 @@ fn in_pipe() -> usize {
     bytes.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(0)
 }
 
-/// Waits until the reader of stdout has emptied the pipe or exited, and returns the number of unread bytes. Returns 0 if the reader
-/// makes no progress for `patience`: it may start reading only once this process has ended.
+/// Waits until the reader of stdout has emptied the pipe or exited, and returns the number of unread bytes. Returns 0
+/// if the reader makes no progress for `patience`: it may start reading only once this process has ended.
 pub(super) async fn abandoned(patience: Duration) -> usize {
     let (stdout, mut last) = (io::stdout(), (0, clock::now()));
     loop {

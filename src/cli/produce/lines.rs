@@ -1,5 +1,5 @@
-//! Line reading from a file or stdin. Input with a byte order mark, Windows line ends or in UTF-16 gives the same lines as plain UTF-8 with
-//! Unix line ends. Data that only resembles these passes unchanged, and `--raw` keeps every byte.
+//! Line reading from a file or stdin. Input with a byte order mark, Windows line ends or in UTF-16 gives the same lines
+//! as plain UTF-8 with Unix line ends. Data that only resembles these passes unchanged, and `--raw` keeps every byte.
 
 use bytes::Bytes;
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
@@ -8,7 +8,8 @@ use std::io::{self, BufRead as _, BufReader, Cursor, Read};
 const LINES_AT_ONCE: usize = 1_000;
 /// Maximum size of one read of the input, in bytes.
 const READ_BYTES: usize = 1 << 20;
-/// Longest line that is read, in bytes: far longer than any record may be, and a bound on the memory for input without line breaks.
+/// Longest line that is read, in bytes: far longer than any record may be, and a bound on the memory for input without
+/// line breaks.
 pub(super) const LINE_BYTES_MAX: usize = 64 << 20;
 const _: () = assert!(LINE_BYTES_MAX > crate::limits::BATCH_BYTES_MAX as usize && LINE_BYTES_MAX > READ_BYTES);
 /// Number of bytes after a UTF-16 byte order mark that are inspected to decide whether the input is really text.
@@ -70,7 +71,8 @@ impl<R: Read> Lines<R> {
         Self { input: BufReader::with_capacity(READ_BYTES, input), ends, skipping: false, note }
     }
 
-    /// Waits for one line, and returns it with the further lines that are already buffered. The result is empty at the end of input.
+    /// Waits for one line, and returns it with the further lines that are already buffered. The result is empty at the
+    /// end of input.
     pub(super) fn next(&mut self) -> io::Result<Vec<Input>> {
         let mut lines: Vec<_> = self.note.take().map(Input::Note).into_iter().collect();
         if std::mem::take(&mut self.skipping) {
@@ -105,7 +107,8 @@ impl<R: Read> Lines<R> {
         Ok(lines)
     }
 
-    /// Strips a line ending's carriage return. The first line decides whether carriage returns are line endings or content.
+    /// Strips a line ending's carriage return. The first line decides whether carriage returns are line endings or
+    /// content.
     fn take_end(&mut self, line: &mut Vec<u8>, lines: &mut Vec<Input>) {
         let is_windows = line.last() == Some(&b'\r');
         if self.ends == Ends::Unknown {

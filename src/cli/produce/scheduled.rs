@@ -1,5 +1,5 @@
-//! Output of `produce --delay` and `--at`. Such records wait in a separate *schedule topic* until they are due. This module collects their
-//! ids for `schedule cancel`, and explains messages that name the schedule topic.
+//! Output of `produce --delay` and `--at`. Such records wait in a separate *schedule topic* until they are due. This
+//! module collects their ids for `schedule cancel`, and explains messages that name the schedule topic.
 
 use crate::{
     cli::output::Output,
@@ -32,7 +32,8 @@ impl Scheduled {
         Self { topic, schedule, ids_max, ids: Vec::new() }
     }
 
-    /// Stores an acknowledged record's id (`partition:offset`). Only a quorum acknowledgement is sure to carry the offset.
+    /// Stores an acknowledged record's id (`partition:offset`). Only a quorum acknowledgement is sure to carry the
+    /// offset.
     pub(super) fn note(&mut self, line: u64, acked: &Acked) {
         if let Some(offset) = acked.offset.filter(|_| self.ids.len() < self.ids_max) {
             self.ids.push(Id { line, id: format!("{}:{offset}", acked.partition) });
@@ -49,15 +50,16 @@ impl Scheduled {
         format!("to cancel: `highwater schedule cancel {topic} {}`", ids.join(" "))
     }
 
-    /// Replaces the schedule topic's name by the user's topic in an unknown-partition error: both have the same partitions.
+    /// Replaces the schedule topic's name by the user's topic in an unknown-partition error: both have the same
+    /// partitions.
     pub(super) fn rename(&self, error: &mut SendError) {
         if let SendError::UnknownPartition { topic, .. } = error {
             topic.clone_from(&self.topic);
         }
     }
 
-    /// Returns a function that appends an explanation to messages that name the schedule topic. The name is not replaced, since that
-    /// topic has its own leaders and settings.
+    /// Returns a function that appends an explanation to messages that name the schedule topic. The name is not
+    /// replaced, since that topic has its own leaders and settings.
     pub(super) fn explainer(of: Option<&Self>) -> impl Fn(String) -> String + use<> {
         let names = of.map(|it| (it.schedule.clone(), it.topic.clone()));
         move |said| match names.as_ref().filter(|(schedule, _)| said.contains(schedule.as_str())) {

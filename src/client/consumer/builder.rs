@@ -61,8 +61,8 @@ impl Builder {
         }
     }
 
-    /// Limits the bytes that are fetched ahead of the program; at least 64 KiB. Default: 16 MiB. Each leader's answer may exceed the limit
-    /// by one batch.
+    /// Limits the bytes that are fetched ahead of the program; at least 64 KiB. Default: 16 MiB. Each leader's answer
+    /// may exceed the limit by one batch.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(ROOM_MIN);
         self
@@ -80,8 +80,8 @@ impl Builder {
         self
     }
 
-    /// Sets how long the broker may hold a fetch while it waits for records, from 10 ms to 2 min. Default: 1 s. A consumer with nothing to
-    /// read may need that long to notice that a node died silently.
+    /// Sets how long the broker may hold a fetch while it waits for records, from 10 ms to 2 min. Default: 1 s. A
+    /// consumer with nothing to read may need that long to notice that a node died silently.
     pub fn fetch_wait(mut self, wait: Duration) -> Self {
         self.options.fetch_wait = wait.clamp(FETCH_WAIT_MIN, Duration::from_millis(limits::FETCH_WAIT_MS_MAX.into()));
         self
@@ -93,31 +93,32 @@ impl Builder {
         self
     }
 
-    /// Sets what happens when the position is not in the log: below the log start, or above the end. Default: go on at the log start.
+    /// Sets what happens when the position is not in the log: below the log start, or above the end. Default: go on at
+    /// the log start.
     pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
         self.options.out_of_range = policy;
         self
     }
 
-    /// Sets the interval at which processed records are committed automatically; `None`: only by [`Consumer::commit`]. Default: every
-    /// second.
+    /// Sets the interval at which processed records are committed automatically; `None`: only by [`Consumer::commit`].
+    /// Default: every second.
     pub fn auto_commit(mut self, every: Option<Duration>) -> Self {
         self.auto_commit = every.map(|every| every.max(AUTO_COMMIT_MIN));
         self
     }
 
-    /// Sets the session time-out, from 1 s to 30 min: the group reassigns this member's partitions after so long a silence, and the member
-    /// stops delivering records when it has not heard from the group for as long. Default: `[groups] session_grace_ms` of the nodes' config
-    /// (10 s).
+    /// Sets the session time-out, from 1 s to 30 min: the group reassigns this member's partitions after so long a
+    /// silence, and the member stops delivering records when it has not heard from the group for as long. Default:
+    /// `[groups] session_grace_ms` of the nodes' config (10 s).
     pub fn session(mut self, session: Duration) -> Self {
         let longest = Duration::from_millis(limits::SESSION_GRACE_MS_MAX);
         self.session = Some(session.clamp(Duration::from_millis(limits::SESSION_GRACE_MS_MIN), longest));
         self
     }
 
-    /// Sets where this member starts in partitions without a committed offset. Default: the start position of the member that created the
-    /// group. A group that is created without this setting starts at the end of each partition, and **never sees what was produced
-    /// before**.
+    /// Sets where this member starts in partitions without a committed offset. Default: the start position of the
+    /// member that created the group. A group that is created without this setting starts at the end of each partition,
+    /// and **never sees what was produced before**.
     ///
     /// A committed offset takes precedence over this setting ([`Notice::StartIgnored`](super::Notice));
     /// [`Admin::reset_group`](crate::client::Admin::reset_group) moves committed offsets.
@@ -126,12 +127,13 @@ impl Builder {
         self
     }
 
-    /// Limits the time that the program may take for the records that it was given (Kafka: `max.poll.interval.ms`). Default: 5 min; at most
-    /// a year.
+    /// Limits the time that the program may take for the records that it was given (Kafka: `max.poll.interval.ms`).
+    /// Default: 5 min; at most a year.
     ///
-    /// After that time, revoked partitions are released without waiting for the program. A program that has neither polled nor committed
-    /// for that long (and for at least a session), although there are records for it, counts as hanging: the member leaves the group until
-    /// the program polls again, and its unfinished records go to other members.
+    /// After that time, revoked partitions are released without waiting for the program. A program that has neither
+    /// polled nor committed for that long (and for at least a session), although there are records for it, counts as
+    /// hanging: the member leaves the group until the program polls again, and its unfinished records go to other
+    /// members.
     pub fn process_time_max(mut self, time: Duration) -> Self {
         self.process_time_max = time.min(Duration::from_millis(limits::PATIENCE_MS_MAX));
         self
@@ -154,8 +156,8 @@ impl Builder {
         Ok(Consumer { shared, left: None })
     }
 
-    /// Starts a consumer of all partitions of these topics, outside of any group. Partitions that are added later are consumed too, within
-    /// some seconds and from their first record on.
+    /// Starts a consumer of all partitions of these topics, outside of any group. Partitions that are added later are
+    /// consumed too, within some seconds and from their first record on.
     pub async fn follow(
         self,
         topics: impl IntoIterator<Item = TopicName>,
@@ -167,7 +169,8 @@ impl Builder {
             cluster.topic(&name).await?;
             followed.push(name);
         }
-        // Stale metadata could lack existing partitions, which would then count as added later and be read from their first record.
+        // Stale metadata could lack existing partitions, which would then count as added later and be read from their
+        // first record.
         cluster.refresh().await?;
         let mut topics = Vec::new();
         for name in followed {
@@ -184,8 +187,8 @@ impl Builder {
         Ok(Consumer { shared, left: None })
     }
 
-    /// Starts a consumer as a member of a group, which shares the partitions of these topics among its members. Returns when the group has
-    /// accepted the new member.
+    /// Starts a consumer as a member of a group, which shares the partitions of these topics among its members. Returns
+    /// when the group has accepted the new member.
     pub async fn subscribe(
         self,
         group: GroupName,
@@ -215,8 +218,8 @@ impl Builder {
     }
 }
 
-/// Guard of a join in progress. If the join is cancelled, the guard leaves the group, which would otherwise wait for this member until its
-/// session times out.
+/// Guard of a join in progress. If the join is cancelled, the guard leaves the group, which would otherwise wait for
+/// this member until its session times out.
 struct Joining {
     membership: Arc<Membership>,
     shared: Arc<Shared>,

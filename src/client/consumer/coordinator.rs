@@ -1,6 +1,8 @@
-//! Requests to a consumer group's coordinator, which may die, move to another node, or not know yet that it was replaced.
+//! Requests to a consumer group's coordinator, which may die, move to another node, or not know yet that it was
+//! replaced.
 //!
-//! A request is parked when the coordinator holds back its answer on purpose until there is a change (a long poll), as with heartbeats.
+//! A request is parked when the coordinator holds back its answer on purpose until there is a change (a long poll), as
+//! with heartbeats.
 
 use crate::{
     api::{Code, FindGroup, Message},
@@ -16,7 +18,8 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// Time-out of one attempt at a request that the coordinator answers at once; the next attempt may find another coordinator.
+/// Time-out of one attempt at a request that the coordinator answers at once; the next attempt may find another
+/// coordinator.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// Time by which an answer must be overdue before other nodes are asked whether the coordinator has moved.
 const LATE: Duration = Duration::from_millis(250);
@@ -37,8 +40,8 @@ impl Coordinator {
         Self { group, node: Mutex::default() }
     }
 
-    /// Sends a request to the coordinator, and retries transient failures until the request time-out; only for requests that may be carried
-    /// out twice. Returns the answer, and the time at which the answered request was sent.
+    /// Sends a request to the coordinator, and retries transient failures until the request time-out; only for requests
+    /// that may be carried out twice. Returns the answer, and the time at which the answered request was sent.
     pub(in crate::client) async fn ask(
         &self,
         inner: &Inner,
@@ -61,8 +64,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends a request to the coordinator once. The coordinator may hold the request for the time `parked`; the time-out is `parked` plus
-    /// `slack`. Fails early when another node turns out to be the coordinator.
+    /// Sends a request to the coordinator once. The coordinator may hold the request for the time `parked`; the
+    /// time-out is `parked` plus `slack`. Fails early when another node turns out to be the coordinator.
     pub(super) async fn ask_once(
         &self,
         inner: &Inner,
@@ -91,8 +94,8 @@ impl Coordinator {
         answer
     }
 
-    /// Waits until the cluster names a different node as the coordinator, and returns that node. The first look-up comes only after `late`,
-    /// as each member of each group has a parked request nearly all the time.
+    /// Waits until the cluster names a different node as the coordinator, and returns that node. The first look-up
+    /// comes only after `late`, as each member of each group has a parked request nearly all the time.
     async fn another(&self, inner: &Inner, coordinator: NodeId, late: Duration) -> NodeId {
         tokio::time::sleep(late).await;
         loop {

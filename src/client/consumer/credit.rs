@@ -1,11 +1,12 @@
-//! Credit of a push consumer: the records and bytes that brokers may send before the application has handled earlier ones. A subscription
-//! is a stream on which one node pushes records; each gets a share of the credit. Records and bytes have a ledger each, and all amounts are
-//! in the unit of their ledger.
+//! Credit of a push consumer: the records and bytes that brokers may send before the application has handled earlier
+//! ones. A subscription is a stream on which one node pushes records; each gets a share of the credit. Records and
+//! bytes have a ledger each, and all amounts are in the unit of their ledger.
 //!
-//! **Invariant:** outstanding credit (granted and not handled) never exceeds the total, over all subscriptions together, ended ones
-//! included. A total that is too small to give each subscription the smallest share is raised to that sum.
-//! **Invariant:** once all received records are handled, no subscription waits with less than the smallest share, which its next batch may
-//! need.
+//! **Invariant:** outstanding credit (granted and not handled) never exceeds the total, over all subscriptions
+//! together, ended ones included. A total that is too small to give each subscription the smallest share is raised to
+//! that sum.
+//! **Invariant:** once all received records are handled, no subscription waits with less than the smallest share, which
+//! its next batch may need.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 pub(super) struct Ledger {
     total: u32,
-    /// Smallest share of a subscription, even when the total is smaller: with less than one batch's worth a large batch would never come.
+    /// Smallest share of a subscription, even when the total is smaller: with less than one batch's worth a large batch
+    /// would never come.
     share_min: u32,
     shares: BTreeMap<u64, Share>,
 }
@@ -46,7 +48,8 @@ impl Ledger {
         }
     }
 
-    /// Notes that the application has handled records worth `amount` of credit from the subscription `source`, which frees that credit.
+    /// Notes that the application has handled records worth `amount` of credit from the subscription `source`, which
+    /// frees that credit.
     pub(super) fn handled(&mut self, source: u64, amount: u32) {
         if let Some(share) = self.shares.get_mut(&source) {
             share.held = share.held.saturating_sub(amount);
@@ -57,7 +60,8 @@ impl Ledger {
         }
     }
 
-    /// Ends a subscription and frees its unused credit. Credit of records that have arrived stays taken until they are handled.
+    /// Ends a subscription and frees its unused credit. Credit of records that have arrived stays taken until they are
+    /// handled.
     pub(super) fn end(&mut self, source: u64) {
         if let Some(share) = self.shares.get_mut(&source) {
             share.ended = true;
@@ -73,8 +77,8 @@ impl Ledger {
         self.shares.values().fold(0, |sum, share| sum.saturating_add(share.held))
     }
 
-    /// Finds an idle subscription with more than its share of credit, while another cannot get enough for one batch. Credit cannot be taken
-    /// back, so the caller has to restart that subscription.
+    /// Finds an idle subscription with more than its share of credit, while another cannot get enough for one batch.
+    /// Credit cannot be taken back, so the caller has to restart that subscription.
     pub(super) fn hoarder(&self) -> Option<u64> {
         let (share_max, left) = self.split();
         let live = || self.shares.iter().filter(|(_, share)| !share.ended);
@@ -95,9 +99,9 @@ impl Ledger {
         (share_max, whole.saturating_sub(out))
     }
 
-    /// Shares out free credit; returns the grants by subscription. Grants below a quarter of a share are held back, so that not each record
-    /// costs a message. The exception is a subscription with nothing left to handle and less than `share_min`: its next batch might never
-    /// fit.
+    /// Shares out free credit; returns the grants by subscription. Grants below a quarter of a share are held back, so
+    /// that not each record costs a message. The exception is a subscription with nothing left to handle and less than
+    /// `share_min`: its next batch might never fit.
     pub(super) fn grants(&mut self) -> Vec<(u64, u32)> {
         let (share_max, mut left) = self.split();
         let mut grants = Vec::new();

@@ -1,13 +1,14 @@
 //! Fetching for a consumer: keeps one or two long polls per leader under way, or else push subscriptions.
 //!
-//! A subscription is a link (one stream of a connection) on which a node pushes records within a credit, the number of records and bytes
-//! that it may send. A cursor is the consumer's read state in one partition; its version changes with each seek, pause or revocation. "The
-//! buffer" holds the records that were fetched ahead of the application.
+//! A subscription is a link (one stream of a connection) on which a node pushes records within a credit, the number of
+//! records and bytes that it may send. A cursor is the consumer's read state in one partition; its version changes with
+//! each seek, pause or revocation. "The buffer" holds the records that were fetched ahead of the application.
 //!
 //! Invariants:
 //! - a partition's records are in one request or subscription at a time; with the buffer full nothing is asked for;
-//! - a fetch is given up only when none of its partitions is wanted from it any more: its answer may be arriving, and a slow network would
-//!   carry the same bytes again and again. Other partitions that become wanted from the same node get a second fetch;
+//! - a fetch is given up only when none of its partitions is wanted from it any more: its answer may be arriving, and a
+//!   slow network would carry the same bytes again and again. Other partitions that become wanted from the same node
+//!   get a second fetch;
 //! - leaders are asked round-robin when the buffer has too little room for all;
 //! - the cursors check each answer against their version and position, so a late answer does no harm.
 
@@ -47,15 +48,16 @@ pub(super) const PAUSE: Duration = Duration::from_millis(50);
 const NODE_PAUSE: Duration = Duration::from_millis(100);
 /// Time that the answer to a fetch may take beyond `fetch_wait`, for which the broker may hold the fetch.
 const ANSWER_SLACK: Duration = Duration::from_secs(1);
-/// Fewest free bytes in the buffer that are worth a fetch. A second fetch at the same node may ask for this many bytes even if other
-/// fetches have reserved them.
+/// Fewest free bytes in the buffer that are worth a fetch. A second fetch at the same node may ask for this many bytes
+/// even if other fetches have reserved them.
 pub(super) const ROOM_MIN: usize = 64 << 10;
 /// Maximum number of fetches under way at one node.
 const FLIGHTS_MAX: usize = 2;
-/// Maximum number of subscriptions at one node. Each takes a link and a share of the credit, and each partition that is added later opens
-/// another subscription. At the limit, a single new subscription replaces them all.
+/// Maximum number of subscriptions at one node. Each takes a link and a share of the credit, and each partition that is
+/// added later opens another subscription. At the limit, a single new subscription replaces them all.
 const SUBSCRIPTIONS_MAX: usize = 4;
-/// Time without an answer to an offset look-up after which the client checks whether the partition's leader has changed.
+/// Time without an answer to an offset look-up after which the client checks whether the partition's leader has
+/// changed.
 const POSITIONS_LATE: Duration = Duration::from_millis(250);
 /// Interval at which topics that are consumed as a whole (`Builder::follow`) are checked for added partitions.
 const FOLLOW_EVERY: Duration = Duration::from_secs(2);
@@ -114,7 +116,8 @@ impl Fetcher {
             followed_at: None,
             node_pauses: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
-            // The channel is unbounded, but gets only one message per subscription that ends or partition that is refused.
+            // The channel is unbounded, but gets only one message per subscription that ends or partition that is
+            // refused.
             ended: mpsc::unbounded_channel(),
             next_id: 1,
         }
@@ -233,8 +236,8 @@ impl Fetcher {
         Some(now + FOLLOW_EVERY)
     }
 
-    /// Returns the leader of a partition. Fails with the time until which requests to that node are paused, or with `None` while no leader
-    /// is known.
+    /// Returns the leader of a partition. Fails with the time until which requests to that node are paused, or with
+    /// `None` while no leader is known.
     fn route(&self, partition: TopicPartition, now: Instant) -> Result<Route, Option<Instant>> {
         let route = self.shared.inner.cluster.route(partition).ok_or(None)?;
         match self.node_pauses.get(&route.node).filter(|until| **until > now) {
@@ -243,8 +246,8 @@ impl Fetcher {
         }
     }
 
-    /// Handles a partition without a usable leader: reports an error to the application if the partition is offline or its topic was
-    /// deleted.
+    /// Handles a partition without a usable leader: reports an error to the application if the partition is offline or
+    /// its topic was deleted.
     fn unled(&self, want: Want, again_at: Option<Instant>) {
         if let Some(refused) = self.shared.inner.cluster.offline(want.partition).filter(|_| again_at.is_none()) {
             self.shared.unserved(want, &refused);
@@ -288,8 +291,8 @@ impl Fetcher {
         }
     }
 
-    /// Returns how many bytes a new fetch may ask for: the buffer's unreserved room, but at most an equal share for each of `nodes`
-    /// leaders.
+    /// Returns how many bytes a new fetch may ask for: the buffer's unreserved room, but at most an equal share for
+    /// each of `nodes` leaders.
     fn room(&self, nodes: usize, is_second: bool) -> usize {
         let options = &self.shared.options;
         let reserved: usize = self.flights.values().map(|flight| flight.room).sum();
@@ -400,8 +403,8 @@ impl Fetcher {
         self.shared.inner.cluster.ask();
     }
 
-    /// Handles a fetch that was refused because its node shuts down: nothing new for the fetch's partitions goes to that node while their
-    /// new leaders are awaited.
+    /// Handles a fetch that was refused because its node shuts down: nothing new for the fetch's partitions goes to
+    /// that node while their new leaders are awaited.
     fn sent_away(&self, node: NodeId, flight: &Flight, refused: &Refused) {
         for (partition, want) in &flight.wants {
             let epoch = flight.route_epochs.get(partition).copied().unwrap_or(0);

@@ -1,5 +1,5 @@
-//! Listeners: records are pushed to a function of the application, within a credit (a limit on records and bytes sent and not yet handled).
-//! They arrive on subscriptions: streams on which one node each pushes records.
+//! Listeners: records are pushed to a function of the application, within a credit (a limit on records and bytes sent
+//! and not yet handled). They arrive on subscriptions: streams on which one node each pushes records.
 
 use super::{Consumer, ERRORS_MAX, cursors::Upto};
 use crate::client::{ConsumeError, Delivery, pool::lock, stats::Counters};
@@ -13,11 +13,12 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Handler that gets records one after the other. A record counts as done when its future completes; use [`fallible`] for a closure that
-/// can fail.
+/// Handler that gets records one after the other. A record counts as done when its future completes; use [`fallible`]
+/// for a closure that can fail.
 pub trait Listener: Send + 'static {
-    /// Handles a record. The next record, of any partition, comes when the returned future completes. `Break` means that this record was
-    /// not handled and that the listener takes no more: the consumer ends without committing the record.
+    /// Handles a record. The next record, of any partition, comes when the returned future completes. `Break` means
+    /// that this record was not handled and that the listener takes no more: the consumer ends without committing the
+    /// record.
     fn deliver(&mut self, delivery: Delivery) -> BoxFuture<'_, ControlFlow<()>>;
 }
 
@@ -31,8 +32,8 @@ where
     }
 }
 
-/// Wraps a closure that can fail as a listener. After an error the consumer ends and leaves its group: the record is not committed, and
-/// goes to the next member. The error is only logged, not returned to the program.
+/// Wraps a closure that can fail as a listener. After an error the consumer ends and leaves its group: the record is
+/// not committed, and goes to the next member. The error is only logged, not returned to the program.
 pub fn fallible<F, R, E>(handle: F) -> impl Listener
 where
     F: FnMut(Delivery) -> R + Send + 'static,
@@ -68,8 +69,8 @@ where
 pub struct Credit {
     /// Maximum number of records that are sent to the listener and not handled yet.
     pub records: u32,
-    /// Maximum number of bytes that are sent to the listener and not handled yet. Each subscription gets at least one batch's worth
-    /// ([`crate::limits::BATCH_BYTES_MAX`]), or a large batch could never be sent.
+    /// Maximum number of bytes that are sent to the listener and not handled yet. Each subscription gets at least one
+    /// batch's worth ([`crate::limits::BATCH_BYTES_MAX`]), or a large batch could never be sent.
     pub bytes: u32,
 }
 
@@ -90,7 +91,8 @@ pub struct Listening {
 }
 
 impl Listening {
-    /// Stops the listener: it finishes the record that it is handling, commits if commits are automatic, and leaves the group.
+    /// Stops the listener: it finishes the record that it is handling, commits if commits are automatic, and leaves the
+    /// group.
     pub async fn stop(self) -> Result<(), ConsumeError> {
         self.stop.send_replace(true);
         self.ended.clone().await.unwrap_or(Err(ConsumeError::Closed))
@@ -98,9 +100,10 @@ impl Listening {
 
     /// Waits for an error, of the kind that [`Consumer::poll`] returns.
     ///
-    /// After an error that [`goes_on`](ConsumeError::goes_on) the listener keeps running: it reads the other partitions, and the failed one
-    /// as soon as it can. Call this again for the next error. After any other error the listener has ended, and has left its group.
-    /// [`Closed`](ConsumeError::Closed) is also the error after the listener failed or panicked; its record is not committed.
+    /// After an error that [`goes_on`](ConsumeError::goes_on) the listener keeps running: it reads the other
+    /// partitions, and the failed one as soon as it can. Call this again for the next error. After any other error the
+    /// listener has ended, and has left its group. [`Closed`](ConsumeError::Closed) is also the error after the
+    /// listener failed or panicked; its record is not committed.
     pub async fn failed(&mut self) -> ConsumeError {
         tokio::select! {
             biased;
@@ -137,7 +140,8 @@ impl Drop for Listening {
 }
 
 impl Consumer {
-    /// Pushes records to `listener` from now on. Records that earlier polls returned count as done, and the listener starts after them.
+    /// Pushes records to `listener` from now on. Records that earlier polls returned count as done, and the listener
+    /// starts after them.
     pub fn listen(self, credit: Credit, listener: impl Listener) -> Listening {
         let shared = self.shared.clone();
         shared.begin_listening(credit);
@@ -172,7 +176,8 @@ impl Consumer {
                     continue;
                 }
                 Err(error) => {
-                    // Leaving hands the partitions to others at once, after the handled records. The first error is the one to report.
+                    // Leaving hands the partitions to others at once, after the handled records. The first error is the
+                    // one to report.
                     let _ = self.end(Upto::Done).await;
                     return Err(error);
                 }

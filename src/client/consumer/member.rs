@@ -1,7 +1,8 @@
 //! Membership in a group: joins at the group's coordinator, reports what is consumed, and takes assignments.
 //!
-//! "The program" is the application that uses the consumer. A heartbeat is a long poll: the coordinator parks (holds) it until the
-//! assignment changes or its wait is over. "A session" is the session time-out. Cursors are the consumer's read state in each partition.
+//! "The program" is the application that uses the consumer. A heartbeat is a long poll: the coordinator parks (holds)
+//! it until the assignment changes or its wait is over. "A session" is the session time-out. Cursors are the consumer's
+//! read state in each partition.
 //!
 //! ```text
 //!  Join ─▶ Heartbeat(owned, generation) ──parked at the coordinator──▶ assignment ─▶ cursors
@@ -9,14 +10,17 @@
 //!             └── what left is done and committed, then not in `owned` any more ◀──┘
 //! ```
 //! **Invariants**
-//! - a partition is reported as owned until all its delivered records are processed, and committed where commits are automatic;
-//! - after a session without an answer of the coordinator no records are delivered: others may have the partitions. The cursors are kept,
-//!   so if the coordinator still knows the member it goes on where it was, and an outage of the coordinator causes no redelivery;
+//! - a partition is reported as owned until all its delivered records are processed, and committed where commits are
+//!   automatic;
+//! - after a session without an answer of the coordinator no records are delivered: others may have the partitions. The
+//!   cursors are kept, so if the coordinator still knows the member it goes on where it was, and an outage of the
+//!   coordinator causes no redelivery;
 //! - no record of a partition is delivered before the coordinator knows where the group starts in it;
-//! - one commit is under way at a time, in the order in which they were asked for, and each has a number: a late repeat moves no offset
-//!   back;
+//! - one commit is under way at a time, in the order in which they were asked for, and each has a number: a late repeat
+//!   moves no offset back;
 //! - a program that does not poll although there are records for it loses its membership after `process_time_max`;
-//! - before partitions are given up, or the group is left, the coordinator knows up to where their records were delivered.
+//! - before partitions are given up, or the group is left, the coordinator knows up to where their records were
+//!   delivered.
 
 use super::{
     Shared, Vital,
@@ -51,8 +55,8 @@ use tokio::{
     time::Instant,
 };
 
-/// Number of heartbeats per session time-out. The death of a coordinator is noticed only when an answer is late, and the next coordinator
-/// must be found and reached before the session ends.
+/// Number of heartbeats per session time-out. The death of a coordinator is noticed only when an answer is late, and
+/// the next coordinator must be found and reached before the session ends.
 const HEARTBEATS_PER_SESSION: u32 = 5;
 /// Longest time that the coordinator may hold a heartbeat, however long the session time-out is.
 const PARK_MAX: Duration = Duration::from_secs(5);
@@ -72,7 +76,8 @@ pub(super) struct Membership {
     /// Member id, chosen at random by the client, so that a repeated join creates no second member.
     member: MemberId,
     state: Mutex<State>,
-    /// Number of commits sent so far. The mutex stays locked while a commit is under way, so that later commits wait in order.
+    /// Number of commits sent so far. The mutex stays locked while a commit is under way, so that later commits wait in
+    /// order.
     commits: Arc<tokio::sync::Mutex<u64>>,
     /// Whether this member has left the group because its program stopped polling.
     away: AtomicBool,
@@ -113,7 +118,8 @@ impl Silence {
         if words != self.words || !awaited {
             *self = Self { words, since: clock::now() };
         } else {
-            // A program that is waiting in a poll while records are withheld does not hang: waking it makes it show activity.
+            // A program that is waiting in a poll while records are withheld does not hang: waking it makes it show
+            // activity.
             shared.waker.wake();
         }
         self.since.elapsed()
@@ -176,7 +182,8 @@ impl Membership {
         lock(&self.state).generation
     }
 
-    /// Notes that the coordinator answered a request that was sent at `sent_at`: the session counts as renewed from that time on.
+    /// Notes that the coordinator answered a request that was sent at `sent_at`: the session counts as renewed from
+    /// that time on.
     fn heard(&self, sent_at: Instant) {
         let mut state = lock(&self.state);
         state.heard_at = state.heard_at.max(sent_at);
@@ -231,7 +238,8 @@ impl Membership {
 
     /// Commits if commits are automatic, and leaves the group.
     async fn part(self: &Arc<Self>, shared: &Arc<Shared>, upto: Upto) -> Result<(), ConsumeError> {
-        // Without automatic commits an empty one is queued, so that commits that the program asked for finish before leaving.
+        // Without automatic commits an empty one is queued, so that commits that the program asked for finish before
+        // leaving.
         let committed = self.commit(shared, upto, if self.auto_commit { None } else { Some(&[]) }).await;
         if lock(&shared.cursors).is_untold(|_| true) {
             // Without this report the next owner could not mark records as redelivered.
@@ -293,8 +301,8 @@ impl Membership {
         }
     }
 
-    /// Leaves the group because the program hangs, and waits until the program polls or commits again. The next heartbeat then finds that
-    /// the member has to join anew.
+    /// Leaves the group because the program hangs, and waits until the program polls or commits again. The next
+    /// heartbeat then finds that the member has to join anew.
     async fn stay_away(self: &Arc<Self>, shared: &Arc<Shared>, words: u64) {
         let (group, waited_s) = (&self.group, self.process_time_max.as_secs());
         tracing::warn!(%group, waited_s, "the program asks for no more records: others get its partitions until it does");
@@ -311,7 +319,8 @@ impl Membership {
         self.away.store(false, Relaxed);
     }
 
-    /// Sends start offsets to the coordinator as soon as they are looked up, for partitions without a committed offset. Never returns.
+    /// Sends start offsets to the coordinator as soon as they are looked up, for partitions without a committed offset.
+    /// Never returns.
     async fn fix_starts(&self, shared: &Shared) {
         loop {
             self.starts.notified().await;
@@ -327,7 +336,8 @@ impl Membership {
                 if lock(&shared.cursors).starts().is_empty() {
                     break;
                 }
-                // The remaining partitions belong to another member (the next heartbeat will say so), or the coordinator cannot answer yet.
+                // The remaining partitions belong to another member (the next heartbeat will say so), or the
+                // coordinator cannot answer yet.
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             }
@@ -349,13 +359,15 @@ impl Membership {
         Ok(())
     }
 
-    /// Whether a whole session time-out has passed without an answer of the coordinator: other members may have the partitions by now.
+    /// Whether a whole session time-out has passed without an answer of the coordinator: other members may have the
+    /// partitions by now.
     pub(super) fn is_silent(&self) -> bool {
         let state = lock(&self.state);
         state.heard_at.elapsed() >= state.session
     }
 
-    /// Tells the coordinator, by an immediate heartbeat, up to which offset each partition's records were delivered to the program.
+    /// Tells the coordinator, by an immediate heartbeat, up to which offset each partition's records were delivered to
+    /// the program.
     pub(super) async fn report(&self, shared: &Shared) -> Result<(), ConsumeError> {
         let heartbeat = self.news(shared, Duration::ZERO);
         let (_, sent_at) = self.coordinator.ask(&shared.inner, heartbeat).await.map_err(|e| self.refused(e))?;
@@ -373,8 +385,8 @@ impl Membership {
         }
     }
 
-    /// Sends a heartbeat that the coordinator may hold for `park`. Returns `None` when the wait was cut short because a revoked partition
-    /// can be released.
+    /// Sends a heartbeat that the coordinator may hold for `park`. Returns `None` when the wait was cut short because a
+    /// revoked partition can be released.
     async fn heartbeat(&self, shared: &Shared, park: Duration) -> Result<Option<HeartbeatAnswer>, RequestError> {
         let heartbeat = self.news(shared, park);
         let sent_at = clock::now();
@@ -409,12 +421,13 @@ impl Membership {
         shared.hand_back();
         shared.work.notify_one();
         self.starts.notify_one();
-        // A waiting poll is woken, so that it marks earlier records as processed and revoked partitions can be released.
+        // A waiting poll is woken, so that it marks earlier records as processed and revoked partitions can be
+        // released.
         shared.waker.wake();
     }
 
-    /// Releases the revoked partitions whose records are processed, or whose `process_time_max` is over. Commits their offsets first if
-    /// commits are automatic.
+    /// Releases the revoked partitions whose records are processed, or whose `process_time_max` is over. Commits their
+    /// offsets first if commits are automatic.
     async fn release(self: &Arc<Self>, shared: &Arc<Shared>) {
         let late = clock::now().checked_sub(self.process_time_max);
         let leaving = lock(&shared.cursors).releasable(late);
@@ -444,8 +457,8 @@ impl Membership {
         shared.hand_back();
     }
 
-    /// Commits the positions as they stand at the call; `among`, which is sorted, limits the commit to some partitions. Commits are sent in
-    /// the order of the calls, no matter in which order their futures are polled.
+    /// Commits the positions as they stand at the call; `among`, which is sorted, limits the commit to some partitions.
+    /// Commits are sent in the order of the calls, no matter in which order their futures are polled.
     pub(super) fn commit(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
@@ -455,8 +468,8 @@ impl Membership {
         let mut turn = Box::pin(self.commits.clone().lock_owned());
         let cursors = lock(&shared.cursors);
         let mut offsets = cursors.uncommitted(upto);
-        // The place in the commit queue is taken under the cursors' lock, or a later commit could get ahead. Unconstrained, as a task that
-        // has used up its tokio budget would not be let into the queue.
+        // The place in the commit queue is taken under the cursors' lock, or a later commit could get ahead.
+        // Unconstrained, as a task that has used up its tokio budget would not be let into the queue.
         let now = tokio::task::unconstrained(&mut turn).now_or_never();
         drop(cursors);
         let partition = |o: &CommitOffset| TopicPartition { topic: o.topic, partition: o.partition };

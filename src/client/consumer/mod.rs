@@ -1,10 +1,13 @@
-//! Consumers: with assigned partitions or as a member of a group, read by [`Consumer::poll`], as a [`Stream`], or pushed to a listener.
+//! Consumers: with assigned partitions or as a member of a group, read by [`Consumer::poll`], as a [`Stream`], or
+//! pushed to a listener.
 //!
-//! `cursors` keeps the read state of each partition, the `fetcher` task gets records, and `member` talks to the group's coordinator. "The
-//! program" is the application that uses the consumer. Delivered records count as done when the program asks for more (or commits, or its
-//! listener returns): only then are they committed, and only then is a revoked partition released.
+//! `cursors` keeps the read state of each partition, the `fetcher` task gets records, and `member` talks to the group's
+//! coordinator. "The program" is the application that uses the consumer. Delivered records count as done when the
+//! program asks for more (or commits, or its listener returns): only then are they committed, and only then is a
+//! revoked partition released.
 //!
-//! A listener gets records pushed within a credit: a limit on the records and bytes that are sent to it and not handled yet.
+//! A listener gets records pushed within a credit: a limit on the records and bytes that are sent to it and not handled
+//! yet.
 
 mod builder;
 pub(super) mod coordinator;
@@ -75,22 +78,25 @@ struct Shared {
     cursors: Mutex<Cursors>,
     errors: Mutex<VecDeque<ConsumeError>>,
     notices: Mutex<notice::Notices>,
-    /// Topics that are consumed as a whole, including partitions added later; empty in a group, where the coordinator assigns partitions.
+    /// Topics that are consumed as a whole, including partitions added later; empty in a group, where the coordinator
+    /// assigns partitions.
     followed: Vec<Arc<Topic>>,
-    /// Counter that rises whenever the program polls, commits, seeks, pauses or resumes; it stands still while the program hangs.
+    /// Counter that rises whenever the program polls, commits, seeks, pauses or resumes; it stands still while the
+    /// program hangs.
     words: AtomicU64,
     ledgers: Mutex<Option<Ledgers>>,
-    /// Delivery mode (polling or push), absent before the first poll. A listener takes over from polls. Changes are made while `cursors` is
-    /// locked.
+    /// Delivery mode (polling or push), absent before the first poll. A listener takes over from polls. Changes are
+    /// made while `cursors` is locked.
     mode: Mutex<Option<Mode>>,
-    /// Leader that last refused each partition, with the version of the partition's read state at that time. An entry is removed when its
-    /// partition is served again. Used only for `Stats`.
+    /// Leader that last refused each partition, with the version of the partition's read state at that time. An entry
+    /// is removed when its partition is served again. Used only for `Stats`.
     refusers: Mutex<BTreeMap<TopicPartition, (Route, u64)>>,
     /// Wakes the fetcher.
     work: Notify,
     /// Wakes the program's poll that waits for records.
     waker: AtomicWaker,
-    /// Close signal of the consumer: `Some` once it is closed, with the choice of records that a group member's final commit covers.
+    /// Close signal of the consumer: `Some` once it is closed, with the choice of records that a group member's final
+    /// commit covers.
     closed: watch::Sender<Option<Upto>>,
     membership: Option<Arc<Membership>>,
 }
@@ -131,7 +137,8 @@ impl Shared {
         *lock(&self.mode)
     }
 
-    /// Switches to polling and wakes the fetcher, unless a delivery mode is set already: nothing is fetched before the first poll.
+    /// Switches to polling and wakes the fetcher, unless a delivery mode is set already: nothing is fetched before the
+    /// first poll.
     fn begin_polling(&self) {
         let mut mode = lock(&self.mode);
         if mode.is_none() {
@@ -140,7 +147,8 @@ impl Shared {
         }
     }
 
-    /// Switches to push delivery within this credit. Records that polls fetched ahead hold no credit, so they are fetched again.
+    /// Switches to push delivery within this credit. Records that polls fetched ahead hold no credit, so they are
+    /// fetched again.
     fn begin_listening(&self, credit: Credit) {
         let (records, bytes) = (Ledger::new(credit.records, 1), Ledger::new(credit.bytes, limits::BATCH_BYTES_MAX));
         *lock(&self.ledgers) = Some(Ledgers { records, bytes });
@@ -187,7 +195,8 @@ impl Shared {
         self.work.notify_one();
     }
 
-    /// Tells the group member's task that start offsets were resolved: the coordinator must store them before any record is delivered.
+    /// Tells the group member's task that start offsets were resolved: the coordinator must store them before any
+    /// record is delivered.
     fn positions_known(&self) {
         if let Some(membership) = &self.membership {
             membership.starts.notify_one();
@@ -207,8 +216,8 @@ impl Shared {
     }
 }
 
-/// Guard held by each task that the consumer needs. It closes the consumer when that task ends, even by a panic or because its runtime is
-/// dropped; otherwise the program would wait for ever.
+/// Guard held by each task that the consumer needs. It closes the consumer when that task ends, even by a panic or
+/// because its runtime is dropped; otherwise the program would wait for ever.
 struct Vital(Arc<Shared>);
 
 impl Drop for Vital {
@@ -219,9 +228,9 @@ impl Drop for Vital {
 
 /// Consumer of records, made by [`Builder::assign`], [`Builder::follow`] or [`Builder::subscribe`].
 ///
-/// A group member that does not poll for [`process_time_max`](Builder::process_time_max), although there are records for it, counts as
-/// hanging: it leaves the group, and joins again at its next poll. A member that is dropped leaves in the background; the records of its
-/// last poll are not committed and go to other members.
+/// A group member that does not poll for [`process_time_max`](Builder::process_time_max), although there are records
+/// for it, counts as hanging: it leaves the group, and joins again at its next poll. A member that is dropped leaves in
+/// the background; the records of its last poll are not committed and go to other members.
 #[must_use = "dropped at once it consumes nothing"]
 pub struct Consumer {
     shared: Arc<Shared>,
@@ -240,11 +249,12 @@ impl Debug for Consumer {
 }
 
 impl Consumer {
-    /// Waits for records, and returns up to `poll_records_max` of them as soon as there are any; none when `max_wait` is over. Records that
-    /// earlier calls returned count as done. The future may be dropped while it waits: nothing is lost.
+    /// Waits for records, and returns up to `poll_records_max` of them as soon as there are any; none when `max_wait`
+    /// is over. Records that earlier calls returned count as done. The future may be dropped while it waits: nothing is
+    /// lost.
     ///
-    /// An error usually concerns one partition, and the next call goes on with the others; if [`ConsumeError::goes_on`] is true, that
-    /// partition resumes too, once it can. After [`ConsumeError::Closed`] no more records come.
+    /// An error usually concerns one partition, and the next call goes on with the others; if [`ConsumeError::goes_on`]
+    /// is true, that partition resumes too, once it can. After [`ConsumeError::Closed`] no more records come.
     pub async fn poll(&mut self, max_wait: Duration) -> Result<Vec<Delivery>, ConsumeError> {
         self.shared.begin_polling();
         self.shared.settle();
@@ -265,7 +275,8 @@ impl Consumer {
             return Poll::Ready(Err(ConsumeError::Closed));
         }
         if shared.membership.as_ref().is_some_and(|membership| membership.is_silent()) {
-            // Others may have the partitions, so nothing is given. Records that were given before count as done as always.
+            // Others may have the partitions, so nothing is given. Records that were given before count as done as
+            // always.
             shared.settle();
             return Poll::Pending;
         }
@@ -310,20 +321,22 @@ impl Consumer {
         self.shared.membership.as_ref().map(|membership| membership.generation())
     }
 
-    /// Returns the offset of the next record to deliver; `None` while that offset is being looked up, or if the partition is not assigned.
+    /// Returns the offset of the next record to deliver; `None` while that offset is being looked up, or if the
+    /// partition is not assigned.
     pub fn position(&self, topic: &TopicName, partition: u32) -> Option<u64> {
         let cursors = lock(&self.shared.cursors);
         cursors.position(cursors.find(topic, partition)?)
     }
 
-    /// Returns the largest high watermark that leaders have reported to this consumer for a partition; 0 before the first report.
+    /// Returns the largest high watermark that leaders have reported to this consumer for a partition; 0 before the
+    /// first report.
     pub fn high_watermark(&self, topic: &TopicName, partition: u32) -> Option<u64> {
         let cursors = lock(&self.shared.cursors);
         cursors.high_watermark(cursors.find(topic, partition)?)
     }
 
-    /// Pauses a partition until [`resume`](Self::resume). Its records that were fetched ahead are dropped, and fetched again after the
-    /// pause.
+    /// Pauses a partition until [`resume`](Self::resume). Its records that were fetched ahead are dropped, and fetched
+    /// again after the pause.
     pub fn pause(&self, topic: &TopicName, partition: u32) -> Result<(), ConsumeError> {
         self.with(topic, partition, |cursors, at| cursors.pause(at, true))
     }
@@ -358,12 +371,13 @@ impl Consumer {
 
     /// Commits all records delivered so far, and waits until the group's coordinator has stored the offsets.
     ///
-    /// Partitions that went to other members meanwhile are left out, and their records are delivered again there. That is reported as a
-    /// notice ([`Notice::Uncommitted`]), not as an error.
+    /// Partitions that went to other members meanwhile are left out, and their records are delivered again there. That
+    /// is reported as a notice ([`Notice::Uncommitted`]), not as an error.
     pub async fn commit(&self) -> Result<(), ConsumeError> {
         let membership = self.shared.membership.as_ref().ok_or(ConsumeError::NoGroup)?;
         self.shared.heard();
-        // Not `Shared::settle`, which wakes the member's task at once: a revoked partition is released only after this commit.
+        // Not `Shared::settle`, which wakes the member's task at once: a revoked partition is released only after this
+        // commit.
         let leaves = lock(&self.shared.cursors).settle();
         let committed = self.shared.commit_upto(Upto::Done).await;
         self.shared.hand_back();
@@ -373,8 +387,8 @@ impl Consumer {
         committed
     }
 
-    /// Commits, in the background, all records delivered so far and none that are delivered later. If the commit fails, a later
-    /// [`poll`](Self::poll) returns the error. [`close`](Self::close) waits for the commit.
+    /// Commits, in the background, all records delivered so far and none that are delivered later. If the commit fails,
+    /// a later [`poll`](Self::poll) returns the error. [`close`](Self::close) waits for the commit.
     pub fn commit_async(&self) {
         self.shared.heard();
         let (shared, commit) = (self.shared.clone(), self.shared.commit_upto(Upto::Given));
@@ -385,11 +399,12 @@ impl Consumer {
         }));
     }
 
-    /// Closes the consumer: commits the delivered records if commits are automatic, and leaves the group, so that others get its partitions
-    /// at once. If the future is dropped while it waits, closing goes on in the background.
+    /// Closes the consumer: commits the delivered records if commits are automatic, and leaves the group, so that
+    /// others get its partitions at once. If the future is dropped while it waits, closing goes on in the background.
     ///
-    /// **All** delivered records are committed, also those that the program has not processed. A program that stops in the middle of a
-    /// poll's records should [`seek`](Self::seek) back to the first unprocessed one, or drop the consumer instead.
+    /// **All** delivered records are committed, also those that the program has not processed. A program that stops in
+    /// the middle of a poll's records should [`seek`](Self::seek) back to the first unprocessed one, or drop the
+    /// consumer instead.
     pub async fn close(self) -> Result<(), ConsumeError> {
         self.end(Upto::Given).await
     }
@@ -409,9 +424,10 @@ impl Drop for Consumer {
     }
 }
 
-/// Stream of records, one by one. A record counts as done when the next one is asked for, so adaptors that read ahead (`buffered`,
-/// `buffer_unordered`, `chunks`, `ready_chunks`) cause records to be committed before they are processed. In a group use them only with
-/// [`auto_commit(None)`](Builder::auto_commit), and commit while no record is being processed.
+/// Stream of records, one by one. A record counts as done when the next one is asked for, so adaptors that read ahead
+/// (`buffered`, `buffer_unordered`, `chunks`, `ready_chunks`) cause records to be committed before they are processed.
+/// In a group use them only with [`auto_commit(None)`](Builder::auto_commit), and commit while no record is being
+/// processed.
 impl Stream for Consumer {
     type Item = Result<Delivery, ConsumeError>;
 

@@ -1,4 +1,5 @@
-//! Notices of a consumer: events that are neither records nor errors. They are queued until the application asks for them.
+//! Notices of a consumer: events that are neither records nor errors. They are queued until the application asks for
+//! them.
 
 use super::Shared;
 use crate::{
@@ -11,7 +12,8 @@ use std::{
     ops::Range,
 };
 
-/// Maximum number of queued notices; beyond it the oldest are dropped. Large enough for one notice per partition of a topic.
+/// Maximum number of queued notices; beyond it the oldest are dropped. Large enough for one notice per partition of a
+/// topic.
 const NOTICES_MAX: usize = 2_000;
 
 /// Event that the application of a consumer may want to know about, but that does not stop the consumer.
@@ -27,7 +29,8 @@ pub enum Notice {
         /// Offsets of the removed records.
         offsets: Range<u64>,
     },
-    /// The consumer's [`start`](super::Builder::start) setting was ignored for a partition, because the group has a committed offset there.
+    /// The consumer's [`start`](super::Builder::start) setting was ignored for a partition, because the group has a
+    /// committed offset there.
     StartIgnored {
         /// Topic of the partition.
         topic: TopicName,
@@ -36,7 +39,8 @@ pub enum Notice {
         /// Committed offset of the group.
         committed: u64,
     },
-    /// The partition went to another member before records that this consumer had delivered were committed, so they are delivered again.
+    /// The partition went to another member before records that this consumer had delivered were committed, so they are
+    /// delivered again.
     Uncommitted {
         /// Topic of the partition.
         topic: TopicName,
@@ -99,8 +103,8 @@ impl Shared {
 }
 
 impl Consumer {
-    /// Returns the notices that were queued since the last call. The most important are `Notice::Removed`: their records were deleted
-    /// unread.
+    /// Returns the notices that were queued since the last call. The most important are `Notice::Removed`: their
+    /// records were deleted unread.
     pub fn notices(&self) -> Vec<Notice> {
         self.shared.take_notices()
     }

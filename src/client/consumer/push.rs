@@ -1,5 +1,6 @@
-//! Push subscription: a link (one stream of a connection) on which one node delivers records within its credit, the number of records and
-//! bytes that the consumer has allowed it to send. The fetcher, the consumer's task that gets records, starts and ends subscriptions.
+//! Push subscription: a link (one stream of a connection) on which one node delivers records within its credit, the
+//! number of records and bytes that the consumer has allowed it to send. The fetcher, the consumer's task that gets
+//! records, starts and ends subscriptions.
 
 use super::{Shared, cursors::Want, fetcher::fetch_partition, refusals::Said};
 use crate::{
@@ -15,8 +16,8 @@ use crate::{
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
-/// Time without a message from the node after which metadata are refreshed: the node may have died silently, which the connection would
-/// detect only later.
+/// Time without a message from the node after which metadata are refreshed: the node may have died silently, which the
+/// connection would detect only later.
 const QUIET: Duration = Duration::from_secs(2);
 
 /// Message by which a subscription's task tells the fetcher that one partition, or the whole subscription, has ended.
@@ -49,10 +50,11 @@ impl Drop for Over {
 /// Handle by which the fetcher controls a subscription. Dropping the handle ends the subscription's task.
 pub(super) struct Subscription {
     pub(super) node: NodeId,
-    /// Partitions of the subscription, each with the version that its read state had when it was subscribed. A seek, pause or revocation
-    /// changes that version.
+    /// Partitions of the subscription, each with the version that its read state had when it was subscribed. A seek,
+    /// pause or revocation changes that version.
     pub(super) partitions: BTreeMap<TopicPartition, u64>,
-    // The channel is unbounded, but grants are bounded by the credit, and `Unsubscribe` messages by the number of partitions.
+    // The channel is unbounded, but grants are bounded by the credit, and `Unsubscribe` messages by the number of
+    // partitions.
     commands: mpsc::UnboundedSender<Message>,
 }
 
@@ -70,7 +72,8 @@ impl Subscription {
     }
 }
 
-/// Starts a subscription to these partitions at `node`. It has no credit at first, so no records come before `Subscription::grant`.
+/// Starts a subscription to these partitions at `node`. It has no credit at first, so no records come before
+/// `Subscription::grant`.
 pub(super) fn subscribe(
     id: u64,
     node: NodeId,

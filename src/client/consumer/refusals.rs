@@ -1,5 +1,6 @@
-//! Reactions of a consumer when a broker refuses a request for a partition: wait, look for another leader, go on at another offset, or
-//! report an error to the application ("the program"). A partition is offline when a majority of its replicas is damaged.
+//! Reactions of a consumer when a broker refuses a request for a partition: wait, look for another leader, go on at
+//! another offset, or report an error to the application ("the program"). A partition is offline when a majority of its
+//! replicas is damaged.
 
 use super::{Shared, cursors::Want, fetcher::PAUSE};
 use crate::{
@@ -27,20 +28,21 @@ impl From<&FetchedPartition> for Said {
 
 /// Pause before an offline partition is tried again.
 const OFFLINE_PAUSE: Duration = Duration::from_secs(1);
-/// Pause before a partition is fetched again when its next records were removed from the log while earlier ones are still buffered.
+/// Pause before a partition is fetched again when its next records were removed from the log while earlier ones are
+/// still buffered.
 const TRIMMED_PAUSE: Duration = Duration::from_millis(250);
 
 impl ConsumeError {
-    /// Whether the error is temporary: the consumer resumes the partition as soon as it can be read again, and reads all others meanwhile.
-    /// Such an error is reported once.
+    /// Whether the error is temporary: the consumer resumes the partition as soon as it can be read again, and reads
+    /// all others meanwhile. Such an error is reported once.
     pub fn goes_on(&self) -> bool {
         matches!(self, Self::Refused { refused, .. } if matches!(refused.code, Code::Offline | Code::Internal))
     }
 }
 
 impl Shared {
-    /// Notes a request for a partition. Counts it in `sent_after_refusal` if this leader has refused the partition already, unless it is a
-    /// deliberate retry.
+    /// Notes a request for a partition. Counts it in `sent_after_refusal` if this leader has refused the partition
+    /// already, unless it is a deliberate retry.
     pub(super) fn sends(&self, partition: TopicPartition, to: Route) {
         let after_refusal = lock(&self.refusers).get(&partition).is_some_and(|(by, _)| *by == to);
         let after_refusal = after_refusal && !self.inner.cluster.is_retried(partition, to);
@@ -52,7 +54,8 @@ impl Shared {
         lock(&self.refusers).remove(&partition);
     }
 
-    /// Handles the refusal of a fetch or offset look-up for one partition by the leader `by`, according to the error code.
+    /// Handles the refusal of a fetch or offset look-up for one partition by the leader `by`, according to the error
+    /// code.
     pub(super) fn refused(&self, want: Want, by: Route, said: Said, refused: &Refused) {
         let now = clock::now();
         let mut cursors = lock(&self.cursors);
@@ -82,7 +85,8 @@ impl Shared {
                 drop(cursors);
                 self.inner.cluster.ask();
             }
-            // The leader cannot read its log, most often because of damage, which is repaired from another replica if there is one.
+            // The leader cannot read its log, most often because of damage, which is repaired from another replica if
+            // there is one.
             Code::Internal => {
                 let told = cursors.unreadable(want.partition, want.version, now, PAUSE);
                 drop(cursors);
@@ -91,8 +95,8 @@ impl Shared {
             }
             Code::NotReady | Code::Overloaded | Code::NoQuorum | Code::TimedOut | Code::DiskFull => {
                 match said.end {
-                    // The offset is above this leader's high watermark. A new leader may just not know it yet, but if it does not exist,
-                    // fetching alone would retry for ever: a look-up decides.
+                    // The offset is above this leader's high watermark. A new leader may just not know it yet, but if
+                    // it does not exist, fetching alone would retry for ever: a look-up decides.
                     Some(end) if refused.code == Code::NotReady && end < want.offset => {
                         cursors.doubt(want, now + PAUSE);
                     }
@@ -112,8 +116,8 @@ impl Shared {
         }
     }
 
-    /// Whether an unknown topic is left to the group's coordinator instead of being an error; true for every group member. The coordinator
-    /// may know a topic before this client does, and revokes the partitions of a deleted topic.
+    /// Whether an unknown topic is left to the group's coordinator instead of being an error; true for every group
+    /// member. The coordinator may know a topic before this client does, and revokes the partitions of a deleted topic.
     fn is_for_coordinator(&self) -> bool {
         self.membership.is_some()
     }

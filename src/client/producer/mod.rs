@@ -1,7 +1,8 @@
 //! Producers: records become batches, which the partition's leader acknowledges in order, whichever node that is.
 //!
-//! Each partition that is produced to has a `window` (a state machine with its unacknowledged batches) and a worker (the task that sends
-//! them). Records wait in a buffer that is bounded in bytes; [`Producer::send`] waits for room in it and for nothing else.
+//! Each partition that is produced to has a `window` (a state machine with its unacknowledged batches) and a worker
+//! (the task that sends them). Records wait in a buffer that is bounded in bytes; [`Producer::send`] waits for room in
+//! it and for nothing else.
 
 mod receipt;
 mod window;
@@ -34,8 +35,8 @@ use tokio::sync::{Notify, OnceCell, Semaphore};
 use window::{ProducerIdentity, Settings, Timed, Window};
 use worker::{Lot, Worker};
 
-/// Maximum number of batches that an idempotent producer has in flight per partition. A partition remembers as many batches of each
-/// producer to detect duplicates.
+/// Maximum number of batches that an idempotent producer has in flight per partition. A partition remembers as many
+/// batches of each producer to detect duplicates.
 const IN_FLIGHT_MAX: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
 
 /// Settings of a [`Producer`].
@@ -60,14 +61,15 @@ impl Builder {
         Self { inner, settings, ack: AckLevel::default(), buffer_bytes: 32 << 20 }
     }
 
-    /// Sets how long the first record of a batch waits for more records. Default: zero; while earlier batches are in flight, records gather
-    /// anyway.
+    /// Sets how long the first record of a batch waits for more records. Default: zero; while earlier batches are in
+    /// flight, records gather anyway.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.settings.linger = linger.min(WAIT_MAX);
         self
     }
 
-    /// Sets the size at which a batch is closed, in bytes before compression. Default: 256 KiB; at most [`limits::BATCH_BYTES_MAX`].
+    /// Sets the size at which a batch is closed, in bytes before compression. Default: 256 KiB; at most
+    /// [`limits::BATCH_BYTES_MAX`].
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
         self.settings.batch_bytes = bytes.min(limits::BATCH_BYTES_MAX as usize);
         self
@@ -85,17 +87,18 @@ impl Builder {
         self
     }
 
-    /// Sets whether batches get sequence numbers, so that no batch is in the log twice. Default: yes. Without sequence numbers, only one
-    /// batch per partition is in flight at a time, which keeps the order. A batch that a leader may have appended, for example just before
-    /// losing its leadership, is then not sent again but fails with [`ProduceError::OutcomeUnknown`].
+    /// Sets whether batches get sequence numbers, so that no batch is in the log twice. Default: yes. Without sequence
+    /// numbers, only one batch per partition is in flight at a time, which keeps the order. A batch that a leader may
+    /// have appended, for example just before losing its leadership, is then not sent again but fails with
+    /// [`ProduceError::OutcomeUnknown`].
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.settings.idempotent = idempotent;
         self.settings.in_flight_max = if idempotent { IN_FLIGHT_MAX } else { 1 };
         self
     }
 
-    /// Limits the bytes of records that wait for their acknowledgement; [`Producer::send`] waits while this buffer is full. Default: 32
-    /// MiB.
+    /// Limits the bytes of records that wait for their acknowledgement; [`Producer::send`] waits while this buffer is
+    /// full. Default: 32 MiB.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {
         self.buffer_bytes = bytes.min(Semaphore::MAX_PERMITS);
         self
@@ -128,8 +131,8 @@ impl Builder {
 
 /// Producer of records. Clones share buffer, order and producer id.
 ///
-/// When the last clone is dropped, records that were taken are still sent, but the program does not learn their outcome: call
-/// [`close`](Self::close).
+/// When the last clone is dropped, records that were taken are still sent, but the program does not learn their
+/// outcome: call [`close`](Self::close).
 #[derive(Clone)]
 #[must_use = "a producer does nothing by itself: send records"]
 pub struct Producer {
@@ -149,15 +152,16 @@ struct Shared {
     closed: AtomicBool,
 }
 
-/// Partition that currently gets a topic's records without a key, with the bytes that it still takes before another one is chosen.
+/// Partition that currently gets a topic's records without a key, with the bytes that it still takes before another one
+/// is chosen.
 struct Sticky {
     partition: u32,
     bytes_left: usize,
 }
 
 impl Producer {
-    /// Takes a record into the producer's buffer, waiting while the buffer is full. Within a partition, records keep the order of the
-    /// calls.
+    /// Takes a record into the producer's buffer, waiting while the buffer is full. Within a partition, records keep
+    /// the order of the calls.
     ///
     /// The future may be dropped while it waits: then the record was not taken.
     pub async fn send(&self, record: Record) -> Result<Receipt, SendError> {
@@ -166,7 +170,8 @@ impl Producer {
         self.send_to(topic, record).await
     }
 
-    /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the whole buffer, or the client is closed.
+    /// Returns the bytes that a record takes in the buffer. Fails if the record is larger than the whole buffer, or the
+    /// client is closed.
     fn room_for(&self, record: &Record) -> Result<usize, SendError> {
         let (bytes, buffer_bytes) = (record.cost(), self.shared.buffer_bytes);
         if self.shared.inner.cluster.pool.is_closed() {
@@ -175,7 +180,8 @@ impl Producer {
         if bytes > buffer_bytes { Err(SendError::TooLarge { bytes, buffer_bytes }) } else { Ok(bytes) }
     }
 
-    /// Takes a record like [`send`](Self::send), for a topic that was looked up already: waits only for room in the buffer.
+    /// Takes a record like [`send`](Self::send), for a topic that was looked up already: waits only for room in the
+    /// buffer.
     pub(crate) async fn send_to(&self, mut topic: Arc<Topic>, record: Record) -> Result<Receipt, SendError> {
         let (shared, bytes) = (&self.shared, self.room_for(&record)?);
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -218,14 +224,15 @@ impl Producer {
         }
     }
 
-    /// Returns a record's topic from the cached metadata; `None` if the topic or the record's partition is not in the cache.
+    /// Returns a record's topic from the cached metadata; `None` if the topic or the record's partition is not in the
+    /// cache.
     pub(crate) fn knows(&self, record: &Record) -> Option<Arc<Topic>> {
         let known = self.shared.inner.cluster.known(&record.topic)?;
         (record.partition.unwrap_or(0) < known.partitions).then_some(known)
     }
 
-    /// Sends all buffered records without lingering, and waits until each is acknowledged or has failed. The error covers records that were
-    /// unacknowledged at the call, and earlier failures that no [`Receipt`] reported.
+    /// Sends all buffered records without lingering, and waits until each is acknowledged or has failed. The error
+    /// covers records that were unacknowledged at the call, and earlier failures that no [`Receipt`] reported.
     pub async fn flush(&self) -> Result<(), FlushError> {
         let lots: Vec<_> = lock(&self.shared.lots).values().cloned().collect();
         let mut open = VecDeque::new();
@@ -236,8 +243,9 @@ impl Producer {
         self.shared.untold.all(open).await
     }
 
-    /// Describes the oldest batch that has waited for more than `after` beyond its linger time, as a `TimedOut` error with its last
-    /// failure. The batch has not failed and is still retried: this lets a program report why it makes no progress.
+    /// Describes the oldest batch that has waited for more than `after` beyond its linger time, as a `TimedOut` error
+    /// with its last failure. The batch has not failed and is still retried: this lets a program report why it makes no
+    /// progress.
     pub fn stalled(&self, after: Duration) -> Option<ProduceError> {
         let (lots, now) = (lock(&self.shared.lots), clock::now());
         let waited = |error: &ProduceError| match error {
@@ -276,8 +284,8 @@ impl Shared {
         }
     }
 
-    /// Chooses a partition for a record without a key. The same partition is kept until it has got a batch's worth of bytes or lost its
-    /// leader; then one that has a leader is drawn at random (KIP-794).
+    /// Chooses a partition for a record without a key. The same partition is kept until it has got a batch's worth of
+    /// bytes or lost its leader; then one that has a leader is drawn at random (KIP-794).
     fn stick(&self, topic: &Topic, bytes: usize) -> u32 {
         let mut sticky = lock(&self.sticky);
         let is_led = |partition| {
@@ -322,8 +330,8 @@ impl Shared {
         Ok(lot.clone())
     }
 
-    /// Ends the idle workers of deleted topics. The caller holds the lock on `lots`, under which windows are handed out, so no record can
-    /// go to a window whose worker is ending.
+    /// Ends the idle workers of deleted topics. The caller holds the lock on `lots`, under which windows are handed
+    /// out, so no record can go to a window whose worker is ending.
     fn end_gone(&self, lots: &mut BTreeMap<TopicPartition, Arc<Lot>>) {
         lots.retain(|_, lot| {
             let Place { topic, .. } = &*lot.place;
@@ -374,7 +382,8 @@ struct Idempotence {
 }
 
 impl Idempotence {
-    /// Returns the producer's id and epoch; with `renewed`, requests a fresh id for a partition that has used up the first id's epochs.
+    /// Returns the producer's id and epoch; with `renewed`, requests a fresh id for a partition that has used up the
+    /// first id's epochs.
     async fn identity(&self, inner: &Inner, renewed: bool) -> Result<ProducerIdentity, RequestError> {
         if renewed {
             return init(inner).await;
@@ -418,8 +427,8 @@ mod tests {
     use super::*;
     use crate::client::testing::World;
 
-    /// A record that reaches its window after `close` is refused. This happens when another thread closes the producer in the middle of
-    /// `send`.
+    /// A record that reaches its window after `close` is refused. This happens when another thread closes the producer
+    /// in the middle of `send`.
     #[tokio::test(start_paused = true)]
     async fn a_record_that_comes_behind_the_end_is_refused() {
         let world = World::new(1);

@@ -25,7 +25,8 @@ use tokio::sync::oneshot;
 pub(super) enum Outcome {
     Acked(Produced),
     Failed(Arc<Failure>),
-    /// The batch was split in two. Holds the index of the second part's first record within the batch, and the outcomes of both parts.
+    /// The batch was split in two. Holds the index of the second part's first record within the batch, and the outcomes
+    /// of both parts.
     Split(u32, [Told; 2]),
 }
 
@@ -68,8 +69,8 @@ impl Untold {
         lock(&self.0).get_or_insert_with(|| FlushError { failures: 0, first: error.clone() }).failures += failures;
     }
 
-    /// Waits for the outcomes of these batches; returns their failures, together with earlier failures that were not reported. If the
-    /// future is dropped while it waits, the failures are kept for the next call.
+    /// Waits for the outcomes of these batches; returns their failures, together with earlier failures that were not
+    /// reported. If the future is dropped while it waits, the failures are kept for the next call.
     pub(super) async fn all(&self, mut open: VecDeque<Told>) -> Result<(), FlushError> {
         let mut failures = Vec::new();
         while let Some(told) = open.pop_front() {

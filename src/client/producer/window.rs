@@ -1,7 +1,7 @@
 //! Window of a producer: its unacknowledged batches for one partition. A state machine without a clock, I/O or tasks.
 //!
-//! A batch is sealed when it is encoded for sending. A hold is a stop to sending after a refusal or a lost answer. A batch is given up when
-//! the producer stops waiting for its answer.
+//! A batch is sealed when it is encoded for sending. A hold is a stop to sending after a refusal or a lost answer. A
+//! batch is given up when the producer stops waiting for its answer.
 //!
 //! ```text
 //!  acknowledged │ in flight (≤ 5, in sequence) │ waiting, sealed or not │ open: takes records
@@ -9,12 +9,12 @@
 //! ```
 //! **Invariants**
 //! - batches are sent in the order of their records, and numbered in that order when they are first sent;
-//! - after a refusal or a lost answer nothing is sent (a [`Hold`]) until every batch in flight is answered or given up; then all
-//!   unacknowledged batches are sent again, from the front;
-//! - a batch with an unknown outcome is only ever sent again under its own sequence number. Before the sequence restarts, such
-//!   batches fail ([`ProduceError::OutcomeUnknown`]), so nothing is in the log twice;
-//! - the sequence restarts under the next epoch of the same producer id, so the partition refuses a batch that was given up and
-//!   arrives after a later one;
+//! - after a refusal or a lost answer nothing is sent (a [`Hold`]) until every batch in flight is answered or given up;
+//!   then all unacknowledged batches are sent again, from the front;
+//! - a batch with an unknown outcome is only ever sent again under its own sequence number. Before the sequence
+//!   restarts, such batches fail ([`ProduceError::OutcomeUnknown`]), so nothing is in the log twice;
+//! - the sequence restarts under the next epoch of the same producer id, so the partition refuses a batch that was
+//!   given up and arrives after a later one;
 //! - a batch of several records that is refused as too large is split in two, which keep its sequence numbers;
 //! - each record's outcome is given exactly once; a window that has ended takes no record.
 
@@ -33,7 +33,8 @@ use tokio::{
     time::Instant,
 };
 
-/// Number of consecutive `OutOfOrderSequence` refusals of the oldest batch after which sequence numbers restart under a new producer epoch.
+/// Number of consecutive `OutOfOrderSequence` refusals of the oldest batch after which sequence numbers restart under a
+/// new producer epoch.
 const MISORDERED_MAX: u32 = 4;
 
 /// Largest sequence number; Kafka's numbers wrap from here to 0.
@@ -71,7 +72,8 @@ pub(super) enum Hold {
     Reconnect,
     /// Another node leads the partition.
     Reroute,
-    /// The partition does not know the producer, or the sequence numbers have a gap: numbering must restart under a new producer epoch.
+    /// The partition does not know the producer, or the sequence numbers have a gap: numbering must restart under a new
+    /// producer epoch.
     Renew,
 }
 
@@ -180,7 +182,8 @@ impl Window {
         }
     }
 
-    /// Adds a record to the open batch or to a new one; returns the record's receipt, and whether a batch may be due for sending now.
+    /// Adds a record to the open batch or to a new one; returns the record's receipt, and whether a batch may be due
+    /// for sending now.
     pub(super) fn push(
         &mut self,
         record: &Timed<'_>,
@@ -247,7 +250,8 @@ impl Window {
         self.entries.is_empty()
     }
 
-    /// Closes the last batch, so that it does not linger for more records; returns futures for the outcomes of all batches.
+    /// Closes the last batch, so that it does not linger for more records; returns futures for the outcomes of all
+    /// batches.
     pub(super) fn flush(&mut self) -> Vec<Told> {
         if let Some(entry) = self.entries.back_mut() {
             entry.closed = true;
@@ -282,7 +286,8 @@ impl Window {
         self.identity = Some(identity);
     }
 
-    /// Returns when the next batch may be sent: now, at the end of its linger time, or not until the window's state changes.
+    /// Returns when the next batch may be sent: now, at the end of its linger time, or not until the window's state
+    /// changes.
     pub(super) fn due(&self, now: Instant) -> Due {
         let in_flight = self.entries.iter().filter(|entry| entry.in_flight).count();
         if self.hold.is_some() || in_flight >= self.settings.in_flight_max {
@@ -292,7 +297,8 @@ impl Window {
         let front = self.entries.front().map_or(0, |entry| entry.id);
         match self.entries.iter().find(|entry| !entry.in_flight) {
             None => Due::Never,
-            // The partition remembers a limited number of batches: the first one must be among them until it is acknowledged.
+            // The partition remembers a limited number of batches: the first one must be among them until it is
+            // acknowledged.
             Some(entry) if entry.id - front >= span_max => Due::Never,
             Some(entry) if entry.closed || entry.sends > 0 => Due::Now,
             Some(entry) => match entry.born + self.settings.linger {
@@ -376,7 +382,8 @@ impl Window {
                         self.hold(Hold::Reroute);
                         return Some(Noted::NotLeader { again });
                     }
-                    // A node that lags behind does not know the topic yet; if it was deleted, the next metadata show it.
+                    // A node that lags behind does not know the topic yet; if it was deleted, the next metadata show
+                    // it.
                     Code::NotReady | Code::Overloaded | Code::DiskFull | Code::UnknownTopic => self.hold(Hold::Pause),
                     Code::NoQuorum | Code::TimedOut | Code::Internal => {
                         self.lose(at, refused.message);
@@ -397,7 +404,8 @@ impl Window {
                         entry.too_large = true;
                         self.hold(Hold::Split);
                     }
-                    // For a later batch this only means that earlier ones are not in the log yet; for the first, the producer is forgotten.
+                    // For a later batch this only means that earlier ones are not in the log yet; for the first, the
+                    // producer is forgotten.
                     Code::UnknownProducer => self.hold(if first { Hold::Renew } else { Hold::Pause }),
                     _ => {
                         let maybe_appended = entry.unknown;
@@ -413,7 +421,8 @@ impl Window {
         }
     }
 
-    /// Notes that the outcome of a batch is unknown. An idempotent producer keeps the batch to send it again; otherwise the batch fails.
+    /// Notes that the outcome of a batch is unknown. An idempotent producer keeps the batch to send it again; otherwise
+    /// the batch fails.
     fn lose(&mut self, at: usize, why: String) {
         if self.settings.idempotent {
             let entry = &mut self.entries[at];
@@ -450,7 +459,8 @@ impl Window {
         self.hold = self.hold.max(Some(hold));
     }
 
-    /// Ends the current hold once nothing is in flight; returns its reason, and the number of holds since the last acknowledgement.
+    /// Ends the current hold once nothing is in flight; returns its reason, and the number of holds since the last
+    /// acknowledgement.
     pub(super) fn release(&mut self) -> Option<(Hold, u32)> {
         if self.in_flight() > 0 {
             return None;
@@ -533,8 +543,8 @@ impl Window {
         }
     }
 
-    /// Stops waiting for the answers to all batches in flight, whose outcome is then unknown. Starts no hold, so unacknowledged batches may
-    /// be sent again at once.
+    /// Stops waiting for the answers to all batches in flight, whose outcome is then unknown. Starts no hold, so
+    /// unacknowledged batches may be sent again at once.
     pub(super) fn give_up(&mut self, why: &str) {
         for at in (0..self.entries.len()).rev() {
             if std::mem::take(&mut self.entries[at].in_flight) {
@@ -550,8 +560,8 @@ impl Window {
         }
     }
 
-    /// Returns the time-out error that the oldest batch would get if it expired now; `None` unless that batch has waited for `after` beyond
-    /// its linger time.
+    /// Returns the time-out error that the oldest batch would get if it expired now; `None` unless that batch has
+    /// waited for `after` beyond its linger time.
     pub(super) fn stalled(&self, after: Duration, now: Instant) -> Option<ProduceError> {
         let patience = self.settings.linger.saturating_add(after);
         let entry = self.entries.front().filter(|entry| now.duration_since(entry.born) >= patience)?;
@@ -569,8 +579,8 @@ impl Window {
         }
     }
 
-    /// Fails batches whose delivery time-out is over. If such a batch has a sequence number, numbering restarts, and all other batches of
-    /// unknown outcome fail too: sent again under new numbers, they could be in the log twice.
+    /// Fails batches whose delivery time-out is over. If such a batch has a sequence number, numbering restarts, and
+    /// all other batches of unknown outcome fail too: sent again under new numbers, they could be in the log twice.
     pub(super) fn expire(&mut self, now: Instant) {
         let over = |entry: &Entry| now >= entry.born + self.settings.delivery_timeout;
         let expired = self.entries.iter().take_while(|entry| over(entry)).count();
@@ -610,7 +620,8 @@ impl Window {
         self.entries.iter().find(|entry| entry.in_flight).map(|entry| entry.sent_at)
     }
 
-    /// Returns when to check for time-outs next: the oldest record's deadline, or in an empty window that of a record added now.
+    /// Returns when to check for time-outs next: the oldest record's deadline, or in an empty window that of a record
+    /// added now.
     pub(super) fn looks_at(&self, now: Instant) -> Instant {
         self.expires_at().unwrap_or(now + self.settings.delivery_timeout)
     }
@@ -629,15 +640,16 @@ pub(super) enum Due {
     Never,
 }
 
-/// Summary of an answer for the client's counters and routing: an acknowledgement, or a refusal by a node that no longer leads.
+/// Summary of an answer for the client's counters and routing: an acknowledgement, or a refusal by a node that no
+/// longer leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Noted {
     Acked { duplicate: bool },
     NotLeader { again: bool },
 }
 
-/// Returns the producer's settings adjusted to a topic: the topic's compression if the producer sets none, and a batch size of at most the
-/// topic's `max.batch.bytes`.
+/// Returns the producer's settings adjusted to a topic: the topic's compression if the producer sets none, and a batch
+/// size of at most the topic's `max.batch.bytes`.
 fn within(wanted: &Settings, topic: &Topic) -> Settings {
     let of_topic = |name| topic.settings.iter().find(|(set, _)| set == name).map(|(_, value)| value);
     let mut settings = wanted.clone();

@@ -1,5 +1,6 @@
-//! Worker: the task that sends a producer's batches to one partition. It carries out the decisions of the partition's [`Window`], the state
-//! machine with the unacknowledged batches: finds the leader, sends, waits for answers, and times batches out.
+//! Worker: the task that sends a producer's batches to one partition. It carries out the decisions of the partition's
+//! [`Window`], the state machine with the unacknowledged batches: finds the leader, sends, waits for answers, and times
+//! batches out.
 
 use super::{
     Idempotence,
@@ -45,7 +46,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Time that the answer to a produce request may take beyond the time-out that the request gives the broker.
 const ANSWER_SLACK: Duration = Duration::from_secs(1);
 
-/// State of one partition that the producer's handle and the worker share: the window, and signals to wake and end the worker.
+/// State of one partition that the producer's handle and the worker share: the window, and signals to wake and end the
+/// worker.
 pub(super) struct Lot {
     pub(super) place: Arc<Place>,
     pub(super) window: Mutex<Window>,
@@ -70,7 +72,8 @@ impl Lot {
     }
 }
 
-/// Closes the window and fails its unacknowledged records, even when the task ends by a panic or because its runtime is dropped.
+/// Closes the window and fails its unacknowledged records, even when the task ends by a panic or because its runtime is
+/// dropped.
 impl Drop for Worker {
     fn drop(&mut self) {
         lock(&self.lot.window).end("the producer's task has ended");
@@ -126,15 +129,16 @@ impl Worker {
             tokio::select! {
                 biased;
                 () = self.ship(&mut changes) => self.wait(&mut changes).await,
-                // A dial or look-up may outlast the records' time-outs: they expire meanwhile, and the attempt goes on for later ones.
+                // A dial or look-up may outlast the records' time-outs: they expire meanwhile, and the attempt goes on
+                // for later ones.
                 () = lot.expire() => {}
                 () = inner.cluster.pool.closed() => {}
             }
         }
     }
 
-    /// Updates the window before sending: fails expired batches, stops waiting for a replaced leader, and lifts the stop on sending that
-    /// follows a refusal once all answers are in.
+    /// Updates the window before sending: fails expired batches, stops waiting for a replaced leader, and lifts the
+    /// stop on sending that follows a refusal once all answers are in.
     fn settle(&mut self) {
         let now = clock::now();
         // An expired pause is forgotten: as a timer it would wake the task without end.
@@ -147,7 +151,8 @@ impl Worker {
         }
         if let Some(since) = window.waits_since() {
             let moved = self.sent_over.as_ref().and_then(|(sent, _)| route.filter(|route| route.epoch > sent.epoch));
-            // Right after a refusal the answers to the other batches are on their way: they tell which batches are in the log.
+            // Right after a refusal the answers to the other batches are on their way: they tell which batches are in
+            // the log.
             let coming = window.is_held() && now < since + SUSPECT_AFTER;
             if let Some(route) = moved.filter(|_| !coming) {
                 window.give_up(&format!("node {} leads now", route.node));
@@ -253,7 +258,8 @@ impl Worker {
         self.paused_until = Some(clock::now() + PAUSE_MIN * 5);
     }
 
-    /// Waits for the next event: an answer (which it applies), a wake-up by the producer, a metadata change, or a timer.
+    /// Waits for the next event: an answer (which it applies), a wake-up by the producer, a metadata change, or a
+    /// timer.
     async fn wait(&mut self, changes: &mut watch::Receiver<u64>) {
         let now = clock::now();
         let (at, under_way) = {

@@ -21,7 +21,8 @@ pub(in crate::client) struct Group {
     pub(in crate::client) owner: BTreeMap<TopicPartition, MemberId>,
     granted: BTreeMap<TopicPartition, Generation>,
     commits: BTreeMap<MemberId, u64>,
-    /// Whether the coordinator ignores the start offsets that members propose in `Start` requests, and so confirms none.
+    /// Whether the coordinator ignores the start offsets that members propose in `Start` requests, and so confirms
+    /// none.
     pub(in crate::client) starts_refused: bool,
     pub(in crate::client) committed: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) delivered: BTreeMap<TopicPartition, u64>,
@@ -56,8 +57,8 @@ impl Group {
         Joined { member: named, session_ms, created: false, start }
     }
 
-    /// Handles a heartbeat; returns an answer if the member's generation is not the current one. `arrives` is false when a waiting
-    /// heartbeat is only checked again.
+    /// Handles a heartbeat; returns an answer if the member's generation is not the current one. `arrives` is false
+    /// when a waiting heartbeat is only checked again.
     pub(super) fn heartbeat(
         &mut self,
         heartbeat: &Heartbeat,

@@ -1,5 +1,5 @@
-//! A simulated network line of limited bandwidth, which carries one record batch at a time in each direction. Frames without records do not
-//! wait, since the links (streams) of a real connection are interleaved.
+//! A simulated network line of limited bandwidth, which carries one record batch at a time in each direction. Frames
+//! without records do not wait, since the links (streams) of a real connection are interleaved.
 
 use crate::{
     client::pool::lock,

@@ -1,7 +1,7 @@
 //! In-memory cluster for the client's tests: it behaves like a broker, except for the faults that a test scripts.
 //!
-//! The cluster records the produce requests, fetches and grants of push credit that it gets, so that tests can assert on them. A parked
-//! request is a long poll that waits for a change of the cluster's state.
+//! The cluster records the produce requests, fetches and grants of push credit that it gets, so that tests can assert
+//! on them. A parked request is a long poll that waits for a change of the cluster's state.
 
 mod groups;
 mod line;
@@ -67,7 +67,8 @@ impl World {
         }
     }
 
-    /// Makes a node silent: new dials hang, requests get no answer, and its connections stay open, so clients see no error.
+    /// Makes a node silent: new dials hang, requests get no answer, and its connections stay open, so clients see no
+    /// error.
     pub(super) fn silence(&self, node: u32) {
         self.with(|state| state.silent.insert(NodeId(node)));
     }

@@ -270,8 +270,8 @@ impl Drop for Subscribed {
     }
 }
 
-/// Serves a push subscription: delivers records within the credit (records and bytes) that the client grants, and notes the largest unused
-/// record credit in `credit_out_max`.
+/// Serves a push subscription: delivers records within the credit (records and bytes) that the client grants, and notes
+/// the largest unused record credit in `credit_out_max`.
 async fn push(world: World, node: NodeId, mut link: Link, subscribe: Subscribe) {
     world.with(|state| (state.subscriptions, state.subscribed) = (state.subscriptions + 1, state.subscribed + 1));
     let _subscribed = Subscribed(world.clone());

@@ -86,7 +86,8 @@ pub(in crate::client) struct Part {
     pub(in crate::client) log: Vec<(u64, Batch)>,
     pub(in crate::client) start: u64,
     pub(in crate::client) end: u64,
-    /// Stale high watermark that a new leader reports in fetch answers, until an offset look-up makes it learn the real end.
+    /// Stale high watermark that a new leader reports in fetch answers, until an offset look-up makes it learn the real
+    /// end.
     pub(in crate::client) known: Option<u64>,
     pub(in crate::client) producers: BTreeMap<(ProducerId, u16), VecDeque<Appended>>,
 }
@@ -186,7 +187,8 @@ impl State {
         MetadataAnswer { version: self.metadata_version, nodes: self.addresses(), topics, news: self.news() }
     }
 
-    /// Returns the metadata change counter, which changes with the metadata version, any leader epoch, or the number of silent nodes.
+    /// Returns the metadata change counter, which changes with the metadata version, any leader epoch, or the number of
+    /// silent nodes.
     pub(super) fn news(&self) -> u64 {
         self.metadata_version + self.parts.values().map(|part| part.epoch).sum::<u64>() + self.silent.len() as u64
     }
@@ -272,7 +274,8 @@ impl Part {
         self.end += count;
     }
 
-    /// Returns whole batches from `offset` on, up to `bytes_max` bytes in all; the first batch is returned even if it is larger.
+    /// Returns whole batches from `offset` on, up to `bytes_max` bytes in all; the first batch is returned even if it
+    /// is larger.
     pub(super) fn read(&self, offset: u64, bytes_max: usize) -> Vec<Bytes> {
         let mut out = Vec::new();
         let mut size = 0;

@@ -55,8 +55,8 @@ async fn frail(world: &World) -> (Client, Arc<Frail>) {
     (builder.bootstrap("node-1").connect().await.unwrap(), host)
 }
 
-/// Waiting calls fail instead of hanging when the client's tasks are gone. A client's runtime may end before the application does, for
-/// example when each of the application's tests has its own runtime.
+/// Waiting calls fail instead of hanging when the client's tasks are gone. A client's runtime may end before the
+/// application does, for example when each of the application's tests has its own runtime.
 #[tokio::test(start_paused = true)]
 async fn whoever_waits_is_told_when_the_clients_tasks_are_gone() {
     let world = World::new(1);
@@ -83,7 +83,8 @@ async fn whoever_waits_is_told_when_the_clients_tasks_are_gone() {
     assert!(matches!(found, Err(LookupError::Unreachable { .. })), "{found:?}");
 }
 
-/// A group member closes when any of its background tasks is aborted: hanging, or silently committing nothing, would be worse.
+/// A group member closes when any of its background tasks is aborted: hanging, or silently committing nothing, would be
+/// worse.
 #[tokio::test(start_paused = true)]
 async fn a_member_ends_with_any_of_its_tasks() {
     for nth in 0..4 {

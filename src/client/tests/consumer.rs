@@ -192,7 +192,8 @@ async fn a_position_above_the_end_is_handled_as_asked() {
     assert_eq!(take(&mut latest, 1).await[0].offset, 3);
 }
 
-/// A new leader may report a lower high watermark than the old one did: a consumer at the end must not get an out-of-range error.
+/// A new leader may report a lower high watermark than the old one did: a consumer at the end must not get an
+/// out-of-range error.
 #[tokio::test(start_paused = true)]
 async fn a_position_that_a_new_leader_does_not_know_yet_stays() {
     let world = World::new(2);
@@ -313,7 +314,8 @@ async fn damage_is_said_and_not_given() {
     assert!(outcomes.iter().any(|o| matches!(o, Err(ConsumeError::Damaged { offset: 1, .. }))), "{outcomes:?}");
 }
 
-/// With a small prefetch buffer the leaders are fetched from round-robin: no leader waits until another's backlog is read.
+/// With a small prefetch buffer the leaders are fetched from round-robin: no leader waits until another's backlog is
+/// read.
 #[tokio::test(start_paused = true)]
 async fn who_catches_up_with_a_small_buffer_reads_from_all_leaders() {
     let world = World::new(3);
@@ -334,7 +336,8 @@ async fn who_catches_up_with_a_small_buffer_reads_from_all_leaders() {
     assert!(given.iter().all(|n| *n >= 30), "{given:?}");
 }
 
-/// A partition that a node keeps refusing is requested in a second fetch, without restarting the slow fetch of the node's other partition.
+/// A partition that a node keeps refusing is requested in a second fetch, without restarting the slow fetch of the
+/// node's other partition.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
     let world = World::new(1);
@@ -411,8 +414,8 @@ async fn a_wait_of_nothing_is_no_reason_to_ask_without_a_pause() {
     assert!(client.stats().fetch_requests <= 100, "{:?}", client.stats());
 }
 
-/// An unreadable partition is reported once, by an error that names it. Other partitions go on meanwhile, and the unreadable one resumes
-/// when it is repaired.
+/// An unreadable partition is reported once, by an error that names it. Other partitions go on meanwhile, and the
+/// unreadable one resumes when it is repaired.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_cannot_be_read_is_no_silence() {
     let world = World::new(1);
@@ -483,7 +486,8 @@ async fn a_record_arrives_as_it_was_sent() {
     }
 }
 
-/// A consumer that follows a whole topic reads added partitions from their first record on, even if its own start position is `Latest`.
+/// A consumer that follows a whole topic reads added partitions from their first record on, even if its own start
+/// position is `Latest`.
 #[tokio::test(start_paused = true)]
 async fn partitions_that_are_added_to_a_followed_topic_are_consumed_too() {
     let world = World::new(2);

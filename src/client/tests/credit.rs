@@ -1,5 +1,5 @@
-//! Tests of a listener's credit (the records and bytes that may be pushed to it and not yet handled): with large batches, after earlier
-//! polls, and across broken connections.
+//! Tests of a listener's credit (the records and bytes that may be pushed to it and not yet handled): with large
+//! batches, after earlier polls, and across broken connections.
 
 use crate::{
     client::{Delivery, consumer::Credit, testing::World},
@@ -23,8 +23,8 @@ fn record(seen: &Seen, takes: Duration) -> impl FnMut(Delivery) -> BoxFuture<'st
     }
 }
 
-/// The first batch leaves less credit than the second needs. Once the first is handled, its credit is granted again at once, however small
-/// the amount is.
+/// The first batch leaves less credit than the second needs. Once the first is handled, its credit is granted again at
+/// once, however small the amount is.
 #[tokio::test(start_paused = true)]
 async fn a_large_batch_behind_a_small_one_comes_within_the_smallest_credit() {
     let world = World::new(1);

@@ -74,7 +74,8 @@ async fn a_producer_keeps_no_worker_for_topics_that_are_gone() {
         }
         seen.push(tasks());
         delete(&world, &topic);
-        // The fake cluster derives topic ids from the number of topics: this extra topic keeps an id from being used again.
+        // The fake cluster derives topic ids from the number of topics: this extra topic keeps an id from being used
+        // again.
         world.topic(&format!("stays-{n}"), 1);
         tokio::time::sleep(LONG).await;
     }

@@ -16,7 +16,8 @@ fn group() -> GroupName {
     "g".parse().unwrap()
 }
 
-/// Sets the group's assignment from a text like `"member-1: 0 1, member-2: 2"`; members are numbered in their order of joining.
+/// Sets the group's assignment from a text like `"member-1: 0 1, member-2: 2"`; members are numbered in their order of
+/// joining.
 fn assign(world: &World, topic: &TopicName, text: &str) {
     world.with(|state| {
         let mut assignments = Assignments::new();
@@ -265,7 +266,8 @@ async fn what_is_taken_away_while_the_coordinator_was_silent_comes_to_the_next_o
     assign(&world, &topic, "member-1: 0 1");
     take(&mut first, 3).await;
     let mut second = join().subscribe(group(), [topic.clone()]).await.unwrap();
-    // The coordinator dies. After a session its successor revokes partition 1, without knowing how far it was delivered.
+    // The coordinator dies. After a session its successor revokes partition 1, without knowing how far it was
+    // delivered.
     world.silence(1);
     assert_eq!(first.poll(Duration::from_secs(20)).await.unwrap(), []);
     assign(&world, &topic, "member-1: 0, member-2: 1");
@@ -287,7 +289,8 @@ async fn a_coordinator_that_moves_every_few_seconds_costs_no_record_twice_and_no
     let (mut given, mut sent) = (Vec::new(), 0);
     for round in 0..20u32 {
         let (old, new) = (round % 3 + 1, (round + 1) % 3 + 1);
-        // The coordinator and all leaders move. The old node falls silent or is cut, in turn, and is restored in the next round.
+        // The coordinator and all leaders move. The old node falls silent or is cut, in turn, and is restored in the
+        // next round.
         world.with(|state| {
             (0..3).for_each(|p| state.lead(&topic, p, new));
             state.coordinator = crate::types::NodeId(new);
@@ -387,7 +390,8 @@ async fn what_leaves_goes_with_the_commit_of_it_and_not_with_a_later_heartbeat()
     assert_eq!(partitions(&second), [1]);
 }
 
-/// A typical consumer loop calls `commit_async` and polls again at once: the records of that next poll must not be in the commit.
+/// A typical consumer loop calls `commit_async` and polls again at once: the records of that next poll must not be in
+/// the commit.
 #[tokio::test(start_paused = true)]
 async fn a_commit_in_the_background_is_of_what_was_given_when_it_was_called() {
     let world = World::new(1);
@@ -540,8 +544,8 @@ async fn a_member_is_told_that_the_client_was_closed() {
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
 }
 
-/// A member's start position applies in a topic that its existing group has never read. Where the group has committed offsets they take
-/// precedence, and the member gets a notice.
+/// A member's start position applies in a topic that its existing group has never read. Where the group has committed
+/// offsets they take precedence, and the member gets a notice.
 #[tokio::test(start_paused = true)]
 async fn a_start_holds_where_nothing_is_committed() {
     let world = World::new(1);
@@ -569,7 +573,8 @@ async fn a_start_holds_where_nothing_is_committed() {
     assert_eq!(take(&mut second, 1).await, [(0, 1, false)]);
 }
 
-/// A consumer that commits manually gets a notice of the records that it had not committed when their partition went to another member.
+/// A consumer that commits manually gets a notice of the records that it had not committed when their partition went to
+/// another member.
 #[tokio::test(start_paused = true)]
 async fn what_leaves_before_it_was_committed_is_said() {
     let world = World::new(1);
@@ -588,8 +593,8 @@ async fn what_leaves_before_it_was_committed_is_said() {
     assert_eq!(first.notices(), [Notice::Uncommitted { topic, partition: 1, offsets: 0..2 }]);
 }
 
-/// Buffered records are withheld while the coordinator is silent for long. A poll that waits all that time keeps the member in its group,
-/// and gets the records when the coordinator is back.
+/// Buffered records are withheld while the coordinator is silent for long. A poll that waits all that time keeps the
+/// member in its group, and gets the records when the coordinator is back.
 #[tokio::test(start_paused = true)]
 async fn who_waits_while_the_coordinator_is_away_for_long_is_given_what_there_is_when_it_is_back() {
     let world = World::new(2);
@@ -615,7 +620,8 @@ async fn who_waits_while_the_coordinator_is_away_for_long_is_given_what_there_is
     assert_eq!(client.stats().joins, 1, "it was a member all the time");
 }
 
-/// Cancelling `subscribe` in the middle of the join removes the member from the group again, so that other members do not wait for it.
+/// Cancelling `subscribe` in the middle of the join removes the member from the group again, so that other members do
+/// not wait for it.
 #[tokio::test(start_paused = true)]
 async fn a_subscribe_that_is_dropped_leaves_no_member_behind() {
     let world = World::new(1);

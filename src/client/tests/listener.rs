@@ -1,5 +1,5 @@
-//! Tests of listeners, to which nodes push records on subscriptions (one stream each) within a credit: a limit on the records and bytes
-//! that are sent and not handled yet.
+//! Tests of listeners, to which nodes push records on subscriptions (one stream each) within a credit: a limit on the
+//! records and bytes that are sent and not handled yet.
 
 use crate::{
     client::{
@@ -130,8 +130,8 @@ async fn partitions_that_move_one_by_one_share_subscriptions() {
     listening.stop().await.unwrap();
 }
 
-/// Ends a group member's listener by calling `end` while the listener handles the second of three records; checks that the member commits
-/// two records and leaves.
+/// Ends a group member's listener by calling `end` while the listener handles the second of three records; checks that
+/// the member commits two records and leaves.
 async fn in_a_group(end: impl AsyncFnOnce(Listening)) {
     let world = World::new(1);
     let topic = world.topic("t", 1);
@@ -200,7 +200,8 @@ fn refuse(world: &World, topic: &crate::types::TopicName, partition: u32, code: 
     });
 }
 
-/// A partition that is offline or unreadable does not hold up the listener's other partitions, and resumes when it is back.
+/// A partition that is offline or unreadable does not hold up the listener's other partitions, and resumes when it is
+/// back.
 #[tokio::test(start_paused = true)]
 async fn a_listener_outlives_a_partition_that_is_offline() {
     let world = World::new(2);

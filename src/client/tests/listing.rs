@@ -58,7 +58,8 @@ fn a_list_of_groups_says_which_coordinators_are_lost_while_their_nodes_list_othe
         cluster.kill(nodes[1]);
         tokio::time::sleep(Duration::from_secs(5)).await;
         let found = client.admin().groups().await.unwrap();
-        // A live node may be in `missing` too: it answers with an error if it has lost coordinators and has no groups to list.
+        // A live node may be in `missing` too: it answers with an error if it has lost coordinators and has no groups
+        // to list.
         assert!([nodes[0], nodes[1]].iter().all(|node| found.missing.contains_key(node)), "{:?}", found.missing);
         let is_lost = |name: &GroupName| {
             found.homes_missing.contains(&(1 + crate::consumer_group::machine::coordinator_of(name, COORDINATORS)))

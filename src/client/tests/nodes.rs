@@ -48,7 +48,8 @@ fn a_position_by_time_is_the_first_of_several_records_with_that_time() {
     assert_eq!(found, [Some(0), Some(0), Some(1), Some(4), None]);
 }
 
-/// When retention removes records before a group reads them, the consumer gets a notice of them, and they do not count as the group's lag.
+/// When retention removes records before a group reads them, the consumer gets a notice of them, and they do not count
+/// as the group's lag.
 #[test]
 fn what_retention_removes_before_a_group_reads_it_is_said_and_is_no_lag() {
     TestCluster::builder().nodes(1).run(|cluster| async move {

@@ -107,7 +107,8 @@ async fn a_flush_that_is_dropped_takes_no_failure_with_it() {
     producer.flush().await.unwrap();
 }
 
-/// Headers count towards a batch's size: records with a large header and a tiny value must not produce batches above the topic's limit.
+/// Headers count towards a batch's size: records with a large header and a tiny value must not produce batches above
+/// the topic's limit.
 #[tokio::test(start_paused = true)]
 async fn headers_count_for_the_size_of_a_batch() {
     let (world, topic, client) = one_node(&[("max.batch.bytes", "1024")]).await;
@@ -131,7 +132,8 @@ async fn the_largest_batches_that_may_be_set_take_small_records() {
     assert_eq!(world.with(|state| state.values(&topic, 0)).len(), 3_000);
 }
 
-/// The topic's `max.batch.bytes` is lowered while batches of the old size wait: they are split, and all records arrive in order.
+/// The topic's `max.batch.bytes` is lowered while batches of the old size wait: they are split, and all records arrive
+/// in order.
 #[tokio::test(start_paused = true)]
 async fn batches_that_have_become_too_large_are_sent_in_parts() {
     for idempotent in [true, false] {
@@ -255,8 +257,8 @@ async fn what_is_null_and_what_is_empty_stays_so() {
     assert_eq!(given, sent);
 }
 
-/// Batches of different compression in one log are all read: zstd from the topic's setting, lz4 from a producer's, and none for a batch
-/// that is too small to be compressed.
+/// Batches of different compression in one log are all read: zstd from the topic's setting, lz4 from a producer's, and
+/// none for a batch that is too small to be compressed.
 #[tokio::test(start_paused = true)]
 async fn a_batch_is_read_as_it_was_compressed() {
     let (world, topic, client) = one_node(&[("compression", "zstd")]).await;

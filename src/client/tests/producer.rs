@@ -44,8 +44,8 @@ fn numbers(values: std::ops::Range<u32>) -> Vec<String> {
     values.map(|n| n.to_string()).collect()
 }
 
-/// Sends 40 one-record batches through a script of faults, and checks that all are acknowledged and in the log once, in order, at the
-/// acknowledged offsets.
+/// Sends 40 one-record batches through a script of faults, and checks that all are acknowledged and in the log once, in
+/// order, at the acknowledged offsets.
 async fn survives(faults: &[Fault]) -> (World, Client) {
     let world = World::new(3);
     let topic = world.topic("t", 1);
@@ -180,8 +180,8 @@ async fn a_node_that_falls_silent_is_left_when_another_leads() {
     assert_eq!(world.with(|state| state.values(&topic, 0)), numbers(0..10));
 }
 
-/// Time that a producer may take to switch to a new leader: a few network delays for metadata, dial and batch, plus one pause between
-/// metadata requests.
+/// Time that a producer may take to switch to a new leader: a few network delays for metadata, dial and batch, plus one
+/// pause between metadata requests.
 const NEWS: Duration = Duration::from_millis(12 + 20);
 
 /// However long an election takes, the client learns its outcome at once, without repeated metadata requests.
@@ -486,7 +486,8 @@ async fn a_partition_that_was_added_can_be_named() {
     producer.send(named(3)).await.unwrap().await.unwrap();
 }
 
-/// Keys spread over added partitions after the periodic metadata refresh, the only one that happens while no request fails.
+/// Keys spread over added partitions after the periodic metadata refresh, the only one that happens while no request
+/// fails.
 #[tokio::test(start_paused = true)]
 async fn keys_spread_over_partitions_that_were_added_by_and_by() {
     let world = World::new(2);

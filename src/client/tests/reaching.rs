@@ -37,7 +37,8 @@ async fn an_answer_that_takes_long_to_arrive_arrives() {
     assert_eq!(client.stats().connections_lost, 0);
 }
 
-/// Slow transmission causes no time-out or retry, although the produce requests of 16 partitions share one connection of low bandwidth.
+/// Slow transmission causes no time-out or retry, although the produce requests of 16 partitions share one connection
+/// of low bandwidth.
 #[tokio::test(start_paused = true)]
 async fn batches_that_take_long_to_leave_are_sent_once() {
     let world = World::new(1);
@@ -84,7 +85,8 @@ async fn a_node_that_knows_no_coordinator_does_not_answer_for_the_others() {
     }
 }
 
-/// A leader that refuses with `NotLeader` is retried soon, since the client may learn of an election before the new leader does.
+/// A leader that refuses with `NotLeader` is retried soon, since the client may learn of an election before the new
+/// leader does.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_does_not_know_its_role_yet_is_asked_again_soon() {
     for refusals in 1..4 {
@@ -140,7 +142,8 @@ async fn who_refuses_is_asked_again_before_the_silent_one_has_given_up() {
     }
 }
 
-/// A dial takes two or three round trips, and must survive metadata changes that come every few milliseconds while many leaders move.
+/// A dial takes two or three round trips, and must survive metadata changes that come every few milliseconds while many
+/// leaders move.
 #[tokio::test(start_paused = true)]
 async fn news_of_others_do_not_end_a_dial() {
     let world = World::new(3);
@@ -187,7 +190,8 @@ async fn a_topic_that_is_made_while_another_gives_up_on_it_is_found() {
     second.await.unwrap().unwrap();
 }
 
-/// Hundreds of leader changes in other partitions must not cause as many metadata requests while a producer waits for its own leader.
+/// Hundreds of leader changes in other partitions must not cause as many metadata requests while a producer waits for
+/// its own leader.
 #[tokio::test(start_paused = true)]
 async fn who_waits_for_a_leader_is_not_told_of_each_other_one() {
     let world = World::new(3);

@@ -1,5 +1,5 @@
-//! Tests of a client's request routing, and of its reaction to a node that shuts down. An interceptor, the tap, sits between the client and
-//! the fake cluster (`World`).
+//! Tests of a client's request routing, and of its reaction to a node that shuts down. An interceptor, the tap, sits
+//! between the client and the fake cluster (`World`).
 
 use crate::{
     api::{Code, Kind, Message, Refused, TopicCreated},
@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 
-/// Interceptor that logs requests, refuses fetches at nodes marked as shutting down, and confirms new topics without creating them. Clones
-/// share state.
+/// Interceptor that logs requests, refuses fetches at nodes marked as shutting down, and confirms new topics without
+/// creating them. Clones share state.
 #[derive(Clone, Default)]
 struct Tap {
     sent: Arc<Mutex<Vec<(NodeId, Kind)>>>,

@@ -1,8 +1,8 @@
-//! Acquirer: the task of a work queue's worker that leases records from partition leaders, one partition after the other, and turns each
-//! record into a job for the application. A leader without records is watched by a long poll.
+//! Acquirer: the task of a work queue's worker that leases records from partition leaders, one partition after the
+//! other, and turns each record into a job for the application. A leader without records is watched by a long poll.
 //!
-//! The worker's credit is the number of records and bytes that it may hold at a time. A verdict tells the leader what became of a leased
-//! record: done, failed or returned.
+//! The worker's credit is the number of records and bytes that it may hold at a time. A verdict tells the leader what
+//! became of a leased record: done, failed or returned.
 
 use super::{
     Hold, Job, Shared, WorkError,
@@ -55,7 +55,8 @@ pub(super) struct Acquirer {
     watches: FuturesUnordered<BoxFuture<'static, Notified>>,
     watched: BTreeSet<NodeId>,
     pauses: BTreeMap<NodeId, Instant>,
-    /// Partition that is asked first, until it has supplied as many records as the worker's credit allows at a time, or has no more.
+    /// Partition that is asked first, until it has supplied as many records as the worker's credit allows at a time, or
+    /// has no more.
     turn: Option<TopicPartition>,
     /// Number of records that may still be acquired from the partition in `turn`.
     turn_left: usize,
@@ -189,7 +190,8 @@ impl Acquirer {
 
     /// Acquires records from a node and turns them into jobs; starts a long poll at the node if it has no records.
     async fn take(&mut self, node: NodeId, room: Room) -> Result<(), WorkError> {
-        // The request has its own task, so that its records are returned to the queue even if the acquirer stops waiting for them.
+        // The request has its own task, so that its records are returned to the queue even if the acquirer stops
+        // waiting for them.
         let (given, hears) = tokio::sync::oneshot::channel();
         let (asked, sent) = (self.ask(node, room, Duration::ZERO), clock::now());
         let turn_left = std::mem::take(&mut self.turn_left);
@@ -223,7 +225,8 @@ impl Acquirer {
         Ok(())
     }
 
-    /// Starts a long poll at a node. The request has a task of its own, so that it goes on while the acquirer waits for credit.
+    /// Starts a long poll at a node. The request has a task of its own, so that it goes on while the acquirer waits for
+    /// credit.
     fn watch(&mut self, node: NodeId) {
         let asked = self.ask(node, Room::default(), WATCH_WAIT);
         let (mut notified, hears) = tokio::sync::oneshot::channel();
@@ -330,8 +333,8 @@ impl Acquirer {
     }
 }
 
-/// Answer to an `Acquire` request whose records have not become jobs yet. If it is dropped in that state, the records return to their queue
-/// unprocessed.
+/// Answer to an `Acquire` request whose records have not become jobs yet. If it is dropped in that state, the records
+/// return to their queue unprocessed.
 struct Unopened {
     frame: Frame,
     /// Channel on which the records are returned to their queue; `None` once the records become jobs.
@@ -370,7 +373,8 @@ fn size(record: &Record) -> usize {
     len(&record.key) + len(&record.value) + headers
 }
 
-/// Decodes batches into a map from offset to record, each with the epoch of the leader that appended it. Undecodable data is left out.
+/// Decodes batches into a map from offset to record, each with the epoch of the leader that appended it. Undecodable
+/// data is left out.
 fn read(part: Bytes) -> BTreeMap<u64, (Record, u64)> {
     let mut records = BTreeMap::new();
     for batch in batch::split_trusted(part).map_while(Result::ok) {

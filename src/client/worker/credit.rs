@@ -1,5 +1,6 @@
-//! Credit of a work queue's worker: the number of records and bytes that it may hold at a time. The acquirer (the task that leases records
-//! from brokers) asks for no more than the free credit. Each job (a leased record) holds its share until the broker has its outcome.
+//! Credit of a work queue's worker: the number of records and bytes that it may hold at a time. The acquirer (the task
+//! that leases records from brokers) asks for no more than the free credit. Each job (a leased record) holds its share
+//! until the broker has its outcome.
 
 use highwater_util::Bug;
 use tokio::sync::watch;
@@ -11,7 +12,8 @@ pub(super) struct Room {
     pub(super) bytes: usize,
 }
 
-/// Credit of one worker. Only its acquirer takes from it, one request at a time, so free credit stays free until the answer arrives.
+/// Credit of one worker. Only its acquirer takes from it, one request at a time, so free credit stays free until the
+/// answer arrives.
 pub(super) struct Credit {
     pub(super) limit: Room,
     used: watch::Sender<Room>,

@@ -1,7 +1,7 @@
 //! Errors of workers, and failures of jobs.
 //!
-//! A worker leases records from a work queue, and each leased record is a job. The job's verdict (done, failed or returned) is sent to the
-//! partition's leader.
+//! A worker leases records from a work queue, and each leased record is a job. The job's verdict (done, failed or
+//! returned) is sent to the partition's leader.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -45,8 +45,8 @@ pub enum WorkError {
         /// The broker's refusal.
         refused: Refused,
     },
-    /// The record's lease ended before its verdict was confirmed. The record goes to another worker, unless it has left the queue: for
-    /// example by this verdict, if only the confirmation was lost.
+    /// The record's lease ended before its verdict was confirmed. The record goes to another worker, unless it has left
+    /// the queue: for example by this verdict, if only the confirmation was lost.
     #[error(
         "the lease of {topic}/{partition}:{offset} ended before its outcome was confirmed: another worker may get the record"
     )]
@@ -115,7 +115,8 @@ impl Advice for WorkError {
     }
 }
 
-/// Failure of a job: the reason, and how to treat the record. Any error converts to it by `?`; the record is then redelivered.
+/// Failure of a job: the reason, and how to treat the record. Any error converts to it by `?`; the record is then
+/// redelivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub(super) reason: String,

@@ -1,7 +1,7 @@
 //! Jobs: records of a work queue that are leased to this worker and handed to the application ("the program").
 //!
-//! Each job ends with a verdict, which is sent to the partition's leader: done, failed or returned. To settle a job is to give that
-//! verdict. The worker's credit is the number of records and bytes that it may hold at a time.
+//! Each job ends with a verdict, which is sent to the partition's leader: done, failed or returned. To settle a job is
+//! to give that verdict. The worker's credit is the number of records and bytes that it may hold at a time.
 
 use super::{Failure, WorkError, credit::Share, settler::Settling};
 use crate::{
@@ -19,8 +19,8 @@ use std::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// A leased record to be worked on. Its lease is renewed for as long as the job exists. Dropping the job returns the record to its queue at
-/// once, and counts as a failed attempt.
+/// A leased record to be worked on. Its lease is renewed for as long as the job exists. Dropping the job returns the
+/// record to its queue at once, and counts as a failed attempt.
 #[must_use = "a job that is dropped goes to another worker"]
 pub struct Job {
     /// The leased record; its `attempt` and `redelivered` fields say whether a worker had it before.
@@ -35,21 +35,22 @@ impl fmt::Debug for Job {
 }
 
 impl Job {
-    /// Settles the record as done. Resolves when a majority of replicas has the verdict. Once polled, the future may be dropped: the
-    /// verdict still applies.
+    /// Settles the record as done. Resolves when a majority of replicas has the verdict. Once polled, the future may be
+    /// dropped: the verdict still applies.
     pub async fn done(self) -> Result<(), WorkError> {
         self.hold.done().await
     }
 
-    /// Settles several jobs as done at once, for example a [batch](Jobs::batch). Resolves when a majority of replicas has all verdicts.
-    /// Returns the error of the first job that could not be settled; the others are settled all the same.
+    /// Settles several jobs as done at once, for example a [batch](Jobs::batch). Resolves when a majority of replicas
+    /// has all verdicts. Returns the error of the first job that could not be settled; the others are settled all the
+    /// same.
     pub async fn done_all(jobs: impl IntoIterator<Item = Self>) -> Result<(), WorkError> {
         let answers: Vec<_> = jobs.into_iter().map(|job| job.hold.say(Verdict::Accept)).collect();
         futures_util::future::join_all(answers).await.into_iter().collect()
     }
 
-    /// Reports a failed attempt. Resolves when a majority of replicas has the verdict. Once polled, the future may be dropped: the verdict
-    /// still applies.
+    /// Reports a failed attempt. Resolves when a majority of replicas has the verdict. Once polled, the future may be
+    /// dropped: the verdict still applies.
     pub async fn fail(self, failure: impl Into<Failure>) -> Result<(), WorkError> {
         self.hold.fail(failure.into()).await
     }
@@ -135,7 +136,8 @@ impl Drop for Hold {
     }
 }
 
-/// Stream of a worker's jobs, bounded by its concurrency. Dropping it stops acquiring records; jobs already handed out go on.
+/// Stream of a worker's jobs, bounded by its concurrency. Dropping it stops acquiring records; jobs already handed out
+/// go on.
 #[must_use = "a worker without somebody who takes its jobs does nothing"]
 pub struct Jobs {
     pub(super) taken: mpsc::UnboundedReceiver<Result<Job, WorkError>>,
@@ -152,8 +154,8 @@ impl Jobs {
         futures_util::StreamExt::next(self).await
     }
 
-    /// Waits for a job as [`next`](Self::next) does, and returns it with others that are ready, up to `most` in all. The worker's
-    /// concurrency bounds a batch too; in a keyed queue a batch has at most one record per key.
+    /// Waits for a job as [`next`](Self::next) does, and returns it with others that are ready, up to `most` in all.
+    /// The worker's concurrency bounds a batch too; in a keyed queue a batch has at most one record per key.
     pub async fn batch(&mut self, most: usize) -> Option<Result<Vec<Job>, WorkError>> {
         Some(self.next().await?.map(|first| {
             let mut jobs = vec![first];
@@ -169,7 +171,8 @@ impl Jobs {
         }))
     }
 
-    /// Stops acquiring records. The returned future waits until all jobs that were handed out have ended and their verdicts have been sent.
+    /// Stops acquiring records. The returned future waits until all jobs that were handed out have ended and their
+    /// verdicts have been sent.
     pub fn close(self) -> impl Future<Output = ()> + Send + use<> {
         let Self { taken, mut end, .. } = self;
         drop(taken);

@@ -1,7 +1,9 @@
-//! Workers of work queues: each record is leased to one worker, and again after a failure, until a worker is done with it.
+//! Workers of work queues: each record is leased to one worker, and again after a failure, until a worker is done with
+//! it.
 //!
-//! A leased record is a job. Each job ends with a verdict (done, failed or returned); to settle a job is to send that verdict to the
-//! partition's leader. The worker's credit is the number of records and bytes that it may hold at a time.
+//! A leased record is a job. Each job ends with a verdict (done, failed or returned); to settle a job is to send that
+//! verdict to the partition's leader. The worker's credit is the number of records and bytes that it may hold at a
+//! time.
 //!
 //! ```text
 //!  Acquirer ─ takes as many records as there is room for, from one partition after the other ─▶ Jobs ─▶ Job ─ done, fail, dropped
@@ -9,8 +11,8 @@
 //!  Settler ◀─ what became of jobs, together for each leader; renews the leases of all others ◀─────────┘
 //! ```
 //! Invariants:
-//! - unsettled records and those being requested together never exceed the concurrency, and their bytes exceed the limit by at most
-//!   one record;
+//! - unsettled records and those being requested together never exceed the concurrency, and their bytes exceed the
+//!   limit by at most one record;
 //! - a request that acquires records is never cancelled: records that are no longer wanted are returned to the queue;
 //! - each job gives exactly one verdict, at the latest when it is dropped.
 
@@ -43,8 +45,8 @@ const BYTES_DEFAULT: usize = 64 << 20;
 /// Time without an answer after which the worker refreshes its metadata, in case the leader has changed.
 const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 
-/// Settings of a worker, which [`run`](Self::run) or [`jobs`](Self::jobs) starts. The number of attempts and the length of a lease are
-/// settings of the queue.
+/// Settings of a worker, which [`run`](Self::run) or [`jobs`](Self::jobs) starts. The number of attempts and the length
+/// of a lease are settings of the queue.
 #[must_use = "settings do no work: call run or jobs"]
 pub struct Worker {
     inner: Arc<Inner>,
@@ -71,7 +73,8 @@ struct Shared {
     group: GroupName,
     topics: Vec<Arc<Topic>>,
     credit: Credit,
-    /// Leases of the records that jobs hold, by partition and offset, each with the channel that tells its job when the lease is lost.
+    /// Leases of the records that jobs hold, by partition and offset, each with the channel that tells its job when the
+    /// lease is lost.
     held: Mutex<BTreeMap<(TopicPartition, u64), Held>>,
     /// Length of the shortest lease among the worker's queues, in milliseconds.
     lease_ms: watch::Sender<u64>,
@@ -81,8 +84,9 @@ struct Shared {
 
 struct Held {
     lease: crate::api::Lease,
-    /// Start and length of the lease; set only in queues that keep an order. The start is when the last request that the leader confirmed
-    /// was sent, so this worker ends the job before the leader gives a record of the same key to another worker.
+    /// Start and length of the lease; set only in queues that keep an order. The start is when the last request that
+    /// the leader confirmed was sent, so this worker ends the job before the leader gives a record of the same key to
+    /// another worker.
     term: Option<(Instant, Duration)>,
     _lost: oneshot::Sender<()>,
 }
@@ -104,19 +108,19 @@ impl Worker {
         self
     }
 
-    /// Limits the bytes of keys, values and headers that the worker holds at a time. A single record may exceed the limit, so that no
-    /// record is too large to be worked on. Default: 64 MiB.
+    /// Limits the bytes of keys, values and headers that the worker holds at a time. A single record may exceed the
+    /// limit, so that no record is too large to be worked on. Default: 64 MiB.
     pub fn bytes_max(mut self, bytes: usize) -> Self {
         self.bytes_max = bytes.max(1);
         self
     }
 
-    /// Hands each record to `handle`, in a task of its own, until an error ends the worker. `Ok` settles the record as done. After an error
-    /// or a panic the record is redelivered after the queue's back-off, or dead-lettered when its attempts are used up; [`Failure::dead`]
-    /// dead-letters it at once.
+    /// Hands each record to `handle`, in a task of its own, until an error ends the worker. `Ok` settles the record as
+    /// done. After an error or a panic the record is redelivered after the queue's back-off, or dead-lettered when its
+    /// attempts are used up; [`Failure::dead`] dead-letters it at once.
     ///
-    /// Leases are renewed meanwhile. If a lease is lost all the same, because the cluster was unreachable for too long, its handler's
-    /// future is dropped. Dropping this future ends the worker; running handlers go on to their end.
+    /// Leases are renewed meanwhile. If a lease is lost all the same, because the cluster was unreachable for too long,
+    /// its handler's future is dropped. Dropping this future ends the worker; running handlers go on to their end.
     pub async fn run<F, R>(self, handle: F) -> Result<(), WorkError>
     where
         F: Fn(Delivery) -> R + Send + Sync + 'static,
@@ -199,8 +203,8 @@ fn is_queue_of(setting: &str, group: &GroupName) -> bool {
 }
 
 impl Shared {
-    /// Waits for a node's answer, and fails early once other nodes lead all these partitions. Refreshes metadata meanwhile, since no other
-    /// task refreshes them while the worker's credit is used up.
+    /// Waits for a node's answer, and fails early once other nodes lead all these partitions. Refreshes metadata
+    /// meanwhile, since no other task refreshes them while the worker's credit is used up.
     async fn while_leading<T>(
         &self,
         node: NodeId,
@@ -233,7 +237,8 @@ impl Shared {
         hears
     }
 
-    /// Notes that the leader confirmed a renewal of this lease: the lease now counts from `sent`, the time at which the renewal was sent.
+    /// Notes that the leader confirmed a renewal of this lease: the lease now counts from `sent`, the time at which the
+    /// renewal was sent.
     fn renewed(&self, partition: TopicPartition, lease: &crate::api::Lease, sent: Instant) {
         let mut held = lock(&self.held);
         let held = held.get_mut(&(partition, lease.first)).filter(|held| held.lease.lease == lease.lease);
@@ -242,14 +247,16 @@ impl Shared {
         }
     }
 
-    /// Ends the jobs of ordered queues whose leases were not renewed in time; returns when the next such lease would run out.
+    /// Ends the jobs of ordered queues whose leases were not renewed in time; returns when the next such lease would
+    /// run out.
     fn end_overdue(&self, now: Instant) -> Option<Instant> {
         let (mut held, end) = (lock(&self.held), |held: &Held| held.term.map(|(since, length)| since + length));
         held.retain(|_, held| end(held).is_none_or(|end| now < end));
         held.values().filter_map(end).min()
     }
 
-    /// Forgets a lease and notifies the job that holds it. Does nothing if this worker holds the record under another lease by now.
+    /// Forgets a lease and notifies the job that holds it. Does nothing if this worker holds the record under another
+    /// lease by now.
     fn let_go(&self, partition: TopicPartition, lease: &crate::api::Lease) {
         let (mut held, record) = (lock(&self.held), (partition, lease.first));
         if held.get(&record).is_some_and(|held| held.lease.lease == lease.lease) {

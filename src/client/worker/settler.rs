@@ -1,8 +1,8 @@
-//! Settler: the task of a work queue's worker that sends verdicts to partition leaders in batches, and renews the leases of the records
-//! that have no verdict yet.
+//! Settler: the task of a work queue's worker that sends verdicts to partition leaders in batches, and renews the
+//! leases of the records that have no verdict yet.
 //!
-//! A job is a leased record, and its verdict says what became of it: done, failed or returned. Each job holds a part of the worker's
-//! credit, the number of records and bytes that the worker may hold at a time.
+//! A job is a leased record, and its verdict says what became of it: done, failed or returned. Each job holds a part of
+//! the worker's credit, the number of records and bytes that the worker may hold at a time.
 
 use super::{Shared, WorkError, credit::Share};
 use crate::{
@@ -32,7 +32,8 @@ use tokio::{
     time::Instant,
 };
 
-/// Maximum number of verdicts per request: even with the longest failure reasons they fit into the size limit of a request.
+/// Maximum number of verdicts per request: even with the longest failure reasons they fit into the size limit of a
+/// request.
 const RECORDS_MAX: usize = 1_000;
 /// Pause before a verdict is sent again.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -128,7 +129,8 @@ pub(super) async fn run(shared: Arc<Shared>, mut settles: mpsc::UnboundedReceive
     }
 }
 
-/// Sends waiting verdicts, with at most one request in flight per node. Returns whether some verdict's partition has no known leader.
+/// Sends waiting verdicts, with at most one request in flight per node. Returns whether some verdict's partition has no
+/// known leader.
 fn tell(
     shared: &Arc<Shared>,
     open: &mut Open,
@@ -274,8 +276,8 @@ fn passes(refused: &Refused) -> bool {
     refused.code.is_retriable() || matches!(refused.code, Code::UnknownGroup | Code::Offline)
 }
 
-/// Reports the result of a verdict to its job. `standing` is the leader's answer for the record or its refusal; `Err(None)` means that the
-/// verdict timed out.
+/// Reports the result of a verdict to its job. `standing` is the leader's answer for the record or its refusal;
+/// `Err(None)` means that the verdict timed out.
 fn answer(shared: &Shared, settling: Settling, standing: Result<Standing, Option<Refused>>) {
     let Some(answer) = settling.answer else { return };
     let topic = shared.topics.iter().find(|topic| topic.id == settling.partition.topic);

@@ -1,4 +1,5 @@
-//! Tests of a coordinator's leader: its proposals about topics, the groups that it refuses or forgets, and committed offsets.
+//! Tests of a coordinator's leader: its proposals about topics, the groups that it refuses or forgets, and committed
+//! offsets.
 
 use super::*;
 use crate::{

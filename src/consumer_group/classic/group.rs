@@ -1,7 +1,7 @@
 //! A consumer group of Kafka's classic protocol, and its members.
 //!
-//! The group's *leader* is the member that assigns partitions. The group's *roster* is the copy of its last stable generation that is
-//! stored in the coordinator's log.
+//! The group's *leader* is the member that assigns partitions. The group's *roster* is the copy of its last stable
+//! generation that is stored in the coordinator's log.
 
 mod roster;
 
@@ -16,14 +16,15 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Limit on the assignment protocols in a join. Real clients name a few; the limit bounds the cost of comparing members' lists.
+/// Limit on the assignment protocols in a join. Real clients name a few; the limit bounds the cost of comparing
+/// members' lists.
 const PROTOCOLS_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Empty,
-    /// The group waits for members to join, at most until `until`. `is_gathering` marks the first rebalance of an empty group, which waits
-    /// for more members even if all known ones have joined.
+    /// The group waits for members to join, at most until `until`. `is_gathering` marks the first rebalance of an empty
+    /// group, which waits for more members even if all known ones have joined.
     Preparing {
         until: Instant,
         is_gathering: bool,
@@ -49,7 +50,8 @@ struct Member {
     syncing: Option<Reply<Synced>>,
     /// The deadline of the member's session.
     expires: Instant,
-    /// Whether the member was restored from the roster after the coordinator moved, and has not contacted the new coordinator yet.
+    /// Whether the member was restored from the roster after the coordinator moved, and has not contacted the new
+    /// coordinator yet.
     is_restored: bool,
 }
 
@@ -223,7 +225,8 @@ impl Group {
         }
     }
 
-    /// Replaces the static member `before`, which has rejoined with the same instance id, by a new member id with the same assignment.
+    /// Replaces the static member `before`, which has rejoined with the same instance id, by a new member id with the
+    /// same assignment.
     fn replace(&mut self, before: &str, join: Join, now: Instant, reply: Reply<Joined>) {
         let (id, may_skip) = (join.fresh.clone(), join.may_skip);
         let Some(mut old) = self.members.remove(before) else { return reply.answer(Ok(Err(Wrong::UnknownMember))) };
@@ -240,7 +243,8 @@ impl Group {
         match self.state {
             State::Stable if self.vote() == self.protocol => {
                 if was_leader && !may_skip {
-                    // This client cannot skip assigning, and would reassign partitions that others hold: name its old id as leader.
+                    // This client cannot skip assigning, and would reassign partitions that others hold: name its old
+                    // id as leader.
                     before.clone_into(&mut self.leader);
                     self.tell(&id, now, false);
                     self.leader = id;

@@ -8,7 +8,8 @@ use crate::{
 use bytes::Bytes;
 use std::time::Duration;
 
-/// The channel for the answer to a member's request. The outer error is the coordinator's refusal, the inner one a protocol error.
+/// The channel for the answer to a member's request. The outer error is the coordinator's refusal, the inner one a
+/// protocol error.
 pub(in crate::consumer_group) type Reply<T> = AnswerSlot<Result<T, Wrong>>;
 
 /// A request to a coordinator's replica on this node.
@@ -54,7 +55,8 @@ pub enum Wrong {
     IllegalGeneration,
     /// The group is rebalancing: the member must join again.
     Rebalancing,
-    /// The members have no assignment protocol in common, or the group has members that speak Highwater's native protocol.
+    /// The members have no assignment protocol in common, or the group has members that speak Highwater's native
+    /// protocol.
     InconsistentProtocol,
     /// Another member has taken over this static member's instance id.
     FencedInstance,
@@ -87,9 +89,11 @@ pub struct Join {
     pub kind: String,
     /// The supported assignment protocols in order of preference, each with the member's metadata.
     pub protocols: Vec<(String, Bytes)>,
-    /// Whether a new member must repeat its join with the id it is given (KIP-394), so that a lost reply leaves no phantom member.
+    /// Whether a new member must repeat its join with the id it is given (KIP-394), so that a lost reply leaves no
+    /// phantom member.
     pub is_asked_twice: bool,
-    /// Whether the client, if it is the group's leader, can be told to skip computing an assignment because the group has one (KIP-814).
+    /// Whether the client, if it is the group's leader, can be told to skip computing an assignment because the group
+    /// has one (KIP-814).
     pub may_skip: bool,
 }
 
@@ -199,8 +203,8 @@ pub struct Overview {
     pub members: usize,
 }
 
-/// Parses the subscribed topics from a consumer's protocol metadata, where every version has them first. Returns `None` for metadata of
-/// another shape, which is not an error: only the members need to understand their metadata.
+/// Parses the subscribed topics from a consumer's protocol metadata, where every version has them first. Returns `None`
+/// for metadata of another shape, which is not an error: only the members need to understand their metadata.
 pub fn subscribed(metadata: &[u8]) -> Option<Vec<&str>> {
     let (_version, rest) = metadata.split_first_chunk::<2>()?;
     let (count, mut rest) = rest.split_first_chunk::<4>()?;

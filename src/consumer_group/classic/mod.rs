@@ -1,8 +1,8 @@
-//! Kafka's classic group protocol: members assign partitions among themselves, and the coordinator only brings them together.
-//! Member metadata stays opaque.
+//! Kafka's classic group protocol: members assign partitions among themselves, and the coordinator only brings them
+//! together. Member metadata stays opaque.
 //!
-//! A group's *roster* is the copy of its last stable generation that is stored in the coordinator's log. *Native* members speak Highwater's
-//! own protocol.
+//! A group's *roster* is the copy of its last stable generation that is stored in the coordinator's log. *Native*
+//! members speak Highwater's own protocol.
 //!
 //! ```text
 //!  Empty ──join──▶ Preparing ──all have joined, or time is up──▶ Completing ──the leader's assignment──▶ Stable
@@ -10,8 +10,9 @@
 //!                      └──────────────────── join, leave, silence ───┴──────────────────────────────────────┘
 //! ```
 //! **Invariants**
-//! - Members get their assignments only after the log has the generation's roster or, if that cannot be stored, has no older roster
-//!   (`store`). A new leader continues from the rosters. Offsets are stored in the log like those of native members.
+//! - Members get their assignments only after the log has the generation's roster or, if that cannot be stored, has no
+//!   older roster (`store`). A new leader continues from the rosters. Offsets are stored in the log like those of
+//!   native members.
 //! - A generation has one protocol, which all of its members support, and one leader among them.
 //! - Every waiting request is answered: by the next state, or by the end of the term.
 //! - The memory of all members together is bounded (`BYTES_MAX`).
@@ -35,7 +36,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Limit on the bytes of subscriptions and assignments that a coordinator keeps for the members of all its classic groups.
+/// Limit on the bytes of subscriptions and assignments that a coordinator keeps for the members of all its classic
+/// groups.
 const BYTES_MAX: usize = 64 << 20;
 
 /// A coordinator's groups that have members of the classic protocol.
@@ -66,7 +68,8 @@ impl Classic {
         std::mem::take(&mut self.emptied)
     }
 
-    /// Returns the next time at which [`tick`](Self::tick) or [`rosters_to_store`](Self::rosters_to_store) must be called.
+    /// Returns the next time at which [`tick`](Self::tick) or [`rosters_to_store`](Self::rosters_to_store) must be
+    /// called.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.due.first().map(|(at, _)| *at).into_iter().chain(self.store.paused_until).min()
     }
@@ -78,7 +81,8 @@ impl Classic {
         }
     }
 
-    /// Restarts every member's session timer at `now`, after a period in which the coordinator could not receive heartbeats.
+    /// Restarts every member's session timer at `now`, after a period in which the coordinator could not receive
+    /// heartbeats.
     pub(super) fn hear_all(&mut self, now: Instant) {
         let names: Vec<_> = self.groups.keys().cloned().collect();
         for name in &names {
@@ -133,7 +137,8 @@ impl Classic {
         left.unwrap_or_else(|| members.iter().map(|_| Err(Wrong::UnknownMember)).collect())
     }
 
-    /// Checks that the sender may commit offsets now. A client that is no member may commit only while the group has no members.
+    /// Checks that the sender may commit offsets now. A client that is no member may commit only while the group has no
+    /// members.
     pub(super) fn commit(&mut self, who: &Who, now: Instant) -> Result<(), Wrong> {
         let is_outside = who.generation < 0 && who.member.is_empty() && who.instance.is_none();
         match self.with(&who.group, now, |group| group.commit(who, is_outside, now)) {

@@ -1,8 +1,8 @@
-//! Keeps the rosters in the coordinator's log equal to the stable Kafka groups in its leader's memory. A *roster* is the stored copy of a
-//! group's generation, members and assignments. A group that rebalances keeps its last roster.
+//! Keeps the rosters in the coordinator's log equal to the stable Kafka groups in its leader's memory. A *roster* is
+//! the stored copy of a group's generation, members and assignments. A group that rebalances keeps its last roster.
 //!
-//! A roster is not stored if it is too large, or if the cluster's *feature level* (which says what commands all nodes understand) is too
-//! low. The group then has none, and its members join again when the coordinator gets a new leader.
+//! A roster is not stored if it is too large, or if the cluster's *feature level* (which says what commands all nodes
+//! understand) is too low. The group then has none, and its members join again when the coordinator gets a new leader.
 
 use super::{BYTES_MAX, Classic, Group};
 use crate::{
@@ -13,7 +13,8 @@ use crate::{
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
-/// Size limit of a roster, in bytes. It equals the limit of a record batch, so that a roster is no larger than other commands in a log.
+/// Size limit of a roster, in bytes. It equals the limit of a record batch, so that a roster is no larger than other
+/// commands in a log.
 const ROSTER_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
 
 #[derive(Default)]
@@ -30,7 +31,8 @@ pub(super) struct Store {
 }
 
 impl Classic {
-    /// Rebuilds the groups from the stored rosters, on the first call only. The leader must have applied all entries of earlier terms.
+    /// Rebuilds the groups from the stored rosters, on the first call only. The leader must have applied all entries of
+    /// earlier terms.
     pub(in crate::consumer_group) fn restore(&mut self, machine: &CoordinatorMachine, now: Instant) {
         if std::mem::replace(&mut self.store.is_restored, true) {
             return;
@@ -44,8 +46,8 @@ impl Classic {
         }
     }
 
-    /// Returns the roster commands to propose at the cluster's feature `level`. Groups that need no command send their members the
-    /// assignments that were waiting for the log.
+    /// Returns the roster commands to propose at the cluster's feature `level`. Groups that need no command send their
+    /// members the assignments that were waiting for the log.
     pub(in crate::consumer_group) fn rosters_to_store(
         &mut self,
         machine: &CoordinatorMachine,
@@ -83,7 +85,8 @@ impl Classic {
         commands
     }
 
-    /// Records that a group's roster proposal has its outcome. After a failure, `again` is the time until which proposing is paused.
+    /// Records that a group's roster proposal has its outcome. After a failure, `again` is the time until which
+    /// proposing is paused.
     pub(in crate::consumer_group) fn roster_decided(&mut self, name: GroupName, again: Option<Instant>) {
         self.store.proposed.remove(&name);
         self.store.changed.insert(name);

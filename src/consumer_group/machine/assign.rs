@@ -2,18 +2,19 @@
 //!
 //! 1. A partition stays with its member, if that member still subscribes to the topic.
 //! 2. A free partition goes to the topic's subscriber that has the fewest partitions.
-//! 3. While a member has at least two partitions more than another subscriber of one of its topics, a partition moves, from the
-//!    fullest member to the emptiest. Each move lowers the sum of the squared loads, so this step terminates.
+//! 3. While a member has at least two partitions more than another subscriber of one of its topics, a partition moves,
+//!    from the fullest member to the emptiest. Each move lowers the sum of the squared loads, so this step terminates.
 //!
-//! Members with equal subscriptions end up within one partition of each other, with no more moves than balance needs: a member
-//! gives up partitions only while above its final share, and receives them only while below it.
+//! Members with equal subscriptions end up within one partition of each other, with no more moves than balance needs: a
+//! member gives up partitions only while above its final share, and receives them only while below it.
 
 use crate::types::{MemberId, TopicId, TopicPartition};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Assignment = BTreeMap<TopicPartition, MemberId>;
 
-/// Assigns each topic's partitions to its subscribers. `wants` holds the subscriptions, `partitions` each topic's partition count.
+/// Assigns each topic's partitions to its subscribers. `wants` holds the subscriptions, `partitions` each topic's
+/// partition count.
 pub fn assign(
     wants: &BTreeMap<MemberId, BTreeSet<TopicId>>,
     partitions: &BTreeMap<TopicId, u32>,

@@ -1,4 +1,5 @@
-//! A coordinator's state as bytes: a version byte, then a MessagePack map. Keys are ordered, so equal states encode to equal bytes.
+//! A coordinator's state as bytes: a version byte, then a MessagePack map. Keys are ordered, so equal states encode to
+//! equal bytes.
 
 use super::{CoordinatorMachine, Group, Roster, TopicFacts, state::Cursor};
 use crate::{
@@ -29,8 +30,8 @@ struct Stored<'a> {
     next_session: u64,
     #[serde(rename = "f", default)]
     generation_floor: Generation,
-    /// The last stable generation of each group of Kafka's classic protocol. Omitted when empty, so that old and new releases write the
-    /// same bytes during an upgrade.
+    /// The last stable generation of each group of Kafka's classic protocol. Omitted when empty, so that old and new
+    /// releases write the same bytes during an upgrade.
     #[serde(rename = "r", default, skip_serializing_if = "BTreeMap::is_empty")]
     rosters: Cow<'a, BTreeMap<GroupName, Roster>>,
 }

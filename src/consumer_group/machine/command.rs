@@ -1,4 +1,5 @@
-//! The commands in the Raft log of a consumer group coordinator. Their bodies are MessagePack maps with one-letter keys.
+//! The commands in the Raft log of a consumer group coordinator. Their bodies are MessagePack maps with one-letter
+//! keys.
 
 use super::{Roster, spec::Kind};
 use crate::types::{Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition, decode, encode};
@@ -35,8 +36,8 @@ pub struct Join {
     /// The consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// The member's id; the coordinator picks one if absent. An unknown or expired id becomes a new member with that id,
-    /// which makes a repeated join harmless.
+    /// The member's id; the coordinator picks one if absent. An unknown or expired id becomes a new member with that
+    /// id, which makes a repeated join harmless.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
     /// Topics to subscribe to, whether or not the coordinator knows them.
@@ -48,7 +49,8 @@ pub struct Join {
     /// The way the group tracks its progress. Only `Kind::Offset` is accepted; a join with `Kind::Lease` is refused.
     #[serde(rename = "k", default)]
     pub kind: Kind,
-    /// The start position for partitions without a committed offset; `latest` if absent. Used only if this join creates the group.
+    /// The start position for partitions without a committed offset; `latest` if absent. Used only if this join creates
+    /// the group.
     #[serde(rename = "s", default)]
     pub start: Option<Position>,
 }
@@ -73,13 +75,14 @@ pub struct Expire {
     /// The member's id.
     #[serde(rename = "m")]
     pub member: MemberId,
-    /// The id of the expired session, from [`Effect::Watch`](super::Effect::Watch). A member that has rejoined since is not removed.
+    /// The id of the expired session, from [`Effect::Watch`](super::Effect::Watch). A member that has rejoined since is
+    /// not removed.
     #[serde(rename = "i", default)]
     pub session: u64,
 }
 
-/// A member's report of the partitions it consumes. Partitions that the member was told to give up, and no longer lists, go to other
-/// members.
+/// A member's report of the partitions it consumes. Partitions that the member was told to give up, and no longer
+/// lists, go to other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciled {
     /// The consumer group.
@@ -119,13 +122,15 @@ pub struct Commit {
     /// The consumer group; created if it does not exist and no member is named.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// The committing member; `None` for a commit by a non-member, which is allowed only while the group has no members.
+    /// The committing member; `None` for a commit by a non-member, which is allowed only while the group has no
+    /// members.
     #[serde(rename = "m", default)]
     pub member: Option<MemberId>,
     /// The newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// The commit's serial number, which the member counts from 1. A commit that arrives after a later one is refused; 0 skips this check.
+    /// The commit's serial number, which the member counts from 1. A commit that arrives after a later one is refused;
+    /// 0 skips this check.
     #[serde(rename = "n", default)]
     pub n: u64,
     /// The offsets to commit.
@@ -133,9 +138,9 @@ pub struct Commit {
     pub offsets: Vec<CommitOffset>,
 }
 
-/// Sets the start offsets of partitions that have no committed offset; other partitions stay unchanged. A partition's owner sends this
-/// command after resolving the group's start position, and gets no records until the command is in the log, so later owners start at the
-/// same offset.
+/// Sets the start offsets of partitions that have no committed offset; other partitions stay unchanged. A partition's
+/// owner sends this command after resolving the group's start position, and gets no records until the command is in the
+/// log, so later owners start at the same offset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
     /// The consumer group.
@@ -182,7 +187,8 @@ pub struct DeleteOffsets {
     pub partitions: Vec<TopicPartition>,
 }
 
-/// Replaces or removes the roster (the stored generation, members and assignments) of a group of Kafka's classic protocol.
+/// Replaces or removes the roster (the stored generation, members and assignments) of a group of Kafka's classic
+/// protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreRoster {
     /// The consumer group.
@@ -207,7 +213,8 @@ pub struct TopicFacts {
 /// A change of the cluster's topics, relative to [`CoordinatorMachine::topics`](super::CoordinatorMachine::topics).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicsChanged {
-    /// The version of the cluster's metadata after the change. The command is ignored unless this is newer than the last version applied.
+    /// The version of the cluster's metadata after the change. The command is ignored unless this is newer than the
+    /// last version applied.
     #[serde(rename = "v", default)]
     pub version: u64,
     /// Topics that are new or have more partitions.

@@ -1,8 +1,10 @@
-//! Joins, leaves, expiries and members' reports: the commands that change a group's members and the owners of its partitions.
+//! Joins, leaves, expiries and members' reports: the commands that change a group's members and the owners of its
+//! partitions.
 //!
-//! A partition's *owner* is the member that consumes it, and its *target* is the member that the assignment intends for it. An owner that
-//! is not the target has the partition *revoked*; the target is *granted* it once the owner has given it up. A member's *report*
-//! (`Reconciled`) lists the partitions that it consumes, and how far their records were delivered.
+//! A partition's *owner* is the member that consumes it, and its *target* is the member that the assignment intends for
+//! it. An owner that is not the target has the partition *revoked*; the target is *granted* it once the owner has given
+//! it up. A member's *report* (`Reconciled`) lists the partitions that it consumes, and how far their records were
+//! delivered.
 
 use super::{
     CoordinatorMachine, Effect, Expire, Group, GroupSpec, Join, Kind, Leave, Member, Reconciled, Refusal, Reply,
@@ -37,7 +39,8 @@ impl CoordinatorMachine {
         if group.members.len() >= limits::MEMBERS_PER_GROUP_MAX as usize && !group.members.contains_key(&member) {
             return Err(Refusal::TooManyMembers { group: name });
         }
-        // Always start a new generation, so that the member's first heartbeat is answered at once even if it gets no partition.
+        // Always start a new generation, so that the member's first heartbeat is answered at once even if it gets no
+        // partition.
         group.generation.0 += 1;
         let changed = group.generation;
         // A member that rejoins keeps its commit count: commits from before may still be under way.
@@ -160,7 +163,8 @@ fn push_assigned(name: &GroupName, group: &Group, told: BTreeSet<MemberId>, effe
 }
 
 impl Group {
-    /// Picks each partition's intended owner, revokes those that move, and grants free ones. Returns the members whose assignment changed.
+    /// Picks each partition's intended owner, revokes those that move, and grants free ones. Returns the members whose
+    /// assignment changed.
     fn reassign(
         &mut self,
         topics: &BTreeMap<TopicId, TopicFacts>,
@@ -182,7 +186,8 @@ impl Group {
             }
             owner.revoked = if keeps { None } else { Some(next) };
             told.insert(owner.member.clone());
-            // The revocation is cancelled, but the owner may have dropped the partition already and restart at the committed offset.
+            // The revocation is cancelled, but the owner may have dropped the partition already and restart at the
+            // committed offset.
             if let Some(cursor) = self.cursors.get_mut(partition).filter(|_| keeps) {
                 cursor.change_hands();
             }
@@ -196,8 +201,8 @@ impl Group {
         gone.iter().filter_map(|partition| self.owners.remove(partition)).map(|owner| owner.member).collect()
     }
 
-    /// Grants each partition without an owner to its target. `told` holds the members whose assignment the caller has changed; it is
-    /// returned with the new owners added. A new generation starts unless that set is empty.
+    /// Grants each partition without an owner to its target. `told` holds the members whose assignment the caller has
+    /// changed; it is returned with the new owners added. A new generation starts unless that set is empty.
     fn grant(&mut self, mut told: BTreeSet<MemberId>) -> BTreeSet<MemberId> {
         let granted = Generation(self.generation.0 + 1);
         for (partition, member) in &self.target {
@@ -236,7 +241,8 @@ impl Group {
         }
     }
 
-    /// Returns the member's partitions, with the reported offsets, in which its report shows deliveries beyond those recorded.
+    /// Returns the member's partitions, with the reported offsets, in which its report shows deliveries beyond those
+    /// recorded.
     fn progress(&self, command: &Reconciled) -> Vec<(TopicPartition, u64)> {
         let is_news = |partition: &TopicPartition, delivered: u64| match self.cursors.get(partition) {
             Some(cursor) => {
@@ -252,7 +258,8 @@ impl Group {
         command.owned.iter().filter(more).copied().collect()
     }
 
-    /// Returns the revoked partitions that the member no longer lists, if its report is recent enough to know of the revocation.
+    /// Returns the revoked partitions that the member no longer lists, if its report is recent enough to know of the
+    /// revocation.
     fn given_up(&self, command: &Reconciled) -> Vec<TopicPartition> {
         let named: BTreeSet<_> = command.owned.iter().map(|(partition, _)| *partition).collect();
         let free = |(partition, owner): &(&TopicPartition, &Owner)| {
@@ -274,8 +281,8 @@ impl Cursor {
         }
     }
 
-    /// Records the offset up to which the owner reports that records were delivered: to that member or, as far as it can tell, to earlier
-    /// owners.
+    /// Records the offset up to which the owner reports that records were delivered: to that member or, as far as it
+    /// can tell, to earlier owners.
     fn reported(&mut self, delivered: u64) {
         self.delivered = self.delivered.max(delivered);
         if std::mem::take(&mut self.unsure) {

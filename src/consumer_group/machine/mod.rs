@@ -6,13 +6,15 @@
 //!                                       └───────────── a left or expired ──────────────┘
 //! ```
 //! **Invariants**, for each group
-//! * A partition has at most one owner. It goes to another member only after the owner has left, expired, or reported that it gave the
-//!   partition up, in a generation no older than the revocation.
-//! * While a topic has subscribers, each of its partitions has exactly one target; loads of members with equal subscriptions
-//!   differ by at most one; a change moves no more partitions than balance needs.
-//! * A partition whose owner is its target is never revoked and granted again: a rebalance does not pause partitions that stay.
-//! * Offsets change by the owner's commit in a generation no older than its grant, by a reset or outside commit while the group has no
-//!   members, or by a start where there was no offset. A member's commits count in the order in which it made them.
+//! * A partition has at most one owner. It goes to another member only after the owner has left, expired, or reported
+//!   that it gave the partition up, in a generation no older than the revocation.
+//! * While a topic has subscribers, each of its partitions has exactly one target; loads of members with equal
+//!   subscriptions differ by at most one; a change moves no more partitions than balance needs.
+//! * A partition whose owner is its target is never revoked and granted again: a rebalance does not pause partitions
+//!   that stay.
+//! * Offsets change by the owner's commit in a generation no older than its grant, by a reset or outside commit while
+//!   the group has no members, or by a start where there was no offset. A member's commits count in the order in which
+//!   it made them.
 //!
 //! Not here: timers and parked heartbeats (the group's actor), watermarks and lag (the partitions).
 
@@ -46,8 +48,8 @@ use bytes::Bytes;
 use highwater_raft::machine::{At, Command as Raw, Damaged, Machine};
 use std::collections::BTreeMap;
 
-/// Returns the index, 0 to `coordinators` − 1, of a group's coordinator. This mapping must never change, or groups would lose their
-/// offsets.
+/// Returns the index, 0 to `coordinators` − 1, of a group's coordinator. This mapping must never change, or groups
+/// would lose their offsets.
 pub fn coordinator_of(group: &GroupName, coordinators: u64) -> u64 {
     u64::from(crc32c::crc32c(group.as_str().as_bytes())) % coordinators.max(1)
 }
@@ -63,13 +65,14 @@ pub struct CoordinatorMachine {
     next_group: u64,
     next_member: u64,
     next_session: u64,
-    /// The highest generation of any deleted group. New groups start at this generation, so that a group recreated under the same name
-    /// accepts no request meant for the old one.
+    /// The highest generation of any deleted group. New groups start at this generation, so that a group recreated
+    /// under the same name accepts no request meant for the old one.
     generation_floor: Generation,
     /// Total bytes of the client metadata stored with committed offsets; derived from `groups`.
     metadata_bytes: u64,
     rosters: BTreeMap<GroupName, Roster>,
-    /// Total bytes of the rosters (the stored generations of groups of Kafka's classic protocol); derived from `rosters`.
+    /// Total bytes of the rosters (the stored generations of groups of Kafka's classic protocol); derived from
+    /// `rosters`.
     roster_bytes: usize,
 }
 
@@ -84,12 +87,14 @@ impl CoordinatorMachine {
         self.groups.get(name)
     }
 
-    /// Returns the topics as this coordinator knows them. The coordinator's leader proposes any differences from the cluster's metadata.
+    /// Returns the topics as this coordinator knows them. The coordinator's leader proposes any differences from the
+    /// cluster's metadata.
     pub fn topics(&self) -> &BTreeMap<TopicId, TopicFacts> {
         &self.topics
     }
 
-    /// Returns the version of the cluster's metadata from which the coordinator's topics were taken; 0 before the first update.
+    /// Returns the version of the cluster's metadata from which the coordinator's topics were taken; 0 before the first
+    /// update.
     pub fn topics_version(&self) -> u64 {
         self.topics_version
     }
@@ -102,7 +107,8 @@ impl CoordinatorMachine {
     fn step(&mut self, at: At, raw: &Raw, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
         let command = Command::decode(raw).ok_or(Refusal::UnknownCommand { kind: raw.kind })?;
         let command = command.map_err(|why| Refusal::Malformed { kind: raw.kind, why })?;
-        // A group with members counts as in use, so members' commits need not record a time of use: their leave or expiry does.
+        // A group with members counts as in use, so members' commits need not record a time of use: their leave or
+        // expiry does.
         let used = match &command {
             Command::Join(Join { group, .. })
             | Command::Leave(Leave { group, .. })

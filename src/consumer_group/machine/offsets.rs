@@ -125,7 +125,8 @@ fn is_known(topics: &BTreeMap<TopicId, TopicFacts>, partition: TopicPartition) -
 }
 
 impl Group {
-    /// Checks that the member owns the partition, and has owned it without a break since `found`, the generation that the member states.
+    /// Checks that the member owns the partition, and has owned it without a break since `found`, the generation that
+    /// the member states.
     fn may_commit(&self, member: &MemberId, found: Generation, partition: TopicPartition) -> Result<(), Refusal> {
         match self.owners.get(&partition) {
             _ if Bug::GenerationUnchecked.is_injected() => Ok(()),

@@ -213,8 +213,8 @@ pub enum Effect {
         /// The affected members.
         members: Vec<MemberId>,
     },
-    /// A member's session begins, or continues at a new leader. The leader starts a timer, and proposes [`Expire`](super::Expire) if the
-    /// member is silent for `session_ms`.
+    /// A member's session begins, or continues at a new leader. The leader starts a timer, and proposes
+    /// [`Expire`](super::Expire) if the member is silent for `session_ms`.
     Watch {
         /// The consumer group.
         group: GroupName,

@@ -1,4 +1,5 @@
-//! Rosters: the last stable generation of each group of Kafka's classic protocol, from which a coordinator's new leader continues.
+//! Rosters: the last stable generation of each group of Kafka's classic protocol, from which a coordinator's new leader
+//! continues.
 
 use super::{CoordinatorMachine, Refusal, Reply, StoreRoster};
 use crate::{limits, types::GroupName};
@@ -85,7 +86,8 @@ impl CoordinatorMachine {
     }
 
     pub(super) fn store_roster(&mut self, StoreRoster { group, roster }: StoreRoster) -> Result<Reply, Refusal> {
-        // Create the group so that it outlives its members, as in Kafka; but keep half of the group limit for groups that commit.
+        // Create the group so that it outlives its members, as in Kafka; but keep half of the group limit for groups
+        // that commit.
         if roster.is_some() && self.groups.len() < limits::GROUPS_PER_COORDINATOR_MAX as usize / 2 {
             self.make_group(&group, None)?;
         }

@@ -56,10 +56,12 @@ pub(super) struct Cursor {
     /// The value of `delivered` when the current owner took over, while that is above the committed offset; else 0.
     #[serde(rename = "h", default)]
     pub(super) handed: u64,
-    /// The number of owners that received the records from `committed` to `handed` and lost the partition without committing them.
+    /// The number of owners that received the records from `committed` to `handed` and lost the partition without
+    /// committing them.
     #[serde(rename = "x", default)]
     pub(super) attempts: u32,
-    /// Whether an earlier owner expired without reporting how far it had read. `handed` is meaningless until a later owner reports.
+    /// Whether an earlier owner expired without reporting how far it had read. `handed` is meaningless until a later
+    /// owner reports.
     #[serde(rename = "u", default)]
     pub(super) unsure: bool,
 }
@@ -84,12 +86,13 @@ pub struct Assigned {
     pub partition: TopicPartition,
     /// The committed offset; `None` if there is none, so that the member begins at the group's start position.
     pub committed: Option<u64>,
-    /// The offset after the last record delivered to earlier owners. It is 0 if all those records are committed, and [`DELIVERED_UNKNOWN`]
-    /// if an owner expired without reporting its progress.
+    /// The offset after the last record delivered to earlier owners. It is 0 if all those records are committed, and
+    /// [`DELIVERED_UNKNOWN`] if an owner expired without reporting its progress.
     pub delivered: u64,
     /// How many earlier owners were given the records from `committed` to `delivered`.
     pub attempts: u32,
-    /// The generation in which the member got the partition. If it changes, other members may have owned the partition in between.
+    /// The generation in which the member got the partition. If it changes, other members may have owned the partition
+    /// in between.
     pub granted: Generation,
 }
 
@@ -110,8 +113,8 @@ pub struct Group {
     pub(super) owners: BTreeMap<TopicPartition, Owner>,
     #[serde(rename = "c", default)]
     pub(super) cursors: BTreeMap<TopicPartition, Cursor>,
-    /// The last time that the group had a member, or a commit or reset by a non-member, in milliseconds since 1970; 0 if no entry recorded
-    /// such a time. Only the coordinator's leader reads it, to remove unused groups.
+    /// The last time that the group had a member, or a commit or reset by a non-member, in milliseconds since 1970; 0
+    /// if no entry recorded such a time. Only the coordinator's leader reads it, to remove unused groups.
     #[serde(rename = "u", default, skip_serializing_if = "is_never")]
     pub(super) used_ms: u64,
 }
@@ -134,7 +137,8 @@ impl Group {
         }
     }
 
-    /// Returns when the group was last used, in milliseconds since 1970: `Some(0)` if no time was recorded, `None` while it has members.
+    /// Returns when the group was last used, in milliseconds since 1970: `Some(0)` if no time was recorded, `None`
+    /// while it has members.
     pub fn idle_since_ms(&self) -> Option<u64> {
         self.members.is_empty().then_some(self.used_ms)
     }
@@ -154,7 +158,8 @@ impl Group {
         &self.members
     }
 
-    /// Returns a member's assignment: it may consume these partitions at once and must give up all others. `None` for a non-member.
+    /// Returns a member's assignment: it may consume these partitions at once and must give up all others. `None` for a
+    /// non-member.
     pub fn assigned(&self, member: &MemberId) -> Option<Vec<Assigned>> {
         self.members.get(member)?;
         let held = self.owners.iter().filter(|(_, owner)| owner.member == *member && owner.revoked.is_none());
@@ -182,7 +187,8 @@ impl Group {
         self.cursors.get(&partition)?.committed.as_ref()
     }
 
-    /// Returns a partition's current owner, even if that member was told to give the partition up and has not confirmed it yet.
+    /// Returns a partition's current owner, even if that member was told to give the partition up and has not confirmed
+    /// it yet.
     pub fn owner(&self, partition: TopicPartition) -> Option<&MemberId> {
         self.owners.get(&partition).map(|owner| &owner.member)
     }

@@ -1,4 +1,5 @@
-//! The coordinator's copy of the cluster's topic list. Assignments must follow from the log alone, so partition counts are in the log too.
+//! The coordinator's copy of the cluster's topic list. Assignments must follow from the log alone, so partition counts
+//! are in the log too.
 
 use super::{Committed, CoordinatorMachine, Effect, Group, Reply, TopicFacts, TopicsChanged};
 use crate::{
@@ -62,7 +63,8 @@ impl CoordinatorMachine {
         Grown { topic, from, to }
     }
 
-    /// Forgets a deleted topic and all groups' offsets in it. A topic's id is never reused, so those offsets cannot be needed again.
+    /// Forgets a deleted topic and all groups' offsets in it. A topic's id is never reused, so those offsets cannot be
+    /// needed again.
     fn forget(&mut self, topic: TopicId, touched: &mut BTreeSet<TopicId>) {
         let Some(facts) = self.topics.remove(&topic) else { return };
         self.names.remove(&facts.name);
@@ -78,8 +80,8 @@ impl CoordinatorMachine {
 }
 
 impl Group {
-    /// Commits offset 0 for partitions added to a topic that the group uses, whatever the group's start position: all their records are
-    /// newer than the group.
+    /// Commits offset 0 for partitions added to a topic that the group uses, whatever the group's start position: all
+    /// their records are newer than the group.
     fn start_added(&mut self, grown: &Grown, topics: &BTreeMap<TopicId, TopicFacts>) {
         let Some(facts) = topics.get(&grown.topic) else { return };
         let wanted = self.members.values().any(|member| member.topics.contains(&facts.name));

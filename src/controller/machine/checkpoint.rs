@@ -1,4 +1,5 @@
-//! Checkpoint format of the controller's state: a version byte, then an rmp-serde map. Maps are ordered, so equal states give equal bytes.
+//! Checkpoint format of the controller's state: a version byte, then an rmp-serde map. Maps are ordered, so equal
+//! states give equal bytes.
 
 use super::{ControllerMachine, Metadata};
 use crate::limits;
@@ -9,7 +10,8 @@ use std::{borrow::Cow, sync::Arc};
 
 /// Version of the checkpoint format; changes with its layout.
 pub const CHECKPOINT_VERSION: u8 = 1;
-/// Format version of a checkpoint that has a `feature_level`. Highwater's first release refuses this version; it would ignore the field.
+/// Format version of a checkpoint that has a `feature_level`. Highwater's first release refuses this version; it would
+/// ignore the field.
 const VERSION_WITH_LEVEL: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
@@ -22,8 +24,8 @@ struct Stored<'a> {
     next_replica: u64,
     #[serde(rename = "p")]
     next_producer_block: u64,
-    /// The cluster's feature level, which says which commands and settings may be used. Absent at level 0, so that all releases write the
-    /// same bytes during an upgrade.
+    /// The cluster's feature level, which says which commands and settings may be used. Absent at level 0, so that all
+    /// releases write the same bytes during an upgrade.
     #[serde(rename = "f", default, skip_serializing_if = "Option::is_none")]
     feature_level: Option<u32>,
 }

@@ -1,6 +1,8 @@
-//! Commands of the controller. In the log a command is a number (`kind`) and a body: an rmp-serde map with one-letter field names.
+//! Commands of the controller. In the log a command is a number (`kind`) and a body: an rmp-serde map with one-letter
+//! field names.
 //!
-//! A *seed* is a node that the config lists as a founder of the cluster; the seeds are the voters of the controller's Raft group.
+//! A *seed* is a node that the config lists as a founder of the cluster; the seeds are the voters of the controller's
+//! Raft group.
 
 use super::metadata::Addresses;
 use crate::types::{NodeId, TopicId, TopicName, decode, encode};
@@ -43,8 +45,8 @@ pub struct Seed {
     pub addresses: Addresses,
 }
 
-/// A command that raises the cluster's feature level, the number that says which commands and settings may be used. All nodes must run a
-/// release that knows the new level.
+/// A command that raises the cluster's feature level, the number that says which commands and settings may be used. All
+/// nodes must run a release that knows the new level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaiseLevel {
     /// The new feature level; see [`FEATURE_LEVEL`](crate::limits::FEATURE_LEVEL).
@@ -66,7 +68,8 @@ pub struct Bootstrap {
     pub coordinators: u64,
 }
 
-/// Registration of a node that has started. If the id of its data directory has changed, all replicas of the node count as lost.
+/// Registration of a node that has started. If the id of its data directory has changed, all replicas of the node count
+/// as lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterNode {
     /// The node's id.
@@ -115,7 +118,8 @@ pub struct AlterTopic {
     /// The topic's new total number of partitions; 0 leaves the number unchanged.
     #[serde(rename = "p", default)]
     pub partitions: u32,
-    /// Nodes that the proposer cannot reach. They get replicas of new partitions only if there are not enough other nodes.
+    /// Nodes that the proposer cannot reach. They get replicas of new partitions only if there are not enough other
+    /// nodes.
     #[serde(rename = "a", default)]
     pub avoid: BTreeSet<NodeId>,
 }
@@ -126,7 +130,8 @@ pub struct DeleteTopic {
     /// The topic's name.
     #[serde(rename = "n")]
     pub name: TopicName,
-    /// The id that the topic must have, if given. This protects a newer topic that was created under the same name meanwhile.
+    /// The id that the topic must have, if given. This protects a newer topic that was created under the same name
+    /// meanwhile.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub id: Option<TopicId>,
 }
@@ -153,7 +158,8 @@ pub struct ReplicaCaughtUp {
     pub replica: ReplicaId,
 }
 
-/// A report from a group's leader of the voters that Raft has committed, sent once a replacement has been swapped in for a lost replica.
+/// A report from a group's leader of the voters that Raft has committed, sent once a replacement has been swapped in
+/// for a lost replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Swapped {
     /// The Raft group.

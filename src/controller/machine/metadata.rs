@@ -1,7 +1,8 @@
 //! Cluster metadata: a snapshot of the controller's state, which each node compares with the replicas it hosts.
 //!
-//! A *group* is a Raft group, and its *founders* are the replicas that it began with. A replica whose data is lost or damaged is *dying*.
-//! Its *successor* is a new replica on the same node, which copies the log as a learner and then replaces the dying one among the voters.
+//! A *group* is a Raft group, and its *founders* are the replicas that it began with. A replica whose data is lost or
+//! damaged is *dying*. Its *successor* is a new replica on the same node, which copies the log as a learner and then
+//! replaces the dying one among the voters.
 
 use super::settings::Settings;
 use crate::types::{NodeId, TopicId, TopicName, TopicPartition};
@@ -29,7 +30,8 @@ pub struct Addresses {
 /// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// The id of the node's data directory; absent for a seed (a founding node listed in the config) that has not registered yet.
+    /// The id of the node's data directory; absent for a seed (a founding node listed in the config) that has not
+    /// registered yet.
     #[serde(rename = "d", default)]
     pub directory: Option<DirectoryId>,
     /// The node's addresses.
@@ -77,8 +79,8 @@ pub struct Replica {
     /// The replica's life-cycle state.
     #[serde(rename = "s")]
     pub state: ReplicaState,
-    /// The former data directory of a dying replica whose node restarted with a different directory. If the node comes back with the former
-    /// one, the replica is intact.
+    /// The former data directory of a dying replica whose node restarted with a different directory. If the node comes
+    /// back with the former one, the replica is intact.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub left_in: Option<DirectoryId>,
 }
@@ -109,7 +111,8 @@ pub struct Placement {
     /// The group's purpose.
     #[serde(rename = "p")]
     pub purpose: Purpose,
-    /// The group's first replicas and their nodes. Each of them starts its log with this membership, which never changes here.
+    /// The group's first replicas and their nodes. Each of them starts its log with this membership, which never
+    /// changes here.
     #[serde(rename = "f", default)]
     pub founders: BTreeMap<ReplicaId, NodeId>,
     /// The group's replicas, the preferred leader first. A successor directly follows the replica that it replaces.
@@ -128,8 +131,8 @@ impl Placement {
         self.founders.len() / 2 + 1
     }
 
-    /// Whether too few intact voters remain for a majority. Such a group cannot elect a leader, and is not repaired until a node comes back
-    /// with a lost data directory.
+    /// Whether too few intact voters remain for a majority. Such a group cannot elect a leader, and is not repaired
+    /// until a node comes back with a lost data directory.
     pub fn is_offline(&self) -> bool {
         self.voters() < self.quorum()
     }
@@ -144,7 +147,8 @@ impl Placement {
         self.nodes().first().copied()
     }
 
-    /// Returns the nodes that host a replica of this group other than an observer, each once, the preferred leader first.
+    /// Returns the nodes that host a replica of this group other than an observer, each once, the preferred leader
+    /// first.
     pub fn nodes(&self) -> Vec<NodeId> {
         let mut nodes = Vec::with_capacity(self.replicas.len());
         for replica in self.replicas.iter().filter(|r| r.state != ReplicaState::Observer) {
@@ -160,15 +164,16 @@ impl Placement {
         self.replicas.iter().find(|r| r.id == id)
     }
 
-    /// Returns the replica that a node should host. The node opens it, or creates it if none with this id is on disk. A dying replica is
-    /// returned only while it has no successor, and is never created: its remaining data is left untouched.
+    /// Returns the replica that a node should host. The node opens it, or creates it if none with this id is on disk. A
+    /// dying replica is returned only while it has no successor, and is never created: its remaining data is left
+    /// untouched.
     pub fn hosted_by(&self, node: NodeId) -> Option<&Replica> {
         let mut here = self.replicas.iter().filter(|r| r.node == node);
         here.clone().find(|r| r.state != ReplicaState::Dying).or_else(|| here.next())
     }
 
-    /// Returns the voters that the group's leader should set, given Raft's `actual` ones; one membership change always suffices. A lost
-    /// voter stays among the voters until a successor is ready, so that the quorum never shrinks.
+    /// Returns the voters that the group's leader should set, given Raft's `actual` ones; one membership change always
+    /// suffices. A lost voter stays among the voters until a successor is ready, so that the quorum never shrinks.
     pub fn voters_wanted(&self, actual: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
         let in_state = |state| self.replicas.iter().filter(move |r| r.state == state).map(|r| r.id);
         let mut wanted: BTreeSet<_> = in_state(ReplicaState::Voter).chain(in_state(ReplicaState::Ready)).collect();

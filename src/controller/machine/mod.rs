@@ -1,15 +1,18 @@
-//! The controller's deterministic state machine: it applies the commands of its log to nodes, topics, the placement of replicas, and ids.
+//! The controller's deterministic state machine: it applies the commands of its log to nodes, topics, the placement of
+//! replicas, and ids.
 //!
 //! **Invariants**
-//! * An id is given out once. Ids of partitions' Raft groups count from 1,024, those of replicas from 2^16; producer ids come in blocks.
-//! * The replicas of a group live on different nodes, except for a dying one (lost or damaged) and its successor (its replacement).
-//! * A replica whose data is gone is never asked to vote again: its successor has another id, catches up as a learner, and is swapped in by
-//!   one membership change ([`Placement::voters_wanted`]).
+//! * An id is given out once. Ids of partitions' Raft groups count from 1,024, those of replicas from 2^16; producer
+//!   ids come in blocks.
+//! * The replicas of a group live on different nodes, except for a dying one (lost or damaged) and its successor (its
+//!   replacement).
+//! * A replica whose data is gone is never asked to vote again: its successor has another id, catches up as a learner,
+//!   and is swapped in by one membership change ([`Placement::voters_wanted`]).
 //! * A group that lost a majority is offline: none of its replicas is replaced.
 //! * Snapshots with equal versions hold equal metadata.
 //!
-//! Out of scope: leadership and liveness (nodes observe those themselves), and the start of replicas (each node compares
-//! [`Metadata::hosted_by`] with the replicas it hosts).
+//! Out of scope: leadership and liveness (nodes observe those themselves), and the start of replicas (each node
+//! compares [`Metadata::hosted_by`] with the replicas it hosts).
 
 mod checkpoint;
 mod command;
@@ -41,8 +44,8 @@ use highwater_raft::{
 };
 use std::sync::Arc;
 
-/// The type of side effects that an applied entry asks of the leader. The controller has none. Every node acts on the metadata that it has
-/// applied.
+/// The type of side effects that an applied entry asks of the leader. The controller has none. Every node acts on the
+/// metadata that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {}
 
@@ -69,7 +72,8 @@ impl Default for ControllerMachine {
 }
 
 impl ControllerMachine {
-    /// Returns the cluster's feature level, the number that says which commands and settings may be used. The level never goes down.
+    /// Returns the cluster's feature level, the number that says which commands and settings may be used. The level
+    /// never goes down.
     pub fn feature_level(&self) -> u32 {
         self.feature_level
     }

@@ -1,7 +1,8 @@
-//! Checks that the controller's leader makes before it proposes a command. They cannot be made when the command is applied: replicas of
-//! another release would accept the command, and all replicas must reach the same state.
+//! Checks that the controller's leader makes before it proposes a command. They cannot be made when the command is
+//! applied: replicas of another release would accept the command, and all replicas must reach the same state.
 //!
-//! The *feature level* is a number that says which commands and settings the cluster may use; each release knows them up to some level.
+//! The *feature level* is a number that says which commands and settings the cluster may use; each release knows them
+//! up to some level.
 
 use super::{Command, ControllerMachine, Metadata, RaiseLevel, Refusal, RegisterNode, settings::later};
 use crate::{controller::placement::loads, types::NodeId};
@@ -9,23 +10,23 @@ use highwater_raft::machine::Command as Raw;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl ControllerMachine {
-    /// Returns the command that raises the feature level for `raw`, if `raw` needs one. A leader that has no [`objection`](Self::objection)
-    /// to `raw` proposes the returned command first.
+    /// Returns the command that raises the feature level for `raw`, if `raw` needs one. A leader that has no
+    /// [`objection`](Self::objection) to `raw` proposes the returned command first.
     pub fn raise_for(raw: &Raw) -> Option<Raw> {
         let (_, level) = needs(&Command::decode(raw)?.ok()?)?;
         Some(Command::RaiseLevel(RaiseLevel { level }).encode())
     }
 
-    /// Refuses a command with a setting that some node's release does not know: that node would reject the command while the others apply
-    /// it.
+    /// Refuses a command with a setting that some node's release does not know: that node would reject the command
+    /// while the others apply it.
     fn older_node(&self, command: &Command, level: impl Fn(NodeId) -> u32) -> Option<Refusal> {
         let (setting, since) = needs(command).filter(|(_, since)| *since > self.feature_level)?;
         let node = *self.metadata.nodes.keys().find(|node| level(**node) < since)?;
         Some(Refusal::OlderNode { node, setting })
     }
 
-    /// Returns the reason not to propose a command, if any. `room` gives the number of replicas a node has memory for, if known; `level`
-    /// gives the feature level of a node's release.
+    /// Returns the reason not to propose a command, if any. `room` gives the number of replicas a node has memory for,
+    /// if known; `level` gives the feature level of a node's release.
     pub fn objection(
         &self,
         raw: &Raw,
@@ -58,7 +59,8 @@ impl ControllerMachine {
     }
 }
 
-/// Returns the name and feature level of the command's setting that needs the highest level; `None` if all releases know its settings.
+/// Returns the name and feature level of the command's setting that needs the highest level; `None` if all releases
+/// know its settings.
 fn needs(command: &Command) -> Option<(&'static str, u32)> {
     let names: Vec<&String> = match command {
         Command::CreateTopic(create) => create.settings.iter().map(|(name, _)| name).collect(),
@@ -129,7 +131,8 @@ mod tests {
         assert_eq!(machine.objection(&register(2, 2), |_| None, new), None);
     }
 
-    /// Replicas that run Highwater's first release refuse a command with a setting that they do not know, whoever proposes it.
+    /// Replicas that run Highwater's first release refuse a command with a setting that they do not know, whoever
+    /// proposes it.
     #[test]
     fn a_setting_that_is_new_waits_until_all_nodes_know_it() {
         let setting = "message.timestamp.after.max.ms";

@@ -1,5 +1,6 @@
-//! Replacement of replicas whose data is gone or damaged. Such a replica is *dying*, its replacement is its *successor*, and the membership
-//! change that exchanges the two is a *swap*. A group without a majority of intact voters is *offline*.
+//! Replacement of replicas whose data is gone or damaged. Such a replica is *dying*, its replacement is its
+//! *successor*, and the membership change that exchanges the two is a *swap*. A group without a majority of intact
+//! voters is *offline*.
 //!
 //! ```text
 //!  A voter   A voter              A voter              A voter
@@ -7,12 +8,13 @@
 //!  C voter ▶ C dying      up    ▶ C dying  (one change ▶ D voter
 //!            D learner  ───────▶  D ready    of voters)
 //! ```
-//! Each step is taken when a node reports it; a repeated report changes nothing. A successor lives on the same node as the replica it
-//! replaces and directly follows it in the placement, so preferred leaders do not move.
+//! Each step is taken when a node reports it; a repeated report changes nothing. A successor lives on the same node as
+//! the replica it replaces and directly follows it in the placement, so preferred leaders do not move.
 //!
-//! If a majority is lost there is nothing to copy from: no successor starts, and the remaining data stays. The majority may turn
-//! out to be intact: if a swap was made but not yet reported, successors start with that report; if a node returns with its
-//! missing directory, its replica is restored. The controller group is exempt, since each command it commits proves a quorum.
+//! If a majority is lost there is nothing to copy from: no successor starts, and the remaining data stays. The majority
+//! may turn out to be intact: if a swap was made but not yet reported, successors start with that report; if a node
+//! returns with its missing directory, its replica is restored. The controller group is exempt, since each command it
+//! commits proves a quorum.
 //!
 //! **Invariant:** a node gets a lost replica's id back only together with the data directory that holds that replica.
 
@@ -48,7 +50,8 @@ impl ControllerMachine {
         let Swapped { group, voters } = command;
         let placement = self.metadata.groups.get(group).ok_or(Refusal::UnknownGroup { group: *group })?;
         let is_in = |r: &Replica| r.state == ReplicaState::Ready && voters.contains(&r.id);
-        // A dying replica is removed only once Raft's voters exclude it. A report that names no replica of this placement is ignored.
+        // A dying replica is removed only once Raft's voters exclude it. A report that names no replica of this
+        // placement is ignored.
         let named = placement.replicas.iter().any(|r| voters.contains(&r.id));
         let is_out = |r: &Replica| named && r.state == ReplicaState::Dying && !voters.contains(&r.id);
         if placement.replicas.iter().any(|r| is_in(r) || is_out(r)) {
@@ -63,7 +66,8 @@ impl ControllerMachine {
         Ok(Reply::Noted)
     }
 
-    /// Marks all replicas of a node as lost, because the node no longer has the data directory `left_in`. Returns their number.
+    /// Marks all replicas of a node as lost, because the node no longer has the data directory `left_in`. Returns their
+    /// number.
     pub(super) fn lose_replicas_of(&mut self, node: NodeId, left_in: DirectoryId) -> u32 {
         let alive = |r: &&Replica| r.node == node && r.state != ReplicaState::Dying;
         let of = |(id, group): (&GroupId, &Placement)| {
@@ -97,8 +101,8 @@ impl ControllerMachine {
         }
     }
 
-    /// Marks a replica as lost. If Raft may count it as a voter, it stays as dying until Raft removes it; a learner or observer gets a new
-    /// id at once.
+    /// Marks a replica as lost. If Raft may count it as a voter, it stays as dying until Raft removes it; a learner or
+    /// observer gets a new id at once.
     fn lose(&mut self, group: GroupId, lost: ReplicaId, left_in: Option<DirectoryId>) {
         let Ok(&Replica { state, .. }) = self.find(group, lost) else { return };
         let left_in = left_in.filter(|_| state == ReplicaState::Voter);

@@ -1,7 +1,8 @@
 //! Topic settings: names, values and defaults, all derived from one table.
 //!
-//! A *queue* is a work queue that a group of workers has on the topic; a record is *settled* once the queue is done with it. The *feature
-//! level* is a number that says which settings the cluster may use; each release knows them up to some level.
+//! A *queue* is a work queue that a group of workers has on the topic; a record is *settled* once the queue is done
+//! with it. The *feature level* is a number that says which settings the cluster may use; each release knows them up to
+//! some level.
 
 use crate::{
     advice::Advice,
@@ -19,11 +20,14 @@ pub const RETENTION_MS: &str = "retention.ms";
 pub const RETENTION_BYTES: &str = "retention.bytes";
 /// The maximum size of a batch, in bytes.
 pub const MAX_BATCH_BYTES: &str = "max.batch.bytes";
-/// Name of the setting for the codec of producers that choose none themselves: `none`, `lz4` or `zstd`. The broker recompresses nothing.
+/// Name of the setting for the codec of producers that choose none themselves: `none`, `lz4` or `zstd`. The broker
+/// recompresses nothing.
 pub const COMPRESSION: &str = "compression";
-/// Name of the setting for how far a record's timestamp may be ahead of the broker's clock: milliseconds, or `unlimited` (also `-1`).
+/// Name of the setting for how far a record's timestamp may be ahead of the broker's clock: milliseconds, or
+/// `unlimited` (also `-1`).
 const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
-/// Name of the setting for the source of timestamps: the producer (`CreateTime`) or the leader's clock (`LogAppendTime`).
+/// Name of the setting for the source of timestamps: the producer (`CreateTime`) or the leader's clock
+/// (`LogAppendTime`).
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const LOG_APPEND_TIME: &str = "LogAppendTime";
 /// Prefix of settings that only the Kafka gateway reads. The gateway checks their names and values.
@@ -33,9 +37,11 @@ const KAFKA: &str = "kafka.NAME";
 const KAFKA_SETTINGS_MAX: usize = 32;
 /// Maximum length in bytes of the name and value of a `kafka.` setting together.
 const KAFKA_SETTING_BYTES_MAX: usize = 256;
-/// Name of the setting that keeps records past their retention: `groups` keeps those that a queue has not settled, `none` keeps none.
+/// Name of the setting that keeps records past their retention: `groups` keeps those that a queue has not settled,
+/// `none` keeps none.
 const RETENTION_HOLD: &str = "retention.hold";
-/// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or `unlimited` (also `-1`).
+/// Name of the setting for the partition size up to which unsettled records outlast their retention: bytes, or
+/// `unlimited` (also `-1`).
 const RETENTION_HOLD_BYTES: &str = "retention.hold.bytes";
 /// Names of all settings except `queue.GROUP` and `kafka.NAME`.
 pub const NAMES: &[&str] = &[
@@ -111,14 +117,14 @@ impl Settings {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// Returns how long records are kept, in milliseconds; `None` is for ever. `default`, from the node's config, applies if the topic has
-    /// no such setting.
+    /// Returns how long records are kept, in milliseconds; `None` is for ever. `default`, from the node's config,
+    /// applies if the topic has no such setting.
     pub fn retention_ms(&self, default: Option<u64>) -> Option<u64> {
         self.limit(RETENTION_MS, default)
     }
 
-    /// Returns how many bytes of a partition are kept; `None` is unlimited. `default`, from the node's config, applies if the topic has no
-    /// such setting.
+    /// Returns how many bytes of a partition are kept; `None` is unlimited. `default`, from the node's config, applies
+    /// if the topic has no such setting.
     pub fn retention_bytes(&self, default: Option<u64>) -> Option<u64> {
         self.limit(RETENTION_BYTES, default)
     }
@@ -167,7 +173,8 @@ impl Settings {
         of_queues.take_while(|(name, _)| name.starts_with(QUEUE_SETTING)).filter_map(queue)
     }
 
-    /// Assigns each new queue an unused id, derived from the metadata `version` that adds it. Existing queues keep their ids.
+    /// Assigns each new queue an unused id, derived from the metadata `version` that adds it. Existing queues keep
+    /// their ids.
     pub(super) fn identify_queues(&mut self, before: &Self, version: u64) {
         for (n, (group, mut queue)) in (0..).zip(self.queues().collect::<Vec<_>>()) {
             let fresh = version.wrapping_mul(limits::QUEUES_PER_TOPIC_MAX as u64).wrapping_add(n);
@@ -227,8 +234,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Sets a setting as the cluster's feature `level` allows. A setting that needs a higher level is refused as unknown, just as replicas
-    /// of an older release refuse it.
+    /// Sets a setting as the cluster's feature `level` allows. A setting that needs a higher level is refused as
+    /// unknown, just as replicas of an older release refuse it.
     pub(super) fn apply(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
         match later(name) {
             Some((_, since)) if since > level => Err(unknown(name)),

@@ -65,8 +65,8 @@ impl ControllerMachine {
         if !self.metadata.topics.get(&command.name).is_some_and(meant) {
             return Err(Refusal::UnknownTopic { name: command.name.clone() });
         }
-        // The topic's schedule (the topic of its delayed records) is deleted with it, or a new topic of this name would receive the
-        // scheduled records.
+        // The topic's schedule (the topic of its delayed records) is deleted with it, or a new topic of this name would
+        // receive the scheduled records.
         let is_schedule = |topic: &Topic| {
             let mut queues = topic.settings.queues().map(|(_, queue)| queue);
             queues.any(|queue| queue.mode == QueueMode::Schedule && queue.dead_letter.as_ref() == Some(&command.name))
@@ -102,7 +102,8 @@ impl ControllerMachine {
         Ok(replication_factor)
     }
 
-    /// Places new Raft groups for these partitions of a topic. Ids are allocated only if the nodes have room for all the groups.
+    /// Places new Raft groups for these partitions of a topic. Ids are allocated only if the nodes have room for all
+    /// the groups.
     fn place(
         &mut self,
         topic: TopicId,

@@ -1,5 +1,5 @@
-//! Raw Kafka requests and their encoded replies. Both count against the node's memory pools: a permit is a reservation of bytes in a pool,
-//! and the response pool is the one for replies.
+//! Raw Kafka requests and their encoded replies. Both count against the node's memory pools: a permit is a reservation
+//! of bytes in a pool, and the response pool is the one for replies.
 
 use super::{
     client::Client,
@@ -49,7 +49,8 @@ pub(super) struct Reply {
     pub(super) _permit: Option<BytePermit>,
 }
 
-/// Future of a request's answer, polled once the request is the oldest unanswered one of its connection. Nothing is sent for `None`.
+/// Future of a request's answer, polled once the request is the oldest unanswered one of its connection. Nothing is
+/// sent for `None`.
 pub(super) type PendingReply = LocalBoxFuture<'static, Result<Option<Reply>, Ended>>;
 
 /// A request of Kafka's protocol. Requests that need only a plain response implement [`Serve`] instead.
@@ -58,9 +59,11 @@ pub(super) trait Api: Sized {
     async fn begin(client: &Rc<Client>, call: Call) -> PendingReply;
 }
 
-/// A request that is answered by one message. It is handled only after all earlier requests of its connection are answered.
+/// A request that is answered by one message. It is handled only after all earlier requests of its connection are
+/// answered.
 pub(super) trait Serve: RequestResponsePair + 'static {
-    /// Whether the request may wait for other clients' requests. If so, it releases its permit first, as those requests may need the bytes.
+    /// Whether the request may wait for other clients' requests. If so, it releases its permit first, as those requests
+    /// may need the bytes.
     const WAITS: bool = false;
 
     async fn serve(self, client: &Client, version: i16) -> Self::Response;

@@ -16,7 +16,8 @@ const NEWEST: i16 = 4;
 impl Api for ApiVersionsRequest {
     async fn begin(_: &Rc<Client>, call: Call) -> PendingReply {
         let (error, version) = match call.version {
-            // A request in a newer version gets an error in version 0, which every client can read; the client then retries.
+            // A request in a newer version gets an error in version 0, which every client can read; the client then
+            // retries.
             ..=NEWEST => match call.decode::<Self>() {
                 Ok(request) if call.version >= 3 && !is_sound(&request) => (ErrorCode::InvalidRequest, call.version),
                 Ok(_) => (ErrorCode::None, call.version),
@@ -33,7 +34,8 @@ impl Api for ApiVersionsRequest {
     }
 }
 
-/// Checks the client software's name and version by Kafka's rule: letters, digits, dots and dashes, alphanumeric at both ends.
+/// Checks the client software's name and version by Kafka's rule: letters, digits, dots and dashes, alphanumeric at
+/// both ends.
 fn is_sound(request: &ApiVersionsRequest) -> bool {
     let is_name = |name: &str| {
         let ends = [name.chars().next(), name.chars().next_back()];

@@ -93,7 +93,8 @@ pub(super) const PRODUCE: i16 = 0;
 const SASL_HANDSHAKE: i16 = 17;
 const API_VERSIONS: i16 = 18;
 const SASL_AUTHENTICATE: i16 = 36;
-/// The oldest accepted version of Produce. Version 0 is advertised, because clients infer from it that they may compress.
+/// The oldest accepted version of Produce. Version 0 is advertised, because clients infer from it that they may
+/// compress.
 const PRODUCE_OLDEST: i16 = 3;
 /// Size limit of handshake requests and unknown requests, in bytes. A client id alone may have 32 KiB.
 const SMALL_FRAME_BYTES_MAX: u32 = 64 << 10;
@@ -108,8 +109,8 @@ fn find(key: i16, version: i16) -> Option<&'static Served> {
     })
 }
 
-/// Returns the size limit of a request's frame, in bytes. The limit does not depend on earlier requests: a client that knows the versions
-/// from another connection may begin with any request, and would repeat a refused one for ever.
+/// Returns the size limit of a request's frame, in bytes. The limit does not depend on earlier requests: a client that
+/// knows the versions from another connection may begin with any request, and would repeat a refused one for ever.
 pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
     match key {
         _ if find(key, version).is_none() => SMALL_FRAME_BYTES_MAX,
@@ -126,7 +127,8 @@ pub(super) async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         return failed(format!("request {key} of version {version} is not served"));
     };
     match client.broker.caller().may(served.kind) {
-        // An administrative request is denied item by item, in `Client::ask`: its client expects a code for each topic or group.
+        // An administrative request is denied item by item, in `Client::ask`: its client expects a code for each topic
+        // or group.
         Err(refused) if Right::needed_for(served.kind) != Some(Right::Manage) => failed(refused.message),
         _ => begin_served(client, call).await,
     }

@@ -31,7 +31,8 @@ pub(super) struct Client {
     pub(super) broker: Broker,
     pub(super) env: Env,
     pub(super) sequences: RefCell<Sequences>,
-    /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener with the same index.
+    /// The index of the Kafka listener that the client connected to. For other nodes, the client is given the listener
+    /// with the same index.
     listener: usize,
     /// The actor that holds the connection's waiting fetches; started by the first fetch.
     session: OnceCell<Session>,
@@ -127,7 +128,8 @@ pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> Error
         Err(refused) => match ErrorCode::of(&refused, About::Group) {
             // The group has native members, so a Kafka client cannot be a member.
             ErrorCode::NonEmptyGroup => ErrorCode::UnknownMemberId,
-            // A coordinator that is cut off from its peers may never become ready: its members must look for the new one.
+            // A coordinator that is cut off from its peers may never become ready: its members must look for the new
+            // one.
             ErrorCode::CoordinatorLoadInProgress => ErrorCode::NotCoordinator,
             code => code,
         },

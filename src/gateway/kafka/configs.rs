@@ -10,8 +10,8 @@ pub(super) enum Effect {
     Ours(&'static str),
     /// Only the default is supported; other values are refused.
     Only,
-    /// The setting tunes a feature that Highwater lacks. The topic stores the value as `kafka.NAME`, since tools read it back and compare
-    /// it with what they set.
+    /// The setting tunes a feature that Highwater lacks. The topic stores the value as `kafka.NAME`, since tools read
+    /// it back and compare it with what they set.
     Kept,
 }
 
@@ -88,11 +88,12 @@ pub(super) const SETTINGS: &[Setting] = &[
 
 /// The value that means "no limit" in [`Effect::Ours`] settings; Kafka writes it as −1.
 const UNLIMITED: &str = "unlimited";
-/// Kafka's default for `max.message.bytes`, which tools send unchanged: this broker's limit of 1 MiB plus 12 bytes for Kafka's log
-/// overhead.
+/// Kafka's default for `max.message.bytes`, which tools send unchanged: this broker's limit of 1 MiB plus 12 bytes for
+/// Kafka's log overhead.
 const MESSAGE_BYTES_OF_KAFKA: &str = "1048588";
 
-/// Stored name of the only `Effect::Kept` setting that has an effect: Produce refuses records that are older than it allows.
+/// Stored name of the only `Effect::Kept` setting that has an effect: Produce refuses records that are older than it
+/// allows.
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "kafka.message.timestamp.before.max.ms";
 
 /// Changes of a topic's settings, keyed by this broker's setting names; `None` restores the default.
@@ -106,7 +107,8 @@ pub(super) fn named(name: &str) -> Result<&'static Setting, String> {
         .ok_or_else(|| format!("Unknown topic config name: {name:.100}"))
 }
 
-/// Validates a value for the setting that this broker calls `name`. The error message uses Kafka's name for the setting.
+/// Validates a value for the setting that this broker calls `name`. The error message uses Kafka's name for the
+/// setting.
 pub(super) fn check(broker: &Broker, name: &str, value: Option<&str>) -> Result<(), String> {
     let theirs = SETTINGS.iter().find(|setting| matches!(setting.effect, Effect::Ours(ours) if ours == name));
     broker.check_setting(name, value).map_err(|said| said.replace(name, theirs.map_or(name, |setting| setting.name)))
@@ -117,7 +119,8 @@ impl Setting {
         format!("kafka.{}", self.name)
     }
 
-    /// Validates a value for this setting, and adds to `changes` the topic settings that store it; `None` restores the default.
+    /// Validates a value for this setting, and adds to `changes` the topic settings that store it; `None` restores the
+    /// default.
     pub(super) fn change(&self, value: Option<&str>, changes: &mut Changes) -> Result<(), String> {
         let value = value.map(str::trim);
         value.map_or(Ok(()), |value| self.check(value))?;
@@ -154,7 +157,8 @@ impl Setting {
         Ok(())
     }
 
-    /// Returns this setting's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set it.
+    /// Returns this setting's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set
+    /// it.
     pub(super) fn value_in<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
         let find = |name: &str| settings.iter().find(|(set, _)| set == name).map(|(_, value)| value.as_str());
         let ours = if let Effect::Ours(name) = self.effect { find(name) } else { None };

@@ -28,14 +28,15 @@ const REQUESTS_MAX: usize = 128;
 const TAKES_NOTHING_MAX: Duration = Duration::from_secs(30);
 /// Time allowed for sending the remaining answers once no more requests come.
 const GOODBYE_WAIT: Duration = Duration::from_secs(2);
-/// Longest time that a new connection waits for this node to learn the cluster's topics, which it does not know just after its start.
+/// Longest time that a new connection waits for this node to learn the cluster's topics, which it does not know just
+/// after its start.
 const INFORMED_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum buffers in one vectored write: Linux's `IOV_MAX`. A fetched batch takes two.
 const PIECES_MAX: usize = 1_024;
 
 impl Gateway {
-    /// Serves a connection on the current thread until the connection ends. `seat` is its slot under the node's connection limit, and
-    /// `listener` the index of its listener among the node's Kafka listeners.
+    /// Serves a connection on the current thread until the connection ends. `seat` is its slot under the node's
+    /// connection limit, and `listener` the index of its listener among the node's Kafka listeners.
     pub(in crate::gateway) async fn serve_kafka<S>(self, stream: S, seat: Seat, caller: Caller, listener: usize)
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,

@@ -129,8 +129,8 @@ async fn create(
     }
 }
 
-/// Validates explicit replica assignments and returns their replication factor. The named nodes must exist, but replicas are
-/// placed as for any other topic.
+/// Validates explicit replica assignments and returns their replication factor. The named nodes must exist, but
+/// replicas are placed as for any other topic.
 pub(super) fn check_assignments(client: &Client, partitions: &[&[i32]]) -> Result<Option<i16>, Refusal> {
     let Some(first) = partitions.first() else { return Ok(None) };
     let nodes: Vec<i32> = client.broker.nodes().into_iter().map(id_of).collect();

@@ -1,5 +1,5 @@
-//! ElectLeaders: starts no election, since Raft elects leaders and nodes move leadership back to preferred replicas by themselves. The
-//! answer reports the partitions that do not have the wanted leader yet.
+//! ElectLeaders: starts no election, since Raft elects leaders and nodes move leadership back to preferred replicas by
+//! themselves. The answer reports the partitions that do not have the wanted leader yet.
 
 use super::{
     answer::Serve,
@@ -14,7 +14,8 @@ use super::{
 use crate::api::PartitionMetadata;
 use std::collections::BTreeMap;
 
-/// Kafka's code for a preferred election, which wants the first replica as leader; the other type, unclean, accepts any leader.
+/// Kafka's code for a preferred election, which wants the first replica as leader; the other type, unclean, accepts any
+/// leader.
 const PREFERRED: i8 = 0;
 
 impl Serve for ElectLeadersRequest {

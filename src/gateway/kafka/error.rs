@@ -121,8 +121,8 @@ impl Refusal {
     }
 }
 
-/// The subject of a request. It selects the error code, and so whether the client looks again for a leader, a coordinator or the
-/// controller.
+/// The subject of a request. It selects the error code, and so whether the client looks again for a leader, a
+/// coordinator or the controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum About {
     Partition,

@@ -21,7 +21,8 @@ use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 /// The first version that names topics by their ids.
 const BY_ID: i16 = 13;
-/// Id of the request stream under which all fetches enter the consumer session: a Kafka connection has only one such stream.
+/// Id of the request stream under which all fetches enter the consumer session: a Kafka connection has only one such
+/// stream.
 const LINK: u64 = 1;
 /// The back-off, in milliseconds, for a client that could not be served for lack of memory or of a ready leader.
 const REST_MS: u16 = 100;
@@ -44,7 +45,8 @@ type Found = BTreeMap<TopicPartition, (api::FetchedPartition, Vec<Bytes>)>;
 
 async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRequest) -> Result<Option<Reply>, Ended> {
     if request.session_id != 0 && request.session_epoch > 0 {
-        // Kafka's fetch sessions are never opened: this error makes the client fall back from an incremental fetch to a full one.
+        // Kafka's fetch sessions are never opened: this error makes the client fall back from an incremental fetch to a
+        // full one.
         let pieces = encode::answer(correlation, version, 0, ErrorCode::FetchSessionIdNotFound, &mut [])?;
         return Ok(Some(Reply { pieces, _permit: None }));
     }
@@ -104,7 +106,8 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
 enum Unread {
     Refused {
         code: ErrorCode,
-        /// Whether an immediate retry would get the same refusal. The answer may then be delayed briefly, since Java clients retry at once.
+        /// Whether an immediate retry would get the same refusal. The answer may then be delayed briefly, since Java
+        /// clients retry at once.
         lasts: bool,
     },
     /// The client has read beyond the offset at which its last epoch ended in this log (KIP-595).
@@ -126,7 +129,8 @@ impl From<Refused> for Unread {
     }
 }
 
-/// Validates a partition of the request and returns its native fetch entry. Records the partition's watermarks in `part`.
+/// Validates a partition of the request and returns its native fetch entry. Records the partition's watermarks in
+/// `part`.
 async fn want(
     client: &Client,
     version: i16,

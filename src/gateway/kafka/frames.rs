@@ -1,5 +1,5 @@
-//! Reading length-prefixed frames from the socket, allocating only as bytes arrive. The bytes are first reserved in one of the node's
-//! memory pools, of which each connection may hold only a share.
+//! Reading length-prefixed frames from the socket, allocating only as bytes arrive. The bytes are first reserved in one
+//! of the node's memory pools, of which each connection may hold only a share.
 
 use super::{
     answer::{Call, Ended},
@@ -21,10 +21,11 @@ use tokio::{
 const HEAD_BYTES: usize = 8;
 /// Largest step by which a frame's buffer grows, so that memory follows the bytes received.
 const STEP_BYTES: usize = 256 << 10;
-/// Bytes reserved from a pool at a time, enough for nearly any frame in one step: connections that each hold a part of what they need would
-/// block one another.
+/// Bytes reserved from a pool at a time, enough for nearly any frame in one step: connections that each hold a part of
+/// what they need would block one another.
 const ROOM_BYTES: usize = limits::BATCH_BYTES_MAX as usize + (64 << 10);
-/// Bytes of a frame that must arrive before more pool memory is reserved, so that a length prefix alone holds almost none.
+/// Bytes of a frame that must arrive before more pool memory is reserved, so that a length prefix alone holds almost
+/// none.
 const FIRST_BYTES: usize = 4 << 10;
 /// Interval at which a connection that has used up its share of a pool tries again.
 const SHARE_AGAIN: Duration = Duration::from_millis(5);

@@ -13,7 +13,8 @@ use std::ops::RangeInclusive;
 pub(crate) struct RequestDecoder {
     pub(crate) key: i16,
     pub(crate) versions: RangeInclusive<i16>,
-    /// Encodes the frame of a default (empty) request, given API key and version; `None` if the codec lacks that version.
+    /// Encodes the frame of a default (empty) request, given API key and version; `None` if the codec lacks that
+    /// version.
     pub(crate) empty: fn(i16, i16) -> Option<Bytes>,
     /// Decodes a frame and encodes it again; `None` if it does not decode.
     pub(crate) recode: fn(i16, i16, Bytes) -> Option<Bytes>,
@@ -45,8 +46,9 @@ pub(crate) fn frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Byt
     frame.freeze()
 }
 
-/// Fuzzes one frame, given without its length prefix. Asserts that a decoded request survives encoding and decoding unchanged, that the
-/// gateway's Produce decoder agrees with the codec's, and that native clients can read every batch that Produce accepts.
+/// Fuzzes one frame, given without its length prefix. Asserts that a decoded request survives encoding and decoding
+/// unchanged, that the gateway's Produce decoder agrees with the codec's, and that native clients can read every batch
+/// that Produce accepts.
 pub(crate) fn request(data: &[u8]) {
     let [_, key, _, version, ..] = *data else { return };
     let (key, version, bytes) = (i16::from(key), i16::from(version), Bytes::copy_from_slice(data));

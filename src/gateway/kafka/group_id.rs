@@ -1,6 +1,8 @@
-//! Mapping of Kafka's group ids, which may be any text, to native group names, which have only letters, digits, `.`, `_` and `-`.
+//! Mapping of Kafka's group ids, which may be any text, to native group names, which have only letters, digits, `.`,
+//! `_` and `-`.
 //!
-//! An id that is a valid name is that name. Any other is escaped: `billing:eu` is `kafka--billing_3aeu` for native clients.
+//! An id that is a valid name is that name. Any other is escaped: `billing:eu` is `kafka--billing_3aeu` for native
+//! clients.
 
 use crate::types::{GroupName, NameError};
 

@@ -59,7 +59,8 @@ impl Serve for JoinGroupRequest {
             // Version 0 has no rebalance timeout: the session timeout serves as both.
             rebalance: if self.rebalance_timeout_ms < 0 { session } else { ms(self.rebalance_timeout_ms) },
             kind: self.protocol_type.to_string(),
-            // Copied, because the metadata lives as long as the member, and a slice would keep the whole request in memory.
+            // Copied, because the metadata lives as long as the member, and a slice would keep the whole request in
+            // memory.
             protocols: self
                 .protocols
                 .iter()

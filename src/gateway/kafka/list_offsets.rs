@@ -21,7 +21,8 @@ use futures_util::{StreamExt, stream};
 /// Maximum partitions that one request looks up concurrently: each look-up may read from the disk.
 const LOOK_UPS_AT_ONCE: usize = 64;
 
-/// Special values that clients send in place of a timestamp: for the latest offset, the earliest, and that of the largest timestamp.
+/// Special values that clients send in place of a timestamp: for the latest offset, the earliest, and that of the
+/// largest timestamp.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const LARGEST_TIME: i64 = -3;
@@ -30,8 +31,8 @@ const EARLIEST_LOCAL: i64 = -4;
 /// Special timestamps that ask for offsets in tiered storage or awaiting upload, of which this broker has none.
 const ELSEWHERE: std::ops::RangeInclusive<i64> = -6..=-5;
 
-/// Result of a look-up: offset, its record's timestamp, and leader epoch. Only the end of the log is given an epoch: clients commit the
-/// epoch with the offset, and librdkafka then commits no position that has an older epoch.
+/// Result of a look-up: offset, its record's timestamp, and leader epoch. Only the end of the log is given an epoch:
+/// clients commit the epoch with the offset, and librdkafka then commits no position that has an older epoch.
 struct Found(i64, i64, i32);
 
 /// Result for a timestamp that is later than every record.

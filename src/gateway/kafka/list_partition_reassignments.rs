@@ -1,4 +1,5 @@
-//! ListPartitionReassignments, which tools send when they describe topics. Clients cannot start a reassignment, so the list is empty.
+//! ListPartitionReassignments, which tools send when they describe topics. Clients cannot start a reassignment, so the
+//! list is empty.
 
 use super::{
     answer::Serve,

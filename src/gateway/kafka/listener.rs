@@ -1,5 +1,5 @@
-//! TCP listener for Kafka's protocol. Plaintext and TLS share a port, and are told apart by the client's first byte: no valid frame begins
-//! like a TLS handshake.
+//! TCP listener for Kafka's protocol. Plaintext and TLS share a port, and are told apart by the client's first byte: no
+//! valid frame begins like a TLS handshake.
 
 use crate::{
     auth::{Admission, Caller, admission},
@@ -36,8 +36,8 @@ struct Shared {
 }
 
 impl Gateway {
-    /// Accepts Kafka clients until the node begins to shut down, and returns the bound address. `place` is the listener's index among the
-    /// node's Kafka listeners. Must be called within a tokio runtime.
+    /// Accepts Kafka clients until the node begins to shut down, and returns the bound address. `place` is the
+    /// listener's index among the node's Kafka listeners. Must be called within a tokio runtime.
     pub async fn listen_kafka(
         &self,
         listener: &Listener,

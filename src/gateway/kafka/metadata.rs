@@ -177,7 +177,8 @@ pub(super) fn cluster_id(client: &Client) -> StrBytes {
     format!("highwater-{:012x}", client.broker.cluster_id() & 0xffff_ffff_ffff).into()
 }
 
-/// Picks the node to advertise as controller. Any node takes administrative requests, so the answering node is preferred.
+/// Picks the node to advertise as controller. Any node takes administrative requests, so the answering node is
+/// preferred.
 pub(super) fn controller(client: &Client, nodes: &Nodes) -> i32 {
     let here = client.broker.node();
     nodes.keys().find(|node| **node == here).or_else(|| nodes.keys().next()).map_or(-1, |node| id_of(*node))

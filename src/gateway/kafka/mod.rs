@@ -6,9 +6,10 @@
 //! ```
 //! **Invariants**
 //! - A count or length that a client claims allocates nothing: memory grows with the bytes that came.
-//! - A frame's bytes are reserved in a pool before they are buffered. While the pool is full the connection is not read, as in Kafka;
-//!   if it stays full for long, the connection is closed.
-//! - Only [`apis::SERVED`] is advertised. [`apis::REFUSED`] gets an error code; any other request closes its connection, as in Kafka.
+//! - A frame's bytes are reserved in a pool before they are buffered. While the pool is full the connection is not
+//!   read, as in Kafka; if it stays full for long, the connection is closed.
+//! - Only [`apis::SERVED`] is advertised. [`apis::REFUSED`] gets an error code; any other request closes its
+//!   connection, as in Kafka.
 //! - Records go into the log as they came, and out of it as slices. Only a batch's header may be rewritten.
 //! - Requests that change the cluster are authorised and logged like native ones ([`client::Client::ask`]).
 //!

@@ -1,6 +1,7 @@
 //! OffsetCommit: commits a group's offsets, to the same log as the commits of native members.
 //!
-//! A negative offset means "none", and deletes the committed one. kafkajs uses this to start anew when its offset is out of range.
+//! A negative offset means "none", and deletes the committed one. kafkajs uses this to start anew when its offset is
+//! out of range.
 
 use super::{
     answer::Serve,

@@ -50,7 +50,8 @@ impl Serve for OffsetDeleteRequest {
     }
 }
 
-/// Deletes committed offsets. Returns the topics whose offsets were kept because members of the group may be subscribed to them.
+/// Deletes committed offsets. Returns the topics whose offsets were kept because members of the group may be subscribed
+/// to them.
 async fn delete(
     client: &Client,
     group: GroupName,

@@ -60,8 +60,8 @@ impl Serve for OffsetFetchRequest {
     }
 }
 
-/// Returns the committed offsets, or a retriable error if a requested topic may be one whose name this node does not know yet. A consumer
-/// that is told it has no committed offset applies its reset policy, and could skip records.
+/// Returns the committed offsets, or a retriable error if a requested topic may be one whose name this node does not
+/// know yet. A consumer that is told it has no committed offset applies its reset policy, and could skip records.
 fn told(
     committed: Vec<CommittedOffset>,
     asks_unknown: bool,

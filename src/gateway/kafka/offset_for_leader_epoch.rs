@@ -46,8 +46,8 @@ async fn end(client: &Client, topic: &str, asked: &OffsetForLeaderPartition) -> 
     Ok(end_of_epoch(client, at, asked.leader_epoch).await.map_err(said)?.unwrap_or((-1, -1)))
 }
 
-/// Finds the newest leader epoch at or below `asked`, and the offset at which that epoch ended. Returns `None` if `asked` is negative or
-/// has not begun.
+/// Finds the newest leader epoch at or below `asked`, and the offset at which that epoch ended. Returns `None` if
+/// `asked` is negative or has not begun.
 pub(super) async fn end_of_epoch(
     client: &Client,
     at: TopicPartition,
@@ -56,7 +56,8 @@ pub(super) async fn end_of_epoch(
     let marks = client.broker.led(at)?;
     let Ok(epoch) = u64::try_from(asked) else { return Ok(None) };
     if epoch > marks.epoch {
-        // This node may have been deposed without hearing of the newer epoch: confirm its leadership with a quorum first.
+        // This node may have been deposed without hearing of the newer epoch: confirm its leadership with a quorum
+        // first.
         let query = OffsetQuery { topic: at.topic, partition: at.partition, at: Position::Latest };
         let listed = client.broker.list_offsets(ListOffsets { partitions: vec![query] }).await;
         return listed.partitions.into_iter().find_map(|found| found.refused).map_or(Ok(None), Err);

@@ -198,7 +198,8 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
     })
 }
 
-/// Translates a partition's refusal to Kafka's error code. For a producer that the partition does not know, see [`sequences`].
+/// Translates a partition's refusal to Kafka's error code. For a producer that the partition does not know, see
+/// [`sequences`].
 async fn refusal(client: &Client, at: TopicPartition, producer: Option<Producer>, refused: Refused) -> Refusal {
     if let Some(producer) = producer
         && refused.code == Code::UnknownProducer

@@ -1,4 +1,5 @@
-//! Validation of records produced to a partition: one intact batch of format 2. All clients can read a batch that passes.
+//! Validation of records produced to a partition: one intact batch of format 2. All clients can read a batch that
+//! passes.
 
 use super::error::{ErrorCode, Refusal};
 use crate::{
@@ -12,8 +13,8 @@ const KNOWS_ZSTD: i16 = 7;
 /// The position of the magic byte (the format's version) in a batch, the same as in older formats.
 const MAGIC_AT: usize = 16;
 
-/// Validates a partition's batch, and sets its largest timestamp from its records: some clients omit that field, and look-ups by time need
-/// it.
+/// Validates a partition's batch, and sets its largest timestamp from its records: some clients omit that field, and
+/// look-ups by time need it.
 pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Refusal> {
     let invalid = |why: &str| Refusal(ErrorCode::InvalidRecord, why.to_owned());
     let records = records.unwrap_or_default();

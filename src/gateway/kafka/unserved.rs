@@ -1,5 +1,5 @@
-//! Answers to Kafka requests that the gateway does not support or advertise. Clients take a closed connection for a network fault and retry
-//! for ever; these error codes make them stop and report the reason.
+//! Answers to Kafka requests that the gateway does not support or advertise. Clients take a closed connection for a
+//! network fault and retry for ever; these error codes make them stop and report the reason.
 
 use super::{
     answer::Serve,

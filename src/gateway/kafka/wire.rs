@@ -1,4 +1,5 @@
-//! Kafka's message types, re-exported from the codec library, with helpers that encode them and decode them within limits.
+//! Kafka's message types, re-exported from the codec library, with helpers that encode them and decode them within
+//! limits.
 
 pub(in crate::gateway) use kafka_wire::*;
 pub(in crate::gateway) use kafka_wire_core::{ApiVersion, DecodeError, DecodeLimits, Decoder, Encoder, StrBytes, Uuid};

@@ -23,7 +23,8 @@ use tokio::{
 
 /// The oldest protocol version that this node speaks.
 const VERSION_MIN: u16 = 1;
-/// The newest protocol version that this node speaks; clients of this version accept larger answers ([`limits::ANSWER_HEAD_BYTES_MAX`]).
+/// The newest protocol version that this node speaks; clients of this version accept larger answers
+/// ([`limits::ANSWER_HEAD_BYTES_MAX`]).
 const VERSION_MAX: u16 = 2;
 
 /// Size limit of a `Hello`, in bytes: a client that has not introduced itself gets little memory.
@@ -36,7 +37,8 @@ const GOODBYE_WAIT: Duration = Duration::from_secs(1);
 const REQUESTS_PER_CONNECTION_MAX: u32 = 4096;
 
 impl Gateway {
-    /// Serves a connection on the current thread until the connection ends. `seat` is its slot under the node's connection limit.
+    /// Serves a connection on the current thread until the connection ends. `seat` is its slot under the node's
+    /// connection limit.
     pub(in crate::gateway) async fn serve(self, connection: Arc<dyn Connection>, mut seat: Seat, mut caller: Caller) {
         let pools = self.0.pools.of_connection();
         let (first, version) = match self.meet(&*connection, &pools, &mut seat, &mut caller).await {
@@ -105,7 +107,8 @@ impl Gateway {
         session.close();
     }
 
-    /// Exchanges `Hello` and `Welcome`. Returns the first link, which then carries requests, and the agreed protocol version.
+    /// Exchanges `Hello` and `Welcome`. Returns the first link, which then carries requests, and the agreed protocol
+    /// version.
     async fn meet(
         &self,
         connection: &dyn Connection,
@@ -224,8 +227,8 @@ impl Gateway {
     }
 }
 
-/// Installs a link's admission check, which reserves a frame's bytes in a memory pool before they are buffered, and refuses frames of more
-/// than `longest` bytes. Returns the link, and the queue of the check's results.
+/// Installs a link's admission check, which reserves a frame's bytes in a memory pool before they are buffered, and
+/// refuses frames of more than `longest` bytes. Returns the link, and the queue of the check's results.
 fn judge(mut link: Link, broker: &Broker, pools: &Pools, longest: usize) -> (Link, Judged) {
     let (judged, broker, pools) = (Judged::default(), broker.clone(), pools.clone());
     let of_gate = judged.clone();

@@ -1,4 +1,5 @@
-//! Serving of one link (an ordered stream of frames): reads requests, and writes their answers in order, with push deliveries in between.
+//! Serving of one link (an ordered stream of frames): reads requests, and writes their answers in order, with push
+//! deliveries in between.
 
 use crate::{
     api::{Message, Refused},
@@ -35,7 +36,8 @@ impl From<Refused> for Reply {
     }
 }
 
-/// An answer that is ready, or a future of one. The future is polled once its request is the link's oldest unanswered one.
+/// An answer that is ready, or a future of one. The future is polled once its request is the link's oldest unanswered
+/// one.
 pub(super) enum PendingAnswer {
     Now(Reply),
     Later(LocalBoxFuture<'static, Reply>),
@@ -81,7 +83,8 @@ pub(super) struct Pending {
     _counted: [OwnedSemaphorePermit; 2],
 }
 
-/// Reads requests and passes each to `take`, until the link or the connection ends. `take` returns `None` for frames that need no answer.
+/// Reads requests and passes each to `take`, until the link or the connection ends. `take` returns `None` for frames
+/// that need no answer.
 pub(super) async fn read(
     mut receiver: Box<dyn LinkReceiver>,
     judged: Judged,
@@ -207,7 +210,8 @@ pub(super) async fn write(
             }
         }
         let Outgoing { frames, permits, counted, pushed, .. } = outgoing;
-        // Only this link ends: a client cancels a request by dropping its link. `send` itself disconnects a client that reads nothing.
+        // Only this link ends: a client cancels a request by dropping its link. `send` itself disconnects a client that
+        // reads nothing.
         if sender.send(frames).await.is_err() {
             return;
         }

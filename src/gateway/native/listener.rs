@@ -25,7 +25,8 @@ pub struct Native {
 }
 
 impl Gateway {
-    /// Accepts native clients until the node begins to shut down. Must be called within a tokio runtime, which drives the socket.
+    /// Accepts native clients until the node begins to shut down. Must be called within a tokio runtime, which drives
+    /// the socket.
     pub fn listen(&self, listener: &Listener, certificates: &Certificates) -> Result<Native, ListenError> {
         let admits = match admission(listener)? {
             Admission::Anybody => "everybody who reaches it",
@@ -86,7 +87,8 @@ impl Gateway {
         }
     }
 
-    /// Admits or refuses an incoming connection. `config`, if given, replaces the endpoint's QUIC config for this connection.
+    /// Admits or refuses an incoming connection. `config`, if given, replaces the endpoint's QUIC config for this
+    /// connection.
     fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, caller: Caller) {
         let clients = &self.0.clients;
         if clients.are_many() && !incoming.remote_address_validated() {
@@ -124,7 +126,8 @@ impl Gateway {
     }
 }
 
-/// Computes the flow-control window of a new connection, in bytes for each direction, from the number of open connections.
+/// Computes the flow-control window of a new connection, in bytes for each direction, from the number of open
+/// connections.
 fn window_bytes(connections: u32) -> u32 {
     let share = limits::CONNECTION_WINDOWS_BYTES / connections.max(1);
     share.clamp(limits::CONNECTION_WINDOW_BYTES_MIN, limits::CONNECTION_WINDOW_BYTES_MAX)
@@ -136,8 +139,8 @@ fn certificate_of(connection: &quinn::Connection) -> Option<String> {
     tls::name_in(shown.first()?)
 }
 
-/// Builds an endpoint config that resets connections from before a restart at once, sparing their clients a timeout: the
-/// stateless reset key survives restarts (RFC 9000, 10.3), and no connection id is rejected as foreign.
+/// Builds an endpoint config that resets connections from before a restart at once, sparing their clients a timeout:
+/// the stateless reset key survives restarts (RFC 9000, 10.3), and no connection id is rejected as foreign.
 fn endpoint_config(identity: &Identity, env: &Env) -> EndpointConfig {
     let mut config = EndpointConfig::new(Arc::new(identity.derived_key("stateless reset")));
     let env = env.clone();

@@ -1,7 +1,7 @@
 //! Dispatch of native requests to their handlers.
 //!
-//! A link is one ordered stream of frames within a connection, and a frame's head is its encoded message. The control pool bounds the
-//! memory of all requests but produce; the response pool bounds that of answers.
+//! A link is one ordered stream of frames within a connection, and a frame's head is its encoded message. The control
+//! pool bounds the memory of all requests but produce; the response pool bounds that of answers.
 
 use super::link::{PendingAnswer, Reply, later};
 use crate::{
@@ -71,7 +71,8 @@ impl Requests {
                 })
             }
             Message::Subscribe(subscribe) => {
-                // `Subscribe` has no answer, so the limit on unanswered requests would not bound how many of them queue up.
+                // `Subscribe` has no answer, so the limit on unanswered requests would not bound how many of them queue
+                // up.
                 if std::mem::replace(&mut self.is_subscribed, true) {
                     self.to_close.close("this link has a subscription: end it first, or open another link");
                     return None;
@@ -115,7 +116,8 @@ impl Requests {
                     Message::Heartbeat(beat) => Duration::from_millis(beat.wait_ms.into()).min(HEARTBEAT_WAIT_MAX),
                     _ => Duration::ZERO,
                 };
-                // A long poll releases its permit, since commits and joins need the control pool. Only one heartbeat per member is parked.
+                // A long poll releases its permit, since commits and joins need the control pool. Only one heartbeat
+                // per member is parked.
                 let waits = matches!(&request, Message::Metadata(wanted) if wanted.wait_ms > 0) || !parks.is_zero();
                 let asked = self.broker.clone().ask(request);
                 let (responses, head_bytes_max) = (self.responses.clone(), self.head_bytes_max);
@@ -146,7 +148,8 @@ const ENTRIES_MANY: usize = 500;
 /// Size of a head, in bytes, above which an answer reserves bytes of the response pool until it is sent.
 const HEAD_BYTES_SMALL: usize = 64 << 10;
 
-/// Checks the size of an answer that may be a long list: a frame too large for the client would end its whole connection.
+/// Checks the size of an answer that may be a long list: a frame too large for the client would end its whole
+/// connection.
 fn list(message: Message, head_bytes_max: u32, responses: &BytePool) -> Result<Reply, Refused> {
     let may_be_long = match &message {
         Message::MetadataAnswer(answer) => {

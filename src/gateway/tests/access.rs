@@ -177,7 +177,8 @@ async fn a_certificate_is_warned_of_before_it_ends_and_renewed_without_a_restart
             (ends - Env::real().now_ms() / 1_000).div_ceil(86_400)
         };
         assert_eq!((days_left(), world.gateway.warn_of_end()), (20, true));
-        // Issued by another CA, so that a client that trusts only this CA connects only once the new certificate is in use.
+        // Issued by another CA, so that a client that trusts only this CA connects only once the new certificate is in
+        // use.
         let next = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
         let roots = next.roots().unwrap();
         assert!(dial.connect(&roots, None).await.is_err());

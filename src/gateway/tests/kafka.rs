@@ -27,8 +27,8 @@ use tokio::{
 };
 
 impl World {
-    /// Registers node 2 with a feature level, which tells what kinds of log entry its release can read. Level 0 stands for the first
-    /// release, or for a node that has not reported yet.
+    /// Registers node 2 with a feature level, which tells what kinds of log entry its release can read. Level 0 stands
+    /// for the first release, or for a node that has not reported yet.
     async fn second_node(&self, level: u32) {
         let (node, directory) = (NodeId(2), highwater_raft::DirectoryId(Default::default()));
         let register = Command::RegisterNode(RegisterNode { node, directory, addresses: Default::default() });

@@ -1,4 +1,5 @@
-//! A plausibility check of this node's wall clock. Retention needs it, because records that a wrong clock expires are lost on all replicas.
+//! A plausibility check of this node's wall clock. Retention needs it, because records that a wrong clock expires are
+//! lost on all replicas.
 
 use crate::{limits, peer::clocks::Others, types::NodeId};
 use highwater_util::Bug;
@@ -28,7 +29,8 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Returns `now_ms`, the wall clock's reading at the instant `at`, if the clock can be trusted, and logs each change of that verdict.
+    /// Returns `now_ms`, the wall clock's reading at the instant `at`, if the clock can be trusted, and logs each
+    /// change of that verdict.
     pub(super) fn believed(&mut self, at: Instant, now_ms: u64, others: &Others) -> Option<u64> {
         let doubt = self.look(at, now_ms, others);
         let same = |one: &Doubt, other: &Doubt| std::mem::discriminant(one) == std::mem::discriminant(other);
@@ -57,12 +59,14 @@ impl Watch {
             return Some(Doubt::Unheard);
         }
         let apart = || others.ahead.iter().filter(|(_, ms)| is_far(*ms));
-        // The clock is trusted only if this node and those that agree with it are more than half of all that were heard.
+        // The clock is trusted only if this node and those that agree with it are more than half of all that were
+        // heard.
         let same = 1 + others.ahead.len() - apart().count();
         if let Some((node, ahead_ms)) = apart().next().filter(|_| 2 * same <= 1 + others.ahead.len()) {
             return Some(Doubt::Contradicted { node: *node, ahead_ms: *ahead_ms });
         }
-        // After a jump, other nodes can confirm the new time at the next check. Without other nodes, an operator gets time to notice.
+        // After a jump, other nodes can confirm the new time at the next check. Without other nodes, an operator gets
+        // time to notice.
         let (when, by_ms) = self.jumped?;
         let lasts = if others.ahead.is_empty() { limits::CLOCK_DOUBT_MS } else { 0 };
         let passed = u64::try_from((at - when).as_millis()).unwrap_or(u64::MAX);
@@ -99,7 +103,8 @@ mod tests {
         assert_eq!(Watch::default().believed(Instant::now(), 5, &silent), None);
     }
 
-    /// The test checks the clock once a minute, makes it jump before the third check, and counts the checks that distrust it.
+    /// The test checks the clock once a minute, makes it jump before the third check, and counts the checks that
+    /// distrust it.
     #[test]
     fn a_clock_that_jumps_is_not_believed_until_others_confirm_it_or_an_hour_has_passed() {
         for (ahead, jump, doubted) in

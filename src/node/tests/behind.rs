@@ -35,7 +35,8 @@ pub(super) async fn produce_as_many(handle: &Handle, producers: u32) -> Vec<u64>
     offsets
 }
 
-/// Appends a million records, and records a failed attempt for each in the work queue `queue`, in ranges of a hundred records.
+/// Appends a million records, and records a failed attempt for each in the work queue `queue`, in ranges of a hundred
+/// records.
 async fn fail_a_million(handle: &Handle, queue: u64) {
     let mut records = crate::batch::Builder::new(Compression::None);
     (0..10_000).for_each(|_| records.push(0, None, None, &[]).unwrap());
@@ -54,7 +55,8 @@ async fn fail_a_million(handle: &Handle, queue: u64) {
     }
 }
 
-/// Makes node `n` the leader and sends it a producer's batch again. Retries, because the preferred leader soon takes the leadership back.
+/// Makes node `n` the leader and sends it a producer's batch again. Retries, because the preferred leader soon takes
+/// the leadership back.
 async fn send_again(world: &World, partition: TopicPartition, n: usize, producer: u32) -> Produced {
     loop {
         let (leader, handle) = world.leader(partition).await;
@@ -106,8 +108,8 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
         let group: GroupId = world.node(leader).controller().metadata().group_of(partition).unwrap();
         let raft = |world: &World, n: usize| world.node(n).0.manager.all()[&group].raft.clone();
         let filled = raft(&world, there[0]).log().last().unwrap().index;
-        // Enough data to move write-ahead log files into segments of 1 MiB. Once a checkpoint between two segments holds the producers, the
-        // earlier segments can be removed.
+        // Enough data to move write-ahead log files into segments of 1 MiB. Once a checkpoint between two segments
+        // holds the producers, the earlier segments can be removed.
         expected.extend(fill(&world, partition, 3, 160, 64 << 10).await);
         let end = handle.marks().high_watermark;
         let trimmed = end - 20;
@@ -139,7 +141,8 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             }
         };
         within(60, caught_up).await;
-        // Produces more, which retires write-ahead log files, until all three replicas have purged up to the same index.
+        // Produces more, which retires write-ahead log files, until all three replicas have purged up to the same
+        // index.
         within(120, async {
             loop {
                 let at: Vec<_> = (0..3).map(|n| raft(&world, n).log().purged().map(|purged| purged.index)).collect();

@@ -15,7 +15,8 @@ fn stamped(timestamp: i64, value: &str) -> Batch {
     builder.build().unwrap()
 }
 
-/// Sends a batch to partition 0 in a raw produce request, bypassing the client, and returns the code and message if it is refused.
+/// Sends a batch to partition 0 in a raw produce request, bypassing the client, and returns the code and message if it
+/// is refused.
 async fn ask(node: &Node, topic: TopicId, batch: Batch) -> Result<(), (Code, String)> {
     let connection = node.local();
     let mut link = connection.open().await.unwrap();
@@ -49,7 +50,8 @@ async fn a_leader_whose_clock_is_wrong_removes_nothing_and_forgets_nobody() {
         world.slots[n].env.jump_clock(30 * DAY);
         tokio::time::sleep(secs(5)).await;
         assert_eq!((leader.marks().log_start, leader.marks().role), (0, Role::Leader));
-        // The leader removes nothing after a restart either, when it sees no jump and can only compare its clock with the others'.
+        // The leader removes nothing after a restart either, when it sees no jump and can only compare its clock with
+        // the others'.
         world.crash(n);
         world.start(n).await;
         world.slots[n].env.jump_clock(30 * DAY);

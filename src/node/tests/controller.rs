@@ -1,5 +1,5 @@
-//! Tests in which the controller replica of a seed (a node that founded the cluster) is damaged, replaced, or missing for a while. A
-//! replica's *successor* is the new replica that replaces it.
+//! Tests in which the controller replica of a seed (a node that founded the cluster) is damaged, replaced, or missing
+//! for a while. A replica's *successor* is the new replica that replaces it.
 
 use super::{
     repair::{flip, replicas_of, seal, whole, wipe},
@@ -21,7 +21,8 @@ async fn a_seed_whose_controller_replica_is_damaged_gets_another() {
     local(async {
         for n in [0, 1] {
             let mut world = World::new(3, 61).await;
-            // The retention value marks the place to damage: unlike the topic's name, it appears only in the controller's log.
+            // The retention value marks the place to damage: unlike the topic's name, it appears only in the
+            // controller's log.
             world.topic_with("alpha", 1, 3, &[("retention.ms", "123456789")]).await;
             seal().await;
             let before = replicas_of(&world, n)[&GROUP];
@@ -43,8 +44,8 @@ async fn a_seed_whose_controller_replica_is_damaged_gets_another() {
     .await;
 }
 
-/// Removing a replica and creating its successor take two flushes. After a crash between them, the removed replica must not come back empty
-/// and vote again.
+/// Removing a replica and creating its successor take two flushes. After a crash between them, the removed replica must
+/// not come back empty and vote again.
 #[tokio::test(start_paused = true)]
 async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_first_again() {
     local(async {
@@ -74,8 +75,8 @@ async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_firs
     .await;
 }
 
-/// A node loses its disk just after it has asked for votes as the first candidate of some new Raft groups, before it has written anything.
-/// Those groups must recover.
+/// A node loses its disk just after it has asked for votes as the first candidate of some new Raft groups, before it
+/// has written anything. Those groups must recover.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_is_wiped_as_it_founds_leaves_no_group_without_a_leader() {
     for seed in 71..75 {
@@ -89,8 +90,8 @@ async fn a_node_that_is_wiped_as_it_founds_leaves_no_group_without_a_leader() {
     }
 }
 
-/// The seed starts once with an empty directory, as when its disk was not mounted, and then with its original one. It must receive new
-/// metadata again.
+/// The seed starts once with an empty directory, as when its disk was not mounted, and then with its original one. It
+/// must receive new metadata again.
 #[tokio::test(start_paused = true)]
 async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
     local(async {
@@ -117,8 +118,8 @@ async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
     .await;
 }
 
-/// A failed partition replica is reopened while the controller group has no leader: one of the controller's three replicas is down, and
-/// another is damaged and cannot be replaced without a leader.
+/// A failed partition replica is reopened while the controller group has no leader: one of the controller's three
+/// replicas is down, and another is damaged and cannot be replaced without a leader.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
     local(async {
@@ -147,7 +148,8 @@ async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
     .await;
 }
 
-/// A client that gets no answer retries at another node, so its first request may be executed long after the retry was answered.
+/// A client that gets no answer retries at another node, so its first request may be executed long after the retry was
+/// answered.
 #[tokio::test(start_paused = true)]
 async fn a_creation_that_comes_late_brings_back_no_deleted_topic() {
     local(async {

@@ -1,4 +1,5 @@
-//! Failures of a node's tasks: the node recovers by itself or stops with the reason, and no request waits for a task that is gone.
+//! Failures of a node's tasks: the node recovers by itself or stops with the reason, and no request waits for a task
+//! that is gone.
 
 use super::{
     metrics::{link, send},
@@ -9,7 +10,8 @@ use crate::{
     runtime::testing::{guarded, kill},
 };
 
-/// Checks that the node works: a new topic gets a leader that stores and serves a record, and groups and connections are served.
+/// Checks that the node works: a new topic gets a leader that stores and serves a record, and groups and connections
+/// are served.
 async fn works(world: &World, name: &str) {
     let partition = TopicPartition { topic: world.topic(name, 1, 1).await, partition: 0 };
     produce_surely(world, partition, "x").await;

@@ -1,5 +1,5 @@
-//! Tests of producer expiry: a partition with many idempotent producers forgets those that were silent for a day. A log entry makes all
-//! replicas forget the same producers.
+//! Tests of producer expiry: a partition with many idempotent producers forgets those that were silent for a day. A log
+//! entry makes all replicas forget the same producers.
 
 use super::*;
 use crate::{batch::Producer, limits, partition::machine::Refusal, types::ProducerId};
@@ -55,7 +55,8 @@ async fn who_was_silent_for_a_day_is_forgotten_everywhere_and_who_was_not_goes_o
     .await;
 }
 
-/// The expiry of producers uses the time in its log entry, not the clock of a replica that applies the entry later or again.
+/// The expiry of producers uses the time in its log entry, not the clock of a replica that applies the entry later or
+/// again.
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_applies_an_expiry_again_half_a_day_later_comes_to_the_same() {
     local(async {

@@ -11,8 +11,9 @@ async fn ask(link: &mut Link, message: impl Into<Message>) -> Frame {
     within(10, link.receiver.receive()).await.unwrap()
 }
 
-/// Checks the byte limits of fetches on two partitions with three equal batches each: three log entries in the first partition, a single
-/// entry in the second. `tail_bytes` is the size of the cache of recent batches; 0 makes all reads go to the log.
+/// Checks the byte limits of fetches on two partitions with three equal batches each: three log entries in the first
+/// partition, a single entry in the second. `tail_bytes` is the size of the cache of recent batches; 0 makes all reads
+/// go to the log.
 async fn how_much_is_fetched(tail_bytes: u64) {
     let world = World::with(1, 61, |config| config.log.tail_bytes = tail_bytes).await;
     let topic = world.topic("alpha", 2, 1).await;
@@ -35,7 +36,8 @@ async fn how_much_is_fetched(tail_bytes: u64) {
     let mut link = connection.open().await.unwrap();
     ask(&mut link, Hello { version_min: 1, version_max: 1, client: "test".into() }).await;
     let one = u32::try_from(batch("a").bytes().len()).unwrap();
-    // Columns: the fetch's byte limit, each partition's byte limit, the expected batches in total, and the most from one partition.
+    // Columns: the fetch's byte limit, each partition's byte limit, the expected batches in total, and the most from
+    // one partition.
     for (bytes_max, of_each, expected, most) in [
         (0, 0, 6, 3),
         // The first batch comes whole, whatever the limit, so that a client with too small a limit makes progress.
@@ -67,7 +69,8 @@ async fn how_much_is_fetched(tail_bytes: u64) {
         }
         assert!(body.is_empty());
         let what = format!("{counts:?}: {bytes_max} bytes, {of_each} of each; tails of {tail_bytes} bytes");
-        // The split between partitions varies: they take turns in being first, and entries on disk are larger than their batches.
+        // The split between partitions varies: they take turns in being first, and entries on disk are larger than
+        // their batches.
         assert_eq!(counts.iter().sum::<usize>(), expected, "{what}");
         assert!(counts.iter().all(|count| *count <= most), "{what}");
     }

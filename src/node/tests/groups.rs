@@ -1,4 +1,5 @@
-//! Tests of consumer groups on whole nodes with the real client, including coordinators that crash while members consume.
+//! Tests of consumer groups on whole nodes with the real client, including coordinators that crash while members
+//! consume.
 
 use super::*;
 use crate::{
@@ -120,7 +121,8 @@ async fn kill_coordinator(world: &mut World, dialer: &Dialer) {
 
 type Given = Rc<RefCell<Vec<(u32, u64, bool)>>>;
 
-/// Spawns a task that polls until `over` is set, and adds each record's partition, offset and redelivery flag to `given`.
+/// Spawns a task that polls until `over` is set, and adds each record's partition, offset and redelivery flag to
+/// `given`.
 fn consume(mut consumer: Consumer, given: &Given, over: &Rc<RefCell<bool>>) -> tokio::task::JoinHandle<()> {
     let (given, over) = (given.clone(), over.clone());
     tokio::task::spawn_local(async move {
@@ -223,7 +225,8 @@ async fn where_a_group_starts_outlives_its_coordinator_and_its_first_member() {
         while first.assignment().len() < 4 || (0..4).any(|p| first.position(&alpha(), p).is_none()) {
             assert_eq!(first.poll(Duration::from_millis(100)).await.unwrap(), []);
         }
-        // The first member has its start offsets and no records. It vanishes without leaving the group, and its coordinator crashes.
+        // The first member has its start offsets and no records. It vanishes without leaving the group, and its
+        // coordinator crashes.
         drop(first);
         kill_coordinator(&mut world, &dialer).await;
         send(12).await;
@@ -269,7 +272,8 @@ async fn records_say_which_attempt_they_are() {
     .await;
 }
 
-/// Checks what the producer is told at each acknowledgement level (quorum, leader, none), and that the record can be read afterwards.
+/// Checks what the producer is told at each acknowledgement level (quorum, leader, none), and that the record can be
+/// read afterwards.
 #[tokio::test(start_paused = true)]
 async fn each_level_of_acknowledgement_says_what_it_promises() {
     local(async {
@@ -447,7 +451,8 @@ async fn a_draining_coordinator_sends_its_members_away_at_once() {
 
 type Seen = Rc<RefCell<Vec<(u64, Instant)>>>;
 
-/// Starts a push consumer of all four partitions, which spends the time `takes` on each record and then adds it to `seen`.
+/// Starts a push consumer of all four partitions, which spends the time `takes` on each record and then adds it to
+/// `seen`.
 async fn listen(client: &Client, takes: Duration, seen: &Seen) -> client::consumer::Listening {
     thread_local! {
         static SEEN: RefCell<Vec<Seen>> = const { RefCell::new(Vec::new()) };

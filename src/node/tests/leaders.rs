@@ -1,4 +1,5 @@
-//! Leader placement: leaderships return to their preferred node after its restart, and move to other nodes before a shutdown.
+//! Leader placement: leaderships return to their preferred node after its restart, and move to other nodes before a
+//! shutdown.
 
 use super::*;
 use crate::api;
@@ -194,7 +195,8 @@ async fn a_leader_that_was_told_of_silence_hears_of_its_end_though_the_membershi
     .await;
 }
 
-/// A shutdown answers every produce request, including those that the leader had accepted but not proposed when it stepped down.
+/// A shutdown answers every produce request, including those that the leader had accepted but not proposed when it
+/// stepped down.
 #[tokio::test(start_paused = true)]
 async fn an_orderly_stop_answers_everybody_who_writes() {
     local(async {

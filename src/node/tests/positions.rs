@@ -42,7 +42,8 @@ async fn a_time_finds_no_deleted_record_of_a_batch() {
 
 #[tokio::test(start_paused = true)]
 async fn a_time_is_the_first_record_of_it_or_later_in_memory_and_on_disk() {
-    // Timestamps with their expected offsets: before all records, at and inside each batch, and between the two batches.
+    // Timestamps with their expected offsets: before all records, at and inside each batch, and between the two
+    // batches.
     const FOUND: [(i64, u64); 10] = [
         (0, 0),
         (1_000, 0),
@@ -77,7 +78,8 @@ async fn a_time_is_the_first_record_of_it_or_later_in_memory_and_on_disk() {
         assert_eq!(offset_at(&client, Position::Earliest).await, 0);
         assert_eq!(offset_at(&client, Position::Latest).await, 6);
 
-        // Appends records with an older timestamp (1,000) until the batches lie in segments; the restart then empties the caches.
+        // Appends records with an older timestamp (1,000) until the batches lie in segments; the restart then empties
+        // the caches.
         for n in 0..64 {
             produce(&handle, AckLevel::Quorum, &format!("{n:08}").repeat(1_024)).await.unwrap();
         }

@@ -1,5 +1,5 @@
-//! Tests of damaged disks and failed replicas. Damage is reported and repaired from peers; damaged data is never served, and a damaged
-//! replica never votes.
+//! Tests of damaged disks and failed replicas. Damage is reported and repaired from peers; damaged data is never
+//! served, and a damaged replica never votes.
 
 use super::*;
 use crate::controller::machine::{ReplicaCaughtUp, ReplicaFaulty, ReplicaState, Swapped};
@@ -380,8 +380,8 @@ async fn damage_on_a_majority_is_offline_and_says_so() {
     .await;
 }
 
-/// Two nodes start with empty directories, as when their disks were not mounted; then one of them gets its original directory back, which
-/// brings the partition online again.
+/// Two nodes start with empty directories, as when their disks were not mounted; then one of them gets its original
+/// directory back, which brings the partition online again.
 #[tokio::test(start_paused = true)]
 async fn a_directory_that_is_back_ends_offline() {
     local(async {
@@ -422,7 +422,8 @@ async fn a_directory_that_is_back_ends_offline() {
     .await;
 }
 
-/// The metadata and Raft name different voters, as when a change of voters is reported to the controller and then undone by another leader.
+/// The metadata and Raft name different voters, as when a change of voters is reported to the controller and then
+/// undone by another leader.
 #[tokio::test(start_paused = true)]
 async fn a_voter_that_raft_does_not_have_becomes_one() {
     local(async {
@@ -581,7 +582,8 @@ async fn replicas_whose_pauses_end_one_behind_the_other_come_back_all() {
     .await;
 }
 
-/// A stub in place of a Raft group's state machine, which acknowledges restores from a checkpoint and ignores all other events.
+/// A stub in place of a Raft group's state machine, which acknowledges restores from a checkpoint and ignores all other
+/// events.
 struct Squatter;
 
 impl highwater_raft::group::Owner for Squatter {

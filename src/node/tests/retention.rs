@@ -5,7 +5,8 @@ use crate::{api, partition::FetchError};
 
 const BATCH: usize = 32 << 10;
 
-/// Configures small log files and segments, so that a little load creates many of them, and a retention check every second.
+/// Configures small log files and segments, so that a little load creates many of them, and a retention check every
+/// second.
 fn small(config: &mut Config) {
     config.log.wal_file_bytes = 256 << 10;
     config.log.segment_bytes = 128 << 10;

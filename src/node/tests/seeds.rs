@@ -1,4 +1,5 @@
-//! Tests of the cluster bootstrap, which needs all seeds (the founding nodes that the config lists) to have the same `[cluster]` section.
+//! Tests of the cluster bootstrap, which needs all seeds (the founding nodes that the config lists) to have the same
+//! `[cluster]` section.
 
 use super::*;
 use highwater_raft::BootId;

@@ -1,4 +1,5 @@
-//! The partition's state as bytes: a version byte, then a MessagePack map. Keys are ordered, so equal states encode to equal bytes.
+//! The partition's state as bytes: a version byte, then a MessagePack map. Keys are ordered, so equal states encode to
+//! equal bytes.
 
 use super::{
     Cursor, PartitionMachine,
@@ -11,7 +12,8 @@ use highwater_raft::machine::Damaged;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Checkpoint version of a partition without work queues. It is the layout of the first release, which can therefore still read it.
+/// Checkpoint version of a partition without work queues. It is the layout of the first release, which can therefore
+/// still read it.
 pub const CHECKPOINT_VERSION: u8 = 1;
 /// Checkpoint version of a partition with work queues. The first release refuses this version.
 pub const CHECKPOINT_VERSION_QUEUES: u8 = 2;

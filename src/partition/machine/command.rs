@@ -1,8 +1,8 @@
-//! The commands in a partition's Raft log. A produced batch is stored as it came; all other bodies are MessagePack maps with one-letter
-//! keys.
+//! The commands in a partition's Raft log. A produced batch is stored as it came; all other bodies are MessagePack maps
+//! with one-letter keys.
 //!
-//! A work queue leases the partition's records to workers. A record that the queue *gives up* on, after too many failed attempts or a
-//! rejection, is *dead*: it is delivered no more, and is copied to the queue's dead-letter topic.
+//! A work queue leases the partition's records to workers. A record that the queue *gives up* on, after too many failed
+//! attempts or a rejection, is *dead*: it is delivered no more, and is copied to the queue's dead-letter topic.
 
 use super::cursor::Burial;
 use crate::types::{Position, QueueMode, QueueSpec, encode};
@@ -26,12 +26,14 @@ pub const STEPS: u8 = 6;
 /// Number that identifies the [`BuryBy`] command in the log.
 pub const BURY_BY: u8 = 7;
 
-/// Returns the command that appends one record batch. The caller has checked `batch` with `Batch::parse` and `check_produced`.
+/// Returns the command that appends one record batch. The caller has checked `batch` with `Batch::parse` and
+/// `check_produced`.
 pub fn produce(batch: Bytes) -> Command {
     Command { kind: PRODUCE, body: batch }
 }
 
-/// Advances the log start, for retention or because an operator deletes records. An offset below the current log start changes nothing.
+/// Advances the log start, for retention or because an operator deletes records. An offset below the current log start
+/// changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
     /// The new log start: the first offset that is retained.
@@ -82,8 +84,8 @@ pub struct Attach {
     /// The time a worker may hold a record without renewing, in milliseconds.
     #[serde(rename = "l", default)]
     pub lease_ms: u64,
-    /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of a later version was
-    /// applied.
+    /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of
+    /// a later version was applied.
     #[serde(rename = "v", default, skip_serializing_if = "crate::types::is_zero")]
     pub version: u64,
 }
@@ -114,8 +116,8 @@ pub struct Detach {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
-    /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of a later version was
-    /// applied.
+    /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of
+    /// a later version was applied.
     #[serde(rename = "v", default, skip_serializing_if = "crate::types::is_zero")]
     pub version: u64,
 }
@@ -145,7 +147,8 @@ impl Steps {
     }
 }
 
-/// A change to the records at offsets `first .. end`. Records that do not exist, or whose state does not allow the change, are left out.
+/// A change to the records at offsets `first .. end`. Records that do not exist, or whose state does not allow the
+/// change, are left out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
     /// The offset of the first record.

@@ -1,8 +1,9 @@
-//! The cursor of one work queue in one partition: replicated state that says which records are settled, and what happened to the others.
+//! The cursor of one work queue in one partition: replicated state that says which records are settled, and what
+//! happened to the others.
 //!
-//! A record is *settled* once it has left the queue. A record that the queue *gives up* on, after too many failed attempts or a rejection,
-//! is *dying* until it is copied to the dead-letter topic; its *ordinal* counts the records given up before it. A *run* is a range of
-//! consecutive records in the same state.
+//! A record is *settled* once it has left the queue. A record that the queue *gives up* on, after too many failed
+//! attempts or a rejection, is *dying* until it is copied to the dead-letter topic; its *ordinal* counts the records
+//! given up before it. A *run* is a range of consecutive records in the same state.
 //!
 //! ```text
 //!  start                                        next offset
@@ -14,8 +15,8 @@
 //! - Runs are ordered, disjoint, and merged wherever possible, so equal states encode to equal bytes.
 //! - A record leaves a queue in exactly one of four ways, each counted: accepted, dead-lettered, expired, purged.
 //!
-//! In mode `any`, which keeps no order, only the partition's leader knows the leases (`partition/queue/`); the cursor records just their
-//! outcomes. In the other, *ordered* modes the cursor has the leases too.
+//! In mode `any`, which keeps no order, only the partition's leader knows the leases (`partition/queue/`); the cursor
+//! records just their outcomes. In the other, *ordered* modes the cursor has the leases too.
 
 use super::{
     command::{Attach, Change, Step},
@@ -99,7 +100,8 @@ pub enum State {
 }
 
 impl State {
-    /// Returns the state of a run's second part when the run is split after `records` records. Only the ordinal of `Dying` differs.
+    /// Returns the state of a run's second part when the run is split after `records` records. Only the ordinal of
+    /// `Dying` differs.
     fn behind(&self, records: u64) -> Self {
         match self.clone() {
             Self::Dying { failures, n } => Self::Dying { failures, n: n.wrapping_add(records) },
@@ -291,8 +293,8 @@ impl Cursor {
         }
     }
 
-    /// Returns the number of a record's next attempt, from 1, and its earliest time in milliseconds since 1970 (0 for at once). `None` if
-    /// the record is settled, leased or given up.
+    /// Returns the number of a record's next attempt, from 1, and its earliest time in milliseconds since 1970 (0 for
+    /// at once). `None` if the record is settled, leased or given up.
     pub fn next_attempt(&self, offset: u64) -> Option<(u32, u64)> {
         match self.state(offset) {
             None => Some((1, 0)),
@@ -320,8 +322,8 @@ impl Cursor {
         self.runs.iter()
     }
 
-    /// Whether the records from `offset` on have to wait: the unsettled runs number `limits::QUEUE_RUNS_MAX` or more, and all lie below
-    /// `offset`.
+    /// Whether the records from `offset` on have to wait: the unsettled runs number `limits::QUEUE_RUNS_MAX` or more,
+    /// and all lie below `offset`.
     pub fn is_full_at(&self, offset: u64) -> bool {
         self.runs.open.len() >= limits::QUEUE_RUNS_MAX
             && self.runs.open.last_key_value().is_some_and(|(_, run)| run.end <= offset)
@@ -427,7 +429,8 @@ impl Cursor {
         })
     }
 
-    /// Gives the unsettled records in `first .. end` the states that `to` returns. Returns the changed ranges with their new states.
+    /// Gives the unsettled records in `first .. end` the states that `to` returns. Returns the changed ranges with
+    /// their new states.
     fn change(
         &mut self,
         first: u64,
@@ -553,7 +556,8 @@ fn has(state: &Option<State>, by: u64) -> bool {
     matches!(state, Some(State::Leased { lease, .. }) if *lease == by)
 }
 
-/// Converts a record's state to the form that the leader's lease table needs. A record without a state may be delivered at once.
+/// Converts a record's state to the form that the leader's lease table needs. A record without a state may be delivered
+/// at once.
 fn became_of(state: Option<&State>) -> Became {
     match state {
         None => Became::Waiting(0),

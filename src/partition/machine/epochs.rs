@@ -1,4 +1,5 @@
-//! The leader epoch history: the first offset of each epoch, from which an epoch's end offset is looked up (KIP-101, KIP-320).
+//! The leader epoch history: the first offset of each epoch, from which an epoch's end offset is looked up (KIP-101,
+//! KIP-320).
 
 /// The `(epoch, first offset)` of each epoch that wrote records. Both the epochs and the offsets ascend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,8 +35,8 @@ impl Epochs {
         }
     }
 
-    /// Returns the newest epoch at or below `epoch`, with its end offset. If all epochs are newer, returns `epoch` with the first offset of
-    /// the oldest epoch. `None` if the history is empty.
+    /// Returns the newest epoch at or below `epoch`, with its end offset. If all epochs are newer, returns `epoch` with
+    /// the first offset of the oldest epoch. `None` if the history is empty.
     pub(super) fn end_of(&self, epoch: u64, next_offset: u64) -> Option<(u64, u64)> {
         let later = self.0.partition_point(|entry| entry.0 <= epoch);
         let end = self.0.get(later).map_or(next_offset, |entry| entry.1);

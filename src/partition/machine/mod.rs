@@ -1,4 +1,5 @@
-//! The replicated state machine of one partition, a pure function of its log: offsets, producers' sequences, leader epochs, log start.
+//! The replicated state machine of one partition, a pure function of its log: offsets, producers' sequences, leader
+//! epochs, log start.
 //!
 //! ```text
 //!   log_start                      next_offset (= the high watermark as applied so far)
@@ -13,8 +14,8 @@
 //! * The states of a work queue's records are decided here, and kept in the queue's *cursor* (`cursor`).
 //! * No clock is read: the time is the leader's timestamp on the entry, and never goes back.
 //!
-//! Not here: bytes of records (the log has them), waiting fetches (`partition/waiters.rs`), retention's policy (a leader
-//! proposes [`Trim`]), settings (the controller's snapshot).
+//! Not here: bytes of records (the log has them), waiting fetches (`partition/waiters.rs`), retention's policy (a
+//! leader proposes [`Trim`]), settings (the controller's snapshot).
 
 mod checkpoint;
 mod command;
@@ -48,8 +49,9 @@ use highwater_util::Bug;
 use producers::{Producers, Standing};
 use std::collections::BTreeMap;
 
-/// A side effect of an entry that the leader acts on: records of a work queue changed state. It is the only kind of effect, because every
-/// replica derives watermarks, acknowledgements and readable batches from the replies and the state.
+/// A side effect of an entry that the leader acts on: records of a work queue changed state. It is the only kind of
+/// effect, because every replica derives watermarks, acknowledgements and readable batches from the replies and the
+/// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Effect {
     /// The queue's id.
@@ -83,7 +85,8 @@ impl PartitionMachine {
         &self.queues
     }
 
-    /// Returns the version of the cluster's metadata below which [`Attach`] and [`Detach`] commands are ignored as outdated.
+    /// Returns the version of the cluster's metadata below which [`Attach`] and [`Detach`] commands are ignored as
+    /// outdated.
     pub fn queues_version(&self) -> u64 {
         self.queues_version
     }
@@ -122,13 +125,14 @@ impl PartitionMachine {
         self.producers.len()
     }
 
-    /// Returns the remembered producers, each with its last record's sequence number and its last append's time in milliseconds since 1970.
+    /// Returns the remembered producers, each with its last record's sequence number and its last append's time in
+    /// milliseconds since 1970.
     pub fn producers(&self) -> Vec<(Producer, u64)> {
         self.producers.list()
     }
 
-    /// Returns when the longest-idle producer last appended, in milliseconds since 1970. A leader uses this to decide whether to propose
-    /// [`ExpireProducers`].
+    /// Returns when the longest-idle producer last appended, in milliseconds since 1970. A leader uses this to decide
+    /// whether to propose [`ExpireProducers`].
     pub fn oldest_producer_stamp_ms(&self) -> Option<u64> {
         self.producers.oldest_stamp_ms()
     }
@@ -138,8 +142,8 @@ impl PartitionMachine {
         self.stamp_ms
     }
 
-    /// Refuses, before it is proposed, a batch whose producer is fenced by a newer epoch. Sequence numbers are not checked here: they
-    /// depend on entries in flight, so apply checks them.
+    /// Refuses, before it is proposed, a batch whose producer is fenced by a newer epoch. Sequence numbers are not
+    /// checked here: they depend on entries in flight, so apply checks them.
     pub fn check(&self, batch: &Header) -> Result<(), Refusal> {
         batch.producer().map_or(Ok(()), |producer| self.producers.fence(producer))
     }
@@ -212,7 +216,8 @@ impl PartitionMachine {
         let (mut records, mut missed) = (0_u64, Vec::new());
         for step in steps {
             let became = cursor.step(step, next_offset, stamp_ms);
-            // Leases are never reported as missed: a renewal within the same millisecond changes nothing, yet has succeeded.
+            // Leases are never reported as missed: a renewal within the same millisecond changes nothing, yet has
+            // succeeded.
             if !matches!(step.change, Change::Lease { .. }) {
                 let firsts = [step.first].into_iter().chain(became.iter().map(|(_, end, _)| *end));
                 let ends = became.iter().map(|(first, ..)| *first).chain([step.end]);
@@ -259,8 +264,8 @@ fn effect(queue: u64, (first, end, became): (u64, u64, Became)) -> Effect {
     Effect { queue, first, end, became }
 }
 
-/// Parses a command's batch, which the leader checked before proposing it. Apply must cope with any bytes, so the structure is checked
-/// again. The checksum is not, because the log and the network have checksums of their own.
+/// Parses a command's batch, which the leader checked before proposing it. Apply must cope with any bytes, so the
+/// structure is checked again. The checksum is not, because the log and the network have checksums of their own.
 fn checked(body: &Bytes) -> Result<Batch, BatchError> {
     let batch = Batch::trusted(body.clone())?;
     let header = batch.header();

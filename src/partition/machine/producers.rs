@@ -26,12 +26,14 @@ const SEQUENCES: u64 = 1 << 31;
 /// Number that identifies the [`resume`] command in the log.
 pub const RESUME: u8 = 8;
 
-/// Returns a command that appends one batch as [`produce`](super::produce) does, but accepts any sequence number from an unknown producer.
+/// Returns a command that appends one batch as [`produce`](super::produce) does, but accepts any sequence number from
+/// an unknown producer.
 pub fn resume(batch: Bytes) -> Command {
     Command { kind: RESUME, body: batch }
 }
 
-/// A remembered batch of a producer: its first sequence number, its record count, and the offset at which it was appended.
+/// A remembered batch of a producer: its first sequence number, its record count, and the offset at which it was
+/// appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Appended {
     pub(super) sequence: u32,
@@ -80,8 +82,8 @@ pub(super) struct Producers {
 }
 
 impl Producers {
-    /// Builds the table from producers' states; `None` if a producer has no batch, or two producers' last batches have the same base
-    /// offset.
+    /// Builds the table from producers' states; `None` if a producer has no batch, or two producers' last batches have
+    /// the same base offset.
     pub(super) fn from_map(known: BTreeMap<ProducerId, ProducerState>) -> Option<Self> {
         let mut recent = BTreeMap::new();
         for (id, state) in &known {
@@ -107,7 +109,8 @@ impl Producers {
         self.known.iter().map(last).collect()
     }
 
-    /// Refuses a producer that a newer epoch has fenced. This is the only check whose refusal entries in flight cannot overturn.
+    /// Refuses a producer that a newer epoch has fenced. This is the only check whose refusal entries in flight cannot
+    /// overturn.
     pub(super) fn fence(&self, producer: Producer) -> Result<(), Refusal> {
         match self.known.get(&producer.id) {
             Some(state) if producer.epoch < state.epoch => {
@@ -157,7 +160,8 @@ impl Producers {
         }
     }
 
-    /// Forgets producers whose last append was before `before_ms`, in milliseconds since 1970. Returns how many were forgotten.
+    /// Forgets producers whose last append was before `before_ms`, in milliseconds since 1970. Returns how many were
+    /// forgotten.
     pub(super) fn expire(&mut self, before_ms: u64) -> u32 {
         let mut expired = 0;
         while let Some((_, id)) = self.recent.first_key_value()

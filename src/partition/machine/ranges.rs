@@ -1,9 +1,10 @@
-//! A set of offsets, stored as ranges of a few bytes each. It holds the records that have left a work queue, and must be compact because
-//! every record that still waits behind an earlier record of its key leaves a gap among them.
+//! A set of offsets, stored as ranges of a few bytes each. It holds the records that have left a work queue, and must
+//! be compact because every record that still waits behind an earlier record of its key leaves a gap among them.
 //!
 //! Consecutive ranges are encoded together in a byte string, called a *leaf*.
 //!
-//! **Invariant:** ranges are not empty, and no two touch. Only the division into leaves depends on the order of insertions.
+//! **Invariant:** ranges are not empty, and no two touch. Only the division into leaves depends on the order of
+//! insertions.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -16,7 +17,8 @@ type Range = (u64, u64);
 /// A compact set of offsets, stored as disjoint ranges.
 #[derive(Clone, Default)]
 pub(super) struct Ranges {
-    /// The leaves by their first offset. A leaf encodes the bounds of its ranges, each as the LEB128 distance from the previous bound.
+    /// The leaves by their first offset. A leaf encodes the bounds of its ranges, each as the LEB128 distance from the
+    /// previous bound.
     leaves: BTreeMap<u64, Box<[u8]>>,
     len: usize,
 }
@@ -39,7 +41,8 @@ impl Ranges {
 
     /// Adds the range `first .. end`, which must not overlap the set.
     pub(super) fn insert(&mut self, first: u64, end: u64) {
-        // Rebuild the leaf at or before `first` (or else the first leaf), together with a leaf that starts at `end`, if there is one.
+        // Rebuild the leaf at or before `first` (or else the first leaf), together with a leaf that starts at `end`, if
+        // there is one.
         let before = self.leaf_of(first).or_else(|| self.leaves.keys().next().copied());
         let mut ranges = before.map(|leaf| self.take(leaf)).unwrap_or_default();
         ranges.extend(self.take(end));

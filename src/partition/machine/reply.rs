@@ -31,14 +31,15 @@ pub enum Reply {
         /// The number of producers that were forgotten.
         producers: u32,
     },
-    /// A work queue was attached, changed or detached, or got its dead-letter producer. Also the reply if the command was outdated.
+    /// A work queue was attached, changed or detached, or got its dead-letter producer. Also the reply if the command
+    /// was outdated.
     Noted,
     /// A `Steps` command, which changes the states of ranges of a work queue's records, was applied.
     Stepped {
         /// The number of records that changed state.
         records: u64,
-        /// The offset ranges `first .. end` whose state did not allow the requested change, in the command's order. Steps that grant or
-        /// renew a lease are never listed.
+        /// The offset ranges `first .. end` whose state did not allow the requested change, in the command's order.
+        /// Steps that grant or renew a lease are never listed.
         missed: Vec<(u64, u64)>,
     },
     /// Nothing was changed.

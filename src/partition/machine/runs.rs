@@ -1,7 +1,7 @@
 //! The runs of a work queue's cursor: ranges of consecutive records in the same state.
 //!
-//! Most runs are *settled* (their records have left the queue) and carry no data, so memory holds those in a compact set of their own. A
-//! checkpoint has all runs in one map.
+//! Most runs are *settled* (their records have left the queue) and carry no data, so memory holds those in a compact
+//! set of their own. A checkpoint has all runs in one map.
 
 use super::{State, ranges::Ranges};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser::SerializeMap as _};
@@ -18,7 +18,8 @@ pub(super) struct Run {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Runs {
-    /// The unsettled runs, by their first offset. After decoding it holds the settled ones too, until `Cursor::checked` moves them out.
+    /// The unsettled runs, by their first offset. After decoding it holds the settled ones too, until `Cursor::checked`
+    /// moves them out.
     pub(super) open: BTreeMap<u64, Run>,
     pub(super) settled: Ranges,
 }

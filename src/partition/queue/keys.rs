@@ -1,7 +1,7 @@
 //! The order of records in a work queue of mode `keyed`, which delivers the records of each key one at a time.
 //!
-//! A key's *head* is its first record that is still to be processed; its later records are *parked* behind the head. A *stray* is a parked
-//! record that a worker holds all the same, because it was leased before the queue became keyed.
+//! A key's *head* is its first record that is still to be processed; its later records are *parked* behind the head. A
+//! *stray* is a parked record that a worker holds all the same, because it was leased before the queue became keyed.
 
 use crate::{
     api::Blocked,
@@ -62,7 +62,8 @@ impl Keys {
         self.strays.contains_key(&offset)
     }
 
-    /// Forgets a stray. If it was the last stray of its key, returns the offset of the head that was held back for it, if any.
+    /// Forgets a stray. If it was the last stray of its key, returns the offset of the head that was held back for it,
+    /// if any.
     pub(super) fn end_stray(&mut self, offset: u64) -> Option<u64> {
         let key = self.strays.remove(&offset)?;
         let withheld = self.withheld.get_mut(&key)?;
@@ -104,7 +105,8 @@ impl Keys {
         self.heads.range(..offset).find(|(_, key)| has(key)).map(|(head, _)| *head)
     }
 
-    /// Counts the keys whose head has had a failed attempt, and the records parked behind those heads. `None` if no record is blocked.
+    /// Counts the keys whose head has had a failed attempt, and the records parked behind those heads. `None` if no
+    /// record is blocked.
     pub(super) fn blocked(&self, cursor: &Cursor) -> Option<Blocked> {
         let failed = cursor.open_runs().filter(|(.., state)| {
             matches!(state, State::Waiting { failures, .. } | State::Leased { failures, .. } if failures.attempts > 0)

@@ -1,8 +1,8 @@
 //! The leader's side of a partition's work queues: it serves workers' requests and expires leases, for one term.
 //!
-//! A queue's *cursor* is its replicated state; a *step* is a logged change to a range of its records. A worker *settles* a lease by sending
-//! its verdict on the records. A *watch* is a worker's request to be notified when records are available. A *turn* is one pass of the
-//! partition's actor over its pending messages.
+//! A queue's *cursor* is its replicated state; a *step* is a logged change to a range of its records. A worker
+//! *settles* a lease by sending its verdict on the records. A *watch* is a worker's request to be notified when records
+//! are available. A *turn* is one pass of the partition's actor over its pending messages.
 
 use super::{
     Burying, Grant, Request, Slot, WatchRequest,
@@ -29,22 +29,25 @@ type Out = Outbox<actor::PartitionLogic>;
 /// A proposed entry about a queue's records, with the request waiting for it.
 pub(in crate::partition) struct Pending {
     queue: u64,
-    /// The offsets of the records that this entry is about. They are marked as busy, and not touched, while the entry is in flight.
+    /// The offsets of the records that this entry is about. They are marked as busy, and not touched, while the entry
+    /// is in flight.
     offsets: Vec<u64>,
     then: Then,
 }
 
-/// Limit on the steps in a command that ends leases of silent or disconnected workers; more leases than that take several commands.
+/// Limit on the steps in a command that ends leases of silent or disconnected workers; more leases than that take
+/// several commands.
 const STEPS_MAX: usize = 4_096;
 /// Delay after notifying some watches before further watches are notified, if records are still available by then.
 const NOTIFY_AGAIN: Duration = Duration::from_millis(20);
 
 enum Then {
     Nothing,
-    /// Resumes deliveries, which pause while an entry that expires records is in flight: expiring a record that was delivered meanwhile
-    /// would let the next record of its key out while a worker still processes the first.
+    /// Resumes deliveries, which pause while an entry that expires records is in flight: expiring a record that was
+    /// delivered meanwhile would let the next record of its key out while a worker still processes the first.
     Resume(std::sync::Arc<()>),
-    /// Answers a settle or renew request. Holds the result for each lease, and for each of [`Pending::offsets`] the index of its lease.
+    /// Answers a settle or renew request. Holds the result for each lease, and for each of [`Pending::offsets`] the
+    /// index of its lease.
     Settled(Slot<Vec<Standing>>, Vec<Standing>, Vec<usize>),
     Given(Slot<Grant>, Grant),
     Entered(Slot<u64>),
@@ -83,7 +86,8 @@ impl Pending {
             Then::Nothing => {}
             Then::Resume(pause) => drop(pause),
             Then::Settled(slot, mut standing, lease_of) => {
-                // A lease is lost if its step missed a record: a purge or a trim earlier in the log has removed the record.
+                // A lease is lost if its step missed a record: a purge or a trim earlier in the log has removed the
+                // record.
                 for (offset, lease) in offsets.iter().zip(lease_of) {
                     let range = unchanged.get(unchanged.partition_point(|(_, end)| end <= offset));
                     if range.is_some_and(|(first, _)| first <= offset) {
@@ -107,7 +111,8 @@ pub(in crate::partition) struct Queues {
     watches: BTreeMap<u64, Vec<WatchRequest>>,
     /// Workers' requests deferred because an entry about the same records is in flight.
     early: Vec<Request>,
-    /// The last dead-lettering failure of each queue, as (serial number, reason). The queue that failed last is retried last.
+    /// The last dead-lettering failure of each queue, as (serial number, reason). The queue that failed last is retried
+    /// last.
     stuck: BTreeMap<u64, (u64, String)>,
     stuck_said: u64,
     /// The version of the cluster's metadata in the newest `Attach` command that this leader proposed.
@@ -115,8 +120,8 @@ pub(in crate::partition) struct Queues {
     time: Time,
 }
 
-/// A monotonic clock in milliseconds since 1970. The node's wall clock may be behind an earlier leader's, or be set back; using it
-/// directly would delay redeliveries by the difference.
+/// A monotonic clock in milliseconds since 1970. The node's wall clock may be behind an earlier leader's, or be set
+/// back; using it directly would delay redeliveries by the difference.
 struct Time {
     at: Instant,
     ms: u64,
@@ -143,8 +148,8 @@ struct Moment<'a> {
 }
 
 impl Moment<'_> {
-    /// Returns when to redeliver a record that has failed `failures` times, in milliseconds since 1970. The back-off doubles with each
-    /// failure, with a jitter of ±25% so that records that failed together do not return together.
+    /// Returns when to redeliver a record that has failed `failures` times, in milliseconds since 1970. The back-off
+    /// doubles with each failure, with a jitter of ±25% so that records that failed together do not return together.
     fn after(&self, cursor: &Cursor, failures: u32) -> u64 {
         let first = cursor.backoff_ms();
         let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(32));
@@ -201,7 +206,8 @@ impl Queues {
                 let asked = Asked { owner, records_max, lease: self.lease() };
                 match self.of(at, status, queue) {
                     Some((leases, cursor)) => {
-                        // Ask for more keys before the ready records run out: otherwise retries of failing keys could fill every request.
+                        // Ask for more keys before the ready records run out: otherwise retries of failing keys could
+                        // fill every request.
                         let (end, plenty) = (machine.next_offset(), records_max.saturating_add(1));
                         let keys_from = leases.wants_keys(cursor, end).filter(|_| !has_learnt);
                         if keys_from.is_some() && leases.count(cursor, end, at.now_ms, plenty) < plenty {
@@ -227,7 +233,8 @@ impl Queues {
                 let term = self.term;
                 let is_busy = |leases: &Leases| settled.iter().any(|(said, _)| leases.is_busy(said, owner));
                 if self.of(at, status, queue).is_some_and(|(leases, _)| is_busy(leases)) {
-                    // The verdict is a repeat, or its lease is just ending: defer it, so that the answer reflects the entry in flight.
+                    // The verdict is a repeat, or its lease is just ending: defer it, so that the answer reflects the
+                    // entry in flight.
                     return self.early.push(Request::Settle { queue, owner, settled, slot });
                 }
                 match self.of(at, status, queue) {
@@ -310,7 +317,8 @@ impl Queues {
         }
     }
 
-    /// Ends a turn: rolls back failed proposals, expires leases, and notifies watches of available records. Returns the next deadline.
+    /// Ends a turn: rolls back failed proposals, expires leases, and notifies watches of available records. Returns the
+    /// next deadline.
     pub(in crate::partition) fn settle(
         &mut self,
         machine: &PartitionMachine,
@@ -325,7 +333,8 @@ impl Queues {
         let at = self.moment(machine, env);
         self.known.retain(|queue, _| machine.queues().contains_key(queue));
         for Undone { queue, offsets, were_given } in undone {
-            // Roll back even while this leader hears no majority: it may serve again later, and nothing else frees these records.
+            // Roll back even while this leader hears no majority: it may serve again later, and nothing else frees
+            // these records.
             if let Some((leases, cursor)) = self.known.get_mut(&queue).zip(machine.queues().get(&queue)) {
                 match were_given {
                     true => leases.give_back(cursor, &offsets),
@@ -339,7 +348,8 @@ impl Queues {
         let mut next: Option<Instant> = None;
         let mut look_at = |instant: Option<Instant>| next = next.into_iter().chain(instant).min();
         if status.ready {
-            // Visit queues that no worker has asked this leader about, too: an earlier leader's leases must expire here.
+            // Visit queues that no worker has asked this leader about, too: an earlier leader's leases must expire
+            // here.
             for queue in machine.queues().keys() {
                 let Some((leases, cursor)) = self.of(at, status, *queue) else { continue };
                 let offsets = leases.expired(at.now);
@@ -358,7 +368,8 @@ impl Queues {
                 let reserved = if count > 0 { leases.offer(cursor, at.now) } else { None };
                 (there, leases.next_ready_ms(at.now_ms), reserved)
             });
-            // Notify the oldest watches first, one per available record: otherwise a thousand idle workers would ask for one record.
+            // Notify the oldest watches first, one per available record: otherwise a thousand idle workers would ask
+            // for one record.
             let (mut waiting, mut notified) = (Vec::new(), 0);
             for watch in watches {
                 let is_notified = notified < there && reserved.is_none_or(|(owner, _)| owner == watch.owner);
@@ -381,14 +392,15 @@ impl Queues {
     }
 }
 
-/// Proposes `Attach` and `Detach` commands so that the partition has the `queues` that its topic has in metadata `version`. Queues added by
-/// a later version stay.
+/// Proposes `Attach` and `Detach` commands so that the partition has the `queues` that its topic has in metadata
+/// `version`. Queues added by a later version stay.
 fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, attached: &mut u64, out: &mut Out) {
     // An earlier leader had newer metadata than this node.
     if version < machine.queues_version() {
         return;
     }
-    // An `Attach` of an older version that is still in flight may overwrite settings that match now, so propose them anyway.
+    // An `Attach` of an older version that is still in flight may overwrite settings that match now, so propose them
+    // anyway.
     let is_changing = (machine.queues_version() + 1..version).contains(attached);
     for attach in queues {
         if is_changing || !machine.queues().get(&attach.queue).is_some_and(|cursor| cursor.is_as(attach)) {
@@ -473,7 +485,8 @@ fn settle(
             offsets.into_iter().partition(|offset| verdict != Verdict::Return || is_known(offset));
         steps.extend(leases.steps(&offsets, change));
         if are_logged(cursor) || leases.has_changed_mode {
-            // A lease from mode `any` enters the log by a renewal, which may be in flight. `Lease` then `Return` ends it either way.
+            // A lease from mode `any` enters the log by a renewal, which may be in flight. `Lease` then `Return` ends
+            // it either way.
             steps.extend(leases.steps(&unknown, |_| Change::Lease { lease: said.lease, until_ms: 0 }));
             steps.extend(leases.steps(&unknown, change));
             offsets.extend(unknown);

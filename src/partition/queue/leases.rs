@@ -1,16 +1,17 @@
 //! The leases and delivery order of one work queue, as the partition's leader tracks them for one term.
 //!
-//! A queue's *cursor* is its replicated state; a *step* is a logged change to a range of its records. A record is *settled* once it has
-//! left the queue, and *given up* once it is due for the dead-letter topic. Mode `any` keeps no order. Of the *ordered* modes, `keyed`
-//! delivers one record per key at a time, and `exclusive` and `failover` one per partition; `failover` gives all of them to the same
-//! connection, the *active* one.
+//! A queue's *cursor* is its replicated state; a *step* is a logged change to a range of its records. A record is
+//! *settled* once it has left the queue, and *given up* once it is due for the dead-letter topic. Mode `any` keeps no
+//! order. Of the *ordered* modes, `keyed` delivers one record per key at a time, and `exclusive` and `failover` one per
+//! partition; `failover` gives all of them to the same connection, the *active* one.
 //!
 //! **Invariants**
-//! - A record below `seen` that is neither settled nor given up is in exactly one place: with a worker (`leased`), waiting for its
-//!   delivery time (`ready`), or parked behind an earlier record of its key (`keys`).
+//! - A record below `seen` that is neither settled nor given up is in exactly one place: with a worker (`leased`),
+//!   waiting for its delivery time (`ready`), or parked behind an earlier record of its key (`keys`).
 //! - A leased record is `busy` while an entry about it is in flight: nothing else is done to it until that is applied.
-//! - Only the first record of each key (in modes `exclusive` and `failover`: of the partition) is in `ready` or `leased`.
-//!   Leases from before a change of mode are the exception; no other record of their key is delivered until they have ended.
+//! - Only the first record of each key (in modes `exclusive` and `failover`: of the partition) is in `ready` or
+//!   `leased`. Leases from before a change of mode are the exception; no other record of their key is delivered until
+//!   they have ended.
 //!
 //! State that outlives the term is in the machine's cursor, from which this table is rebuilt.
 
@@ -36,8 +37,8 @@ struct Held {
     owner: u64,
     attempt: u32,
     until: Instant,
-    /// The lease's duration when it was granted, in milliseconds. The worker keeps renewing at that pace, so renewals grant this duration
-    /// even if the queue's setting was shortened since.
+    /// The lease's duration when it was granted, in milliseconds. The worker keeps renewing at that pace, so renewals
+    /// grant this duration even if the queue's setting was shortened since.
     length_ms: u64,
     busy: Option<Busy>,
 }
@@ -49,7 +50,8 @@ enum Busy {
     Ending,
 }
 
-/// A connection's request for records: the connection's id, the id of the lease to grant, and the most records to lease.
+/// A connection's request for records: the connection's id, the id of the lease to grant, and the most records to
+/// lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     pub(super) owner: u64,
@@ -86,8 +88,8 @@ pub(super) struct Leases {
     /// The pause token: deliveries are paused while a clone of it exists.
     pauses: Arc<()>,
     active: Option<Active>,
-    /// The time of the last search for deliverable records, in milliseconds since 1970. A record that becomes the first of its key enters
-    /// `ready` with this time, so that it neither overtakes nor starves redeliveries that are due.
+    /// The time of the last search for deliverable records, in milliseconds since 1970. A record that becomes the first
+    /// of its key enters `ready` with this time, so that it neither overtakes nor starves redeliveries that are due.
     looked_ms: u64,
 }
 
@@ -112,7 +114,8 @@ impl Leases {
                     leases.ready.extend((first..end).map(|offset| (*not_before_ms, offset)));
                 }
                 State::Leased { failures, lease, .. } => {
-                    // The lease restarts with its full length: this node's wall clock may differ from that of the leader that granted it.
+                    // The lease restarts with its full length: this node's wall clock may differ from that of the
+                    // leader that granted it.
                     let until = now + Duration::from_millis(cursor.lease_ms());
                     let attempt = failures.attempts.saturating_add(1);
                     let held =
@@ -151,8 +154,9 @@ impl Leases {
         self.keys.heap_bytes() + 2 * (self.ready.len() * size_of::<(u64, u64)>() + self.leased.len() * of_lease)
     }
 
-    /// Reserves a ready record for the active connection of mode `failover`, for the duration of a lease. Returns that connection and the
-    /// end of the reservation; `None` if there is no active connection or the reservation has run out.
+    /// Reserves a ready record for the active connection of mode `failover`, for the duration of a lease. Returns that
+    /// connection and the end of the reservation; `None` if there is no active connection or the reservation has run
+    /// out.
     pub(super) fn offer(&mut self, cursor: &Cursor, now: Instant) -> Option<(u64, Instant)> {
         let active = self.active.as_mut()?;
         let until = *active.until.get_or_insert(now + Duration::from_millis(cursor.lease_ms()));
@@ -195,8 +199,8 @@ impl Leases {
         if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
             return;
         }
-        // Records waiting for their time may have been purged or have expired. Records leased in another mode are found again in
-        // their order.
+        // Records waiting for their time may have been purged or have expired. Records leased in another mode are found
+        // again in their order.
         self.ready.retain(|(_, offset)| *offset < self.seen && cursor.next_attempt(*offset).is_some());
         if !self.ready.is_empty() {
             return;
@@ -213,7 +217,8 @@ impl Leases {
         }
     }
 
-    /// Returns the first range of never-delivered records from `seen` on, and advances `seen` to its start. `None` in the ordered modes.
+    /// Returns the first range of never-delivered records from `seen` on, and advances `seen` to its start. `None` in
+    /// the ordered modes.
     fn fresh(&mut self, cursor: &Cursor, end: u64) -> Option<(u64, u64)> {
         if cursor.mode() != QueueMode::Any {
             return None;
@@ -260,7 +265,8 @@ impl Leases {
         self.deadlines.first().map(|(until, _)| *until)
     }
 
-    /// Returns the offset from which record keys must be read from the log before more records can be delivered, in mode `keyed`.
+    /// Returns the offset from which record keys must be read from the log before more records can be delivered, in
+    /// mode `keyed`.
     pub(super) fn wants_keys(&self, cursor: &Cursor, end: u64) -> Option<u64> {
         let wants = cursor.mode() == QueueMode::Keyed
             && self.keys.parked_len() < limits::QUEUE_PARKED_MAX
@@ -269,7 +275,8 @@ impl Leases {
         (wants && from < end && !cursor.is_full_at(from)).then_some(from)
     }
 
-    /// Puts the records from `first` on into their keys' order, given their key hashes. Records without a key are ready at once.
+    /// Puts the records from `first` on into their keys' order, given their key hashes. Records without a key are ready
+    /// at once.
     pub(super) fn learn(&mut self, cursor: &Cursor, first: u64, keys: &[Option<u64>]) {
         // The mode may have changed while the keys were read.
         if self.mode != QueueMode::Keyed {
@@ -298,7 +305,8 @@ impl Leases {
         }
     }
 
-    /// Leases records to the asking connection: first those awaiting redelivery, then new ones. Each lease carries its attempt number.
+    /// Leases records to the asking connection: first those awaiting redelivery, then new ones. Each lease carries its
+    /// attempt number.
     pub(super) fn take(&mut self, cursor: &Cursor, end: u64, asked: Asked, now: Instant, now_ms: u64) -> Vec<Lease> {
         if self.count(cursor, end, now_ms, 1) == 0 || self.offer(cursor, now).is_some_and(|(to, _)| to != asked.owner) {
             return Vec::new();
@@ -344,7 +352,8 @@ impl Leases {
         given
     }
 
-    /// Whether an entry about the records of the lease `said` is in flight, so that their state is unknown until the entry is applied.
+    /// Whether an entry about the records of the lease `said` is in flight, so that their state is unknown until the
+    /// entry is applied.
     pub(super) fn is_busy(&self, said: &Lease, owner: u64) -> bool {
         let mut held = self.leased.range(said.first..said.end.max(said.first)).map(|(_, held)| held);
         held.any(|held| {
@@ -352,15 +361,16 @@ impl Leases {
         })
     }
 
-    /// Checks whether the lease `said`, which a worker settles or renews, still covers the record at `offset`. A lease from before `term`
-    /// is recognised by its attempt number.
+    /// Checks whether the lease `said`, which a worker settles or renews, still covers the record at `offset`. A lease
+    /// from before `term` is recognised by its attempt number.
     fn standing(&self, cursor: &Cursor, offset: u64, said: &Lease, term: u64) -> Standing {
         match self.leased.get(&offset) {
             Some(held) if held.lease == said.lease && held.busy.is_some() => Standing::Before,
             Some(held) if held.lease == said.lease => Standing::Done,
             Some(_) => Standing::Lost,
             None if cursor.state(offset) == Some(&State::Settled) => Standing::Before,
-            // An earlier term's lease counts if the record is not leased and has not changed since. Ordered modes go by the log alone.
+            // An earlier term's lease counts if the record is not leased and has not changed since. Ordered modes go by
+            // the log alone.
             None if said.lease >> 32 < term
                 && !are_logged(cursor)
                 && cursor.next_attempt(offset).is_some_and(|(attempt, _)| attempt == said.attempt) =>
@@ -371,7 +381,8 @@ impl Leases {
         }
     }
 
-    /// Marks the records on which a worker gives its verdict as `busy` and returns their offsets, or else why the verdict is not taken.
+    /// Marks the records on which a worker gives its verdict as `busy` and returns their offsets, or else why the
+    /// verdict is not taken.
     pub(super) fn settle(
         &mut self,
         cursor: &Cursor,
@@ -394,7 +405,8 @@ impl Leases {
             (said.first..until).collect()
         };
         if offsets.is_empty() {
-            // The connection holds none of these records here: an earlier leader may have leased them, or the leases have ended.
+            // The connection holds none of these records here: an earlier leader may have leased them, or the leases
+            // have ended.
             return Err(if cursor.is_settled(said.first, said.end.min(end)) {
                 Standing::Before
             } else {
@@ -416,8 +428,8 @@ impl Leases {
         Ok(offsets)
     }
 
-    /// Extends a worker's lease to `until`. Records that are `busy` are not renewed: a renewal applied after the lease's end would
-    /// create a lease that no worker holds.
+    /// Extends a worker's lease to `until`. Records that are `busy` are not renewed: a renewal applied after the
+    /// lease's end would create a lease that no worker holds.
     pub(super) fn renew(
         &mut self,
         cursor: &Cursor,
@@ -430,7 +442,8 @@ impl Leases {
         }
         for offset in said.first..said.end {
             match self.standing(cursor, offset, said, term) {
-                // In mode `any` a new leader learns of leases from their renewals; in the other modes it has them from the log.
+                // In mode `any` a new leader learns of leases from their renewals; in the other modes it has them from
+                // the log.
                 Standing::Done if cursor.mode() == QueueMode::Any || self.leased.contains_key(&offset) => {}
                 Standing::Before => return Err(Standing::Before),
                 Standing::Done | Standing::Lost => return Err(Standing::Lost),
@@ -478,7 +491,8 @@ impl Leases {
         mine.map(busy).collect()
     }
 
-    /// Builds the steps that apply `change` to these records: one step for each range of consecutive records with the same attempt number.
+    /// Builds the steps that apply `change` to these records: one step for each range of consecutive records with the
+    /// same attempt number.
     pub(super) fn steps(&self, offsets: &[u64], mut change: impl FnMut(u32) -> Change) -> Vec<Step> {
         let mut steps: Vec<(u32, Step)> = Vec::new();
         for offset in offsets {
@@ -491,8 +505,8 @@ impl Leases {
         steps.into_iter().map(|(_, step)| step).collect()
     }
 
-    /// Ends the leases of records that a worker returned or never received, and makes the records ready again. No entry is needed, because
-    /// the log does not have these leases.
+    /// Ends the leases of records that a worker returned or never received, and makes the records ready again. No entry
+    /// is needed, because the log does not have these leases.
     pub(super) fn give_back(&mut self, cursor: &Cursor, offsets: &[u64]) {
         for offset in offsets {
             if self.drop_lease(cursor, *offset) && cursor.next_attempt(*offset).is_some() {
@@ -511,8 +525,8 @@ impl Leases {
         }
     }
 
-    /// Ends a record's lease. Returns whether the record was leased and may go to `ready` now. In mode `keyed` it may not if its key is not
-    /// read yet or it is parked behind another record: it then becomes ready in its key's order.
+    /// Ends a record's lease. Returns whether the record was leased and may go to `ready` now. In mode `keyed` it may
+    /// not if its key is not read yet or it is parked behind another record: it then becomes ready in its key's order.
     fn drop_lease(&mut self, cursor: &Cursor, offset: u64) -> bool {
         let Some(held) = self.leased.remove(&offset) else { return false };
         self.deadlines.remove(&(held.until, offset));

@@ -1,15 +1,16 @@
 //! Work queues of a partition: the leader's state beside the replicated cursors, and the requests to that leader.
 //!
-//! A queue's *cursor* holds the replicated states of its records. Mode `any` keeps no order; the other modes are *ordered*. An `owner` is
-//! the id of a worker's connection. A record that the queue has *given up* on is *dead*, and is copied to a dead-letter topic.
+//! A queue's *cursor* holds the replicated states of its records. Mode `any` keeps no order; the other modes are
+//! *ordered*. An `owner` is the id of a worker's connection. A record that the queue has *given up* on is *dead*, and
+//! is copied to a dead-letter topic.
 //!
 //! ```text
 //!  Acquire ─▶ leases (who has what, for one term) ─▶ records                    mode any: no entry
 //!                    │ other modes: an entry first, so that the next leader knows it too
 //!  Settle, expiry ───┴─▶ one entry with all else of the turn ─▶ cursor (what became of records) ─▶ answers, watches
 //! ```
-//! The only way to wait for records is a [`Watch`]: a notification that some are available, after which the worker asks again. A watch that
-//! is not notified ends at its deadline, with the term, or when it is dropped.
+//! The only way to wait for records is a [`Watch`]: a notification that some are available, after which the worker asks
+//! again. A watch that is not notified ends at its deadline, with the term, or when it is dropped.
 
 mod describe;
 mod keys;
@@ -90,7 +91,8 @@ pub(super) enum Request {
         queue: u64,
         why: String,
     },
-    /// Proposes a command, and answers with the number of a queue's records that changed state once the command is applied.
+    /// Proposes a command, and answers with the number of a queue's records that changed state once the command is
+    /// applied.
     Enter(Command, Slot<u64>),
     /// Expires the records below offset `end`, which have outlived the queue's time to live.
     Expire {
@@ -106,7 +108,8 @@ pub struct Burying {
     pub queue: u64,
     /// The record's offset and failed attempts, and its place among the queue's dead records.
     pub dying: Dying,
-    /// The producer that writes the queue's dead letters, and its destination; `None` before the queue's first dead record.
+    /// The producer that writes the queue's dead letters, and its destination; `None` before the queue's first dead
+    /// record.
     pub burial: Option<Burial>,
 }
 
@@ -125,7 +128,8 @@ pub(super) struct WatchRequest {
 pub struct Grant {
     /// The time the worker may hold the records without renewing, in milliseconds.
     pub lease_ms: u64,
-    /// Whether the queue keeps an order, so that the worker must stop processing a record whose lease it could not renew.
+    /// Whether the queue keeps an order, so that the worker must stop processing a record whose lease it could not
+    /// renew.
     pub is_ordered: bool,
     /// The leases, each on a range of records, in offset order.
     pub given: Vec<Lease>,
@@ -143,7 +147,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Resolves to `true` when records are available (other workers may take them first), or to `false` at the watch's deadline.
+    /// Resolves to `true` when records are available (other workers may take them first), or to `false` at the watch's
+    /// deadline.
     pub async fn notified(&mut self) -> Result<bool, Unavailable> {
         (&mut self.answer).await
     }
@@ -172,8 +177,9 @@ impl Handle {
         }
     }
 
-    /// Leases available records to a connection without waiting for more. In mode `keyed`, if few records with known keys are left, the
-    /// grant asks for more keys instead (`keys_from`), unless the caller has just supplied some (`has_learnt`).
+    /// Leases available records to a connection without waiting for more. In mode `keyed`, if few records with known
+    /// keys are left, the grant asks for more keys instead (`keys_from`), unless the caller has just supplied some
+    /// (`has_learnt`).
     pub async fn acquire(
         &self,
         queue: u64,
@@ -196,8 +202,8 @@ impl Handle {
         Watch { handle: self.clone(), queue, token, answer: Box::pin(answer) }
     }
 
-    /// Submits a worker's verdicts (accept, reject, …) on its leases, and resolves to the result for each lease. The request is sent before
-    /// the future is first polled.
+    /// Submits a worker's verdicts (accept, reject, …) on its leases, and resolves to the result for each lease. The
+    /// request is sent before the future is first polled.
     pub fn settle(
         &self,
         queue: u64,
@@ -214,12 +220,14 @@ impl Handle {
         self.answer_of(|slot| Request::Renew { queue, owner, leases, slot }).await
     }
 
-    /// Reports a closed connection. In mode `any` its records are released at once; in the ordered modes, when their leases expire.
+    /// Reports a closed connection. In mode `any` its records are released at once; in the ordered modes, when their
+    /// leases expire.
     pub fn forsake(&self, owner: u64) {
         self.ask_queue(Request::Forsake { owner });
     }
 
-    /// Returns the next record to copy to a dead-letter topic. Queues for which `stuck` reported a failure to copy come last.
+    /// Returns the next record to copy to a dead-letter topic. Queues for which `stuck` reported a failure to copy come
+    /// last.
     pub(crate) async fn next_dying(&self) -> Result<Option<Burying>, Unavailable> {
         self.answer_of(Request::NextDying).await
     }
@@ -239,8 +247,8 @@ impl Handle {
         self.answer_of(|slot| Request::Enter(command, slot)).await
     }
 
-    /// Removes the records in the offset ranges `first .. end` from a queue, at an operator's request. With `cancel`, records that are
-    /// already given up stay. Returns how many records were removed.
+    /// Removes the records in the offset ranges `first .. end` from a queue, at an operator's request. With `cancel`,
+    /// records that are already given up stay. Returns how many records were removed.
     pub async fn purge(&self, queue: u64, records: &[(u64, u64)], cancel: bool) -> Result<u64, Unavailable> {
         let change = || if cancel { Change::Cancel } else { Change::Purge };
         let step = |(first, end): &(u64, u64)| Step { first: *first, end: *end, change: change() };

@@ -1,8 +1,9 @@
-//! Record tables: keys, sizes and expiry of each record of a batch, so that some records can be delivered without the others.
+//! Record tables: keys, sizes and expiry of each record of a batch, so that some records can be delivered without the
+//! others.
 //!
-//! Only a leader builds a table, when a worker's request first needs it. That never happens in the partition's actor, and a large table is
-//! built on a thread that runs no actors. A node caches the newest tables, so that a batch is read and decompressed once and not for each
-//! of its records.
+//! Only a leader builds a table, when a worker's request first needs it. That never happens in the partition's actor,
+//! and a large table is built on a thread that runs no actors. A node caches the newest tables, so that a batch is read
+//! and decompressed once and not for each of its records.
 //!
 //! A worker's *credit* is the number of bytes that it is prepared to receive in one answer.
 
@@ -24,12 +25,15 @@ use std::{
 
 /// Maximum size of one read from the partition's log, in bytes.
 const READ_BYTES: usize = 256 << 10;
-/// Bytes to read from the log for each record to deliver: a guess at a record's size. A read returns at least one batch anyway.
+/// Bytes to read from the log for each record to deliver: a guess at a record's size. A read returns at least one batch
+/// anyway.
 const RECORD_BYTES: usize = 1 << 10;
-/// Size in bytes up to which an uncompressed batch's table is built on the calling thread: moving the work to another would cost more.
+/// Size in bytes up to which an uncompressed batch's table is built on the calling thread: moving the work to another
+/// would cost more.
 const SMALL_BYTES: usize = 256 << 10;
 
-/// A node's cache of record tables, which exceeds [`limits::QUEUE_TABLES_BYTES_MAX`] by one table at most. Clones share the cache.
+/// A node's cache of record tables, which exceeds [`limits::QUEUE_TABLES_BYTES_MAX`] by one table at most. Clones share
+/// the cache.
 #[derive(Clone, Default)]
 pub(crate) struct Tables {
     kept: Arc<Mutex<Kept>>,
@@ -244,7 +248,8 @@ impl Table {
         usize::try_from(offset - self.first).unwrap_or(usize::MAX)
     }
 
-    /// Returns a record's key hash, expiry and size. A record that does not decode gets no key: it is delivered, and its worker rejects it.
+    /// Returns a record's key hash, expiry and size. A record that does not decode gets no key: it is delivered, and
+    /// its worker rejects it.
     fn row(&self, offset: u64) -> Row {
         self.rows.get(self.index(offset)).copied().unwrap_or(Row { key: None, expires_ms: u64::MAX, bytes: 0 })
     }
@@ -277,8 +282,9 @@ impl Table {
         left.front().is_none_or(|lease| lease.first >= self.end)
     }
 
-    /// Builds one batch from each range of `wanted` records. `None` if all records are wanted, or if the new batches cannot be built or
-    /// would exceed the batch size limit: the whole batch is sent then, and the client picks its leased records out of it.
+    /// Builds one batch from each range of `wanted` records. `None` if all records are wanted, or if the new batches
+    /// cannot be built or would exceed the batch size limit: the whole batch is sent then, and the client picks its
+    /// leased records out of it.
     fn cut(&self, wanted: &[Lease]) -> Option<Vec<Bytes>> {
         if wanted.iter().map(|lease| lease.end - lease.first).sum::<u64>() == self.end - self.first {
             return None;

@@ -74,7 +74,8 @@ impl World {
         Some(offset * 7 / 3 % 4).filter(|key| *key < 3)
     }
 
-    /// Returns the record's chain: a number shared by records that must not be leased at the same time. `None` if no order applies.
+    /// Returns the record's chain: a number shared by records that must not be leased at the same time. `None` if no
+    /// order applies.
     fn chain(&self, offset: u64) -> Option<u64> {
         match self.judge {
             QueueMode::Any | QueueMode::Schedule => None,
@@ -113,8 +114,8 @@ impl World {
         }
     }
 
-    /// Asserts that a record may be delivered: no record that it is ordered with is leased, and the earlier ones among those have left the
-    /// queue or are due for the dead-letter topic.
+    /// Asserts that a record may be delivered: no record that it is ordered with is leased, and the earlier ones among
+    /// those have left the queue or are due for the dead-letter topic.
     fn begins(&self, offset: u64) {
         assert!(!self.held.iter().any(|held| held.first == offset), "{offset} is given to two");
         let Some(chain) = self.chain(offset) else { return };

@@ -9,7 +9,8 @@ use crate::{
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// No replica is damaged, so a majority will answer eventually: the producer must not be told early that the outcome is unknown.
+/// No replica is damaged, so a majority will answer eventually: the producer must not be told early that the outcome is
+/// unknown.
 #[test]
 fn a_produce_waits_for_a_leader_that_is_not_ready_while_its_partition_is_sound() {
     TestCluster::builder().seed(21).run(|cluster| async move {

@@ -14,7 +14,8 @@ use tokio::time::{Instant, timeout};
 const WAIT: Duration = Duration::from_secs(600);
 const BOUND: Duration = Duration::from_secs(30);
 
-/// A follower learns of a commit from the next append or heartbeat; until then its high watermark stays, and the fetch waits.
+/// A follower learns of a commit from the next append or heartbeat; until then its high watermark stays, and the fetch
+/// waits.
 #[test]
 fn a_fetch_that_waits_at_a_follower_fires_when_the_followers_own_mark_rises() {
     TestCluster::builder().seed(11).run(|cluster| async move {

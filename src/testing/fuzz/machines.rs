@@ -1,9 +1,11 @@
-//! Fuzzing of the replicated state machines (partition, controller, consumer group coordinator) with arbitrary entries and checkpoints.
+//! Fuzzing of the replicated state machines (partition, controller, consumer group coordinator) with arbitrary entries
+//! and checkpoints.
 //!
-//! Properties of `apply`: any bytes give a reply; two machines with the same log are equal, even if one was restored from its checkpoint on
-//! the way, and so are their replies, their side effects, and the side effects they ask for on becoming leader; each machine's own
-//! invariants hold. Properties of a checkpoint: it round-trips, as does the `ProposalSequence` (the position of the last accepted entry)
-//! that prefixes it, and a restored machine takes any command.
+//! Properties of `apply`: any bytes give a reply; two machines with the same log are equal, even if one was restored
+//! from its checkpoint on the way, and so are their replies, their side effects, and the side effects they ask for on
+//! becoming leader; each machine's own invariants hold. Properties of a checkpoint: it round-trips, as does the
+//! `ProposalSequence` (the position of the last accepted entry) that prefixes it, and a restored machine takes any
+//! command.
 
 use super::{Input, KIB, MIB, Target};
 use crate::{
@@ -175,8 +177,8 @@ fn checkpoint<M: Fuzzed>(data: &[u8]) {
     restored(&machine);
 }
 
-/// Returns the initial corpus: each `usual` command as raw bytes, all of them in sequence, and two byte runs that select generated
-/// commands.
+/// Returns the initial corpus: each `usual` command as raw bytes, all of them in sequence, and two byte runs that
+/// select generated commands.
 fn programs<M: Fuzzed>() -> Vec<Vec<u8>> {
     let raw = |command: &Command| {
         let len = u8::try_from(command.body.len()).unwrap_or(u8::MAX);

@@ -1,5 +1,5 @@
-//! Fuzz targets of the broker: frames, batches and config. Those for state machines are in `machines`, broker-to-broker requests in
-//! `services`. See [`highwater_raft::testing::fuzz`].
+//! Fuzz targets of the broker: frames, batches and config. Those for state machines are in `machines`, broker-to-broker
+//! requests in `services`. See [`highwater_raft::testing::fuzz`].
 
 mod machines;
 mod services;
@@ -44,8 +44,8 @@ pub fn target(name: &str) -> Target {
     targets().into_iter().find(|target| target.name == name).unwrap_or_else(|| panic!("no fuzz target {name}"))
 }
 
-/// Fuzzes a frame from a client or node. Checks that a decoded frame round-trips, that its body is the bytes after the head (the encoded
-/// message), and that a length above the limits is refused before any allocation.
+/// Fuzzes a frame from a client or node. Checks that a decoded frame round-trips, that its body is the bytes after the
+/// head (the encoded message), and that a length above the limits is refused before any allocation.
 pub fn wire_frame(data: &[u8]) {
     if let Ok(header) = Header::decode(data) {
         assert!(header.head_len <= limits::FRAME_HEAD_BYTES_MAX && header.body_len <= limits::FRAME_BODY_BYTES_MAX);
@@ -88,8 +88,9 @@ fn wire_seeds() -> Vec<Vec<u8>> {
     vec![whole, golden(produce.into()), golden(api::FindGroup { group }.into()), golden(refused.into())]
 }
 
-/// Fuzzes a producer's batches. Checks that accepted batches are consecutive slices of the input, that reading records stays within the
-/// limits, that records round-trip, and that changing a batch's producer or position keeps its records.
+/// Fuzzes a producer's batches. Checks that accepted batches are consecutive slices of the input, that reading records
+/// stays within the limits, that records round-trip, and that changing a batch's producer or position keeps its
+/// records.
 pub fn record_batch(data: &[u8]) {
     let mut input = Input::new(data);
     let mut bytes = match input.u8() % 4 {
@@ -208,7 +209,8 @@ fn batch_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Fuzzes config parsing. Checks that a config round-trips, and that each problem has a valid line number and a one-line message.
+/// Fuzzes config parsing. Checks that a config round-trips, and that each problem has a valid line number and a
+/// one-line message.
 pub fn config(data: &[u8]) {
     let Ok(text) = str::from_utf8(data) else { return };
     match Config::parse(text, "node.toml") {

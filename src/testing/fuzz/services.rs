@@ -1,8 +1,8 @@
-//! Fuzzing of broker-to-broker requests and answers: the payloads of the frames between nodes. The raft crate's target `peer_message`
-//! fuzzes those frames themselves.
+//! Fuzzing of broker-to-broker requests and answers: the payloads of the frames between nodes. The raft crate's target
+//! `peer_message` fuzzes those frames themselves.
 //!
-//! Common properties: decoding is deterministic, and decoded values round-trip. Each function documents the further properties that it
-//! checks.
+//! Common properties: decoding is deterministic, and decoded values round-trip. Each function documents the further
+//! properties that it checks.
 
 use super::{Input, MIB, Target};
 use crate::{
@@ -77,8 +77,8 @@ fn decoded<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) ->
     Some(value)
 }
 
-/// Fuzzes a whole request. Checks that an unknown service gets an empty answer, that the others answer as the caller expects, and that they
-/// receive the bytes after the service number.
+/// Fuzzes a whole request. Checks that an unknown service gets an empty answer, that the others answer as the caller
+/// expects, and that they receive the bytes after the service number.
 fn request(data: &[u8]) {
     let (seed, answer) = (|asked: &Bytes| asked.clone(), |asked: Bytes| std::future::ready(asked).boxed());
     let parts = (Arc::new(seed), Arc::new(answer), Arc::new(answer));
@@ -114,8 +114,8 @@ fn request(data: &[u8]) {
     }
 }
 
-/// Fuzzes leader gossip. Checks that undecodable input changes nothing, an epoch never falls, a newer epoch makes the sender the leader,
-/// this node's reports on its own replicas stay, and repeated gossip changes nothing.
+/// Fuzzes leader gossip. Checks that undecodable input changes nothing, an epoch never falls, a newer epoch makes the
+/// sender the leader, this node's reports on its own replicas stay, and repeated gossip changes nothing.
 fn led(data: &[u8]) {
     let controller = controller(Bytes::new());
     let told = Bytes::copy_from_slice(data);
@@ -162,8 +162,8 @@ fn led(data: &[u8]) {
     assert!(!changed.has_changed().unwrap_or(true) && controller.replica_health().of(PEER) == ails);
 }
 
-/// Fuzzes the controller leader's answer. Checks that the caller passes on a valid answer and treats anything else as no answer, and that
-/// producer ids are consecutive within the block and not negative.
+/// Fuzzes the controller leader's answer. Checks that the caller passes on a valid answer and treats anything else as
+/// no answer, and that producer ids are consecutive within the block and not negative.
 fn executed(data: &[u8]) {
     const DEADLINE: Duration = Duration::from_millis(40);
     let controller = controller(Bytes::copy_from_slice(data));
@@ -187,9 +187,10 @@ fn executed(data: &[u8]) {
     }
 }
 
-/// Fuzzes a peer's answer (a page) to a request for `wanted` log entries that are to replace a damaged segment. Checks that the entries,
-/// and the batches that their notes point to, lie within the page; that an accepted page has the requested entries; and that the replaced
-/// segment reads back unchanged, without overlaps. An entry's note lists where its batches are in its payload.
+/// Fuzzes a peer's answer (a page) to a request for `wanted` log entries that are to replace a damaged segment. Checks
+/// that the entries, and the batches that their notes point to, lie within the page; that an accepted page has the
+/// requested entries; and that the replaced segment reads back unchanged, without overlaps. An entry's note lists where
+/// its batches are in its payload.
 fn page(wanted: u64, data: &[u8]) {
     let Some(page) = decoded::<Page>(data) else { return };
     let bytes: usize = page.entries.iter().map(|piece| piece.note.len() + piece.payload.len()).sum();

@@ -240,11 +240,12 @@ fn no_more_records_are_out_than_the_worker_may_have_and_what_is_dropped_comes_ag
     });
 }
 
-/// The workers' actions, in order: the key, the record's number, and `false` for the start of the work or `true` for its end.
+/// The workers' actions, in order: the key, the record's number, and `false` for the start of the work or `true` for
+/// its end.
 type Diary = Arc<Mutex<Vec<(u32, u32, bool)>>>;
 
-/// Processes all records (keyed by `n % 7`) while a leader dies, and returns the `Diary` of the workers' actions. Records whose number `n`
-/// is a multiple of `failures` fail their first attempt.
+/// Processes all records (keyed by `n % 7`) while a leader dies, and returns the `Diary` of the workers' actions.
+/// Records whose number `n` is a multiple of `failures` fail their first attempt.
 async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures: u32) -> Vec<(u32, u32, bool)> {
     let diary = Diary::default();
     let written = diary.clone();
@@ -283,7 +284,7 @@ async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures
         ended = second => panic!("{ended:?}"),
         settled = timeout(2 * BOUND, settled) => settled.unwrap_or_else(|_| panic!("{:?}", diary.lock())),
     }
-    Arc::try_unwrap(diary).map_or_else(|diary| diary.lock().clone(), |diary| diary.into_inner().unwrap())
+    Arc::try_unwrap(diary).map_or_else(|diary| diary.lock().clone(), |diary| diary.into_inner())
 }
 
 /// Asserts that records are processed one at a time and in order.

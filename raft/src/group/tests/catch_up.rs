@@ -74,7 +74,8 @@ fn what_a_follower_has_not_applied_is_on_its_disk_and_not_in_its_memory() {
         still.owner.hold();
         let mut next = 100;
         while next < MISSED {
-            // Few, large batches: only so many commits may wait for the state machine before the follower stops taking appends.
+            // Few, large batches: only so many commits may wait for the state machine before the follower stops taking
+            // appends.
             world.propose(leader, next..next + 500);
             next += 500;
             let began = Instant::now();

@@ -96,8 +96,8 @@ fn a_follower_behind_the_start_installs_a_checkpoint() {
     });
 }
 
-/// Proposes commands from number 100 on until the leader has purged entries that the crashed follower lacks; returns how many commands are
-/// applied by then.
+/// Proposes commands from number 100 on until the leader has purged entries that the crashed follower lacks; returns
+/// how many commands are applied by then.
 async fn purge_past_a_follower(world: &World, leader: u32) -> u64 {
     for step in 1..20 {
         world.propose(leader, step * 100..(step + 1) * 100);
@@ -139,7 +139,8 @@ fn a_follower_behind_the_start_gets_its_checkpoint_as_soon_as_it_is_back() {
     });
 }
 
-/// Starts four nodes, the last with a learner. Returns the world, the leader, and a voter set with the learner in the leader's place.
+/// Starts four nodes, the last with a learner. Returns the world, the leader, and a voter set with the learner in the
+/// leader's place.
 async fn with_a_learner(seed: u64) -> (World, u32, BTreeSet<ReplicaId>) {
     let world = World::start(seed, 4).await;
     let leader = world.leader().await;
@@ -156,7 +157,8 @@ fn a_leader_that_took_itself_out_is_followed_by_another_though_its_heir_is_dead(
         let (mut world, leader, voters) = with_a_learner(44).await;
         world.node(leader).group().set_voters(voters, true).await.unwrap();
         world.pass(20).await;
-        // Node 4 is the successor: the last of the replicas that have all entries. It is not yet suspected when the leader hands over.
+        // Node 4 is the successor: the last of the replicas that have all entries. It is not yet suspected when the
+        // leader hands over.
         world.crash(4);
         world.pass(2_000).await;
         let next = world.leader().await;
@@ -180,7 +182,8 @@ fn a_leader_that_was_taking_itself_out_stands_when_it_alone_can_be_elected() {
         let changing = tokio::task::spawn_local(async move { group.set_voters(voters, true).await });
         let me = world.node(leader).replica;
         role.wait_for(|role| !role.members.contains_key(&me)).await.unwrap();
-        // The change's last entry is only in the leader's log. Another of the three former voters goes down with the leader.
+        // The change's last entry is only in the leader's log. Another of the three former voters goes down with the
+        // leader.
         world.hub.isolate(NodeId(leader));
         world.crash(third);
         world.pass(50).await;

@@ -43,7 +43,8 @@ fn a_follower_that_was_cut_off_under_load_comes_back_without_raising_the_term() 
     });
 }
 
-/// A leader without a quorum stops its heartbeats for a while (goes silent); the silence must end as soon as a quorum elects it again.
+/// A leader without a quorum stops its heartbeats for a while (goes silent); the silence must end as soon as a quorum
+/// elects it again.
 #[test]
 fn a_leader_that_gave_up_for_want_of_a_quorum_is_not_silent_in_a_later_term() {
     sim(57, async {
@@ -135,8 +136,9 @@ fn when_a_node_dies_that_led_many_groups_few_need_a_second_election() {
     });
 }
 
-/// Voters campaign one after the other, `rank_step` apart. Of the two survivors, the first lacks entries and cannot win, and the second
-/// would wait an hour. Only openraft's own election timer, switched on after `Timing::backstop`, can then produce a leader.
+/// Voters campaign one after the other, `rank_step` apart. Of the two survivors, the first lacks entries and cannot
+/// win, and the second would wait an hour. Only openraft's own election timer, switched on after `Timing::backstop`,
+/// can then produce a leader.
 #[test]
 fn a_group_whose_turns_lead_nowhere_elects_by_the_back_stop() {
     sim(56, async {
@@ -174,7 +176,8 @@ fn a_group_whose_turns_lead_nowhere_elects_by_the_back_stop() {
     });
 }
 
-/// The leader is like a container that has used up its CPU quota: it stalls at the end of each period, when heartbeats are due.
+/// The leader is like a container that has used up its CPU quota: it stalls at the end of each period, when heartbeats
+/// are due.
 #[test]
 fn a_leader_that_is_late_at_each_beat_goes_on_leading() {
     sim(63, async {
@@ -203,7 +206,8 @@ fn a_leader_that_is_late_at_each_beat_goes_on_leading() {
     });
 }
 
-/// A long network delay stands for nodes that are short of CPU: answers and the failure detector's heartbeats come late, but they come.
+/// A long network delay stands for nodes that are short of CPU: answers and the failure detector's heartbeats come
+/// late, but they come.
 #[test]
 fn a_leader_whose_followers_answer_late_goes_on_leading() {
     sim(64, async {

@@ -141,7 +141,8 @@ fn a_transfer_to_an_unreachable_target_recovers() {
     });
 }
 
-/// A leader that gave up after a failed transfer must still send the target its missing entries, or no replica could be elected.
+/// A leader that gave up after a failed transfer must still send the target its missing entries, or no replica could be
+/// elected.
 #[test]
 fn a_failed_transfer_to_the_only_one_that_is_left_recovers_though_it_lacks_entries() {
     sim(36, async {
@@ -273,7 +274,8 @@ fn a_replica_that_is_opened_again_acknowledges_nothing_that_is_not_on_its_disk()
     });
 }
 
-/// The removal must wait for the concurrent `open`, or the tasks that `open` starts would keep running, unknown to their node.
+/// The removal must wait for the concurrent `open`, or the tasks that `open` starts would keep running, unknown to
+/// their node.
 #[test]
 fn a_group_that_is_removed_while_it_is_opened_is_gone() {
     sim(58, async {

@@ -23,7 +23,8 @@ pub(super) struct Count {
     pub(super) messages: u64,
     pub(super) bytes: usize,
     pub(super) largest: usize,
-    /// Numbers of the append streams (pipelines from a leader to a follower) in the order of sending, without consecutive repeats.
+    /// Numbers of the append streams (pipelines from a leader to a follower) in the order of sending, without
+    /// consecutive repeats.
     pub(super) streams: Vec<u64>,
     /// Number of messages that were pipelined appends, as opposed to heartbeats.
     pub(super) streamed: u64,

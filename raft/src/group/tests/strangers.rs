@@ -17,7 +17,8 @@ const PRE_VOTE_REQUEST: u8 = 4;
 /// The first byte of the answer that says that the target replica is not hosted on the asked node.
 const UNKNOWN_REPLICA: u8 = 0;
 
-/// Encodes the start of a message in the format of `openraft/codec.rs`: kind, group, sender, recipient and the sender's vote.
+/// Encodes the start of a message in the format of `openraft/codec.rs`: kind, group, sender, recipient and the sender's
+/// vote.
 fn message(kind: u8, group: GroupId, from: u64, to: u64, (term, committed): (u64, bool)) -> BytesMut {
     let mut out = BytesMut::new();
     out.put_u8(1);

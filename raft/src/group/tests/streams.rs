@@ -13,8 +13,8 @@ fn small() -> log::Options {
     log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() }
 }
 
-/// Proposes 50 entries, 2 ms apart, over a network with 20 ms of delay and with at most `window` appends in flight. Returns the longest
-/// time from proposing an entry to applying it, and the time until all are applied.
+/// Proposes 50 entries, 2 ms apart, over a network with 20 ms of delay and with at most `window` appends in flight.
+/// Returns the longest time from proposing an entry to applying it, and the time until all are applied.
 async fn spaced(window: usize) -> (Duration, Duration) {
     const ENTRIES: u64 = 50;
     let world = World::start_tuned(57, 3, small(), |options| options.append_window = window).await;
@@ -53,8 +53,8 @@ fn entries_do_not_wait_for_the_answers_to_those_before_them() {
     assert!(alone > ROUND * 3 / 2, "{alone:?}");
 }
 
-/// Measures the appends to a paused follower while the other two replicas commit 300 entries. Returns their number, their total bytes, and
-/// the bytes of the largest.
+/// Measures the appends to a paused follower while the other two replicas commit 300 entries. Returns their number,
+/// their total bytes, and the bytes of the largest.
 async fn unanswered(window: usize, bytes: usize) -> (u64, usize, usize) {
     let world = World::start_tuned(58, 3, small(), |options| {
         (options.append_window, options.append_window_bytes) = (window, bytes);

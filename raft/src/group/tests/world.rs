@@ -72,7 +72,8 @@ impl SimNode {
 }
 
 impl World {
-    /// Starts nodes 1 to `n`, each with a replica whose id is the node's number. The first three are the group's initial voters.
+    /// Starts nodes 1 to `n`, each with a replica whose id is the node's number. The first three are the group's
+    /// initial voters.
     pub(super) async fn start(seed: u64, n: u32) -> World {
         let options = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         Self::start_with(seed, n, options).await

@@ -1,5 +1,5 @@
-//! Fuzz targets for the decoders of data on disk: WAL frames (the data of one flush), records, segments and checkpoints. The module
-//! `recovery` has the target for a whole data directory.
+//! Fuzz targets for the decoders of data on disk: WAL frames (the data of one flush), records, segments and
+//! checkpoints. The module `recovery` has the target for a whole data directory.
 
 mod recovery;
 
@@ -31,8 +31,8 @@ use std::{collections::BTreeMap, sync::Arc};
 pub(super) const DIRECTORY: DirectoryId = DirectoryId(0x1234);
 pub(super) const OWNER: Owner = Owner { group: GroupId(1024), replica: ReplicaId(65_536) };
 
-/// Fuzzes a file of the write-ahead log. Checks that frames do not overlap, records lie within their frame and match its list of records,
-/// entries lie within their records, and the replay of a file is deterministic.
+/// Fuzzes a file of the write-ahead log. Checks that frames do not overlap, records lie within their frame and match
+/// its list of records, entries lie within their records, and the replay of a file is deterministic.
 pub(crate) fn wal_frame(data: &[u8]) {
     let mut input = Input::new(data);
     let reseals = input.u8() % 2 == 1;
@@ -87,7 +87,8 @@ fn decodes_again(record: &Record) {
     assert_eq!(Record::decode(record.kind(), record.encode()).as_ref(), Some(record));
 }
 
-/// Corrects the checksums of all frames in a WAL file whose stated lengths fit into `bytes`, so that fuzzed content passes the CRC checks.
+/// Corrects the checksums of all frames in a WAL file whose stated lengths fit into `bytes`, so that fuzzed content
+/// passes the CRC checks.
 pub(super) fn reseal(seed: Seed, bytes: &mut [u8]) {
     let page = usize::try_from(ALIGN).expect("a page");
     for at in (0..bytes.len()).step_by(page) {
@@ -162,7 +163,8 @@ pub(crate) fn wal_frame_seeds() -> Vec<Vec<u8>> {
     vec![[&[1], &first[..]].concat(), file, gap, vec![1]]
 }
 
-/// Fuzzes the decoders of WAL records, appended entries included. Checks that a decoded value survives encoding and decoding again.
+/// Fuzzes the decoders of WAL records, appended entries included. Checks that a decoded value survives encoding and
+/// decoding again.
 pub(crate) fn wal_record(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();
@@ -201,8 +203,8 @@ pub(crate) fn wal_record_seeds() -> Vec<Vec<u8>> {
     records.chain([kind::APPEND, kind::CARRY].map(|what| [&[what], &entries[..]].concat())).collect()
 }
 
-/// Fuzzes a segment and its index. Checks that the entries read do not overlap and survive encoding and reading again, and that a decoded
-/// index encodes to the same bytes.
+/// Fuzzes a segment and its index. Checks that the entries read do not overlap and survive encoding and reading again,
+/// and that a decoded index encodes to the same bytes.
 pub(crate) fn segment(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();
@@ -304,8 +306,8 @@ pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
     vec![[&[1], &entries[..]].concat(), [&[0], &entries[..]].concat(), [&[7], cut].concat(), [&[3], &name[..]].concat()]
 }
 
-/// Fuzzes the small files of a data directory: checkpoints, the identity file and `wal/newest`. Checks that a decoded value encodes to the
-/// same bytes.
+/// Fuzzes the small files of a data directory: checkpoints, the identity file and `wal/newest`. Checks that a decoded
+/// value encodes to the same bytes.
 pub(crate) fn checkpoint(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();

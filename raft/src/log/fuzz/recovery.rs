@@ -19,7 +19,8 @@ use bytes::Bytes;
 use std::{collections::BTreeMap, sync::Arc};
 
 const OTHER: GroupId = GroupId(1025);
-/// Maximum number of corruptions of one disk: after hundreds nothing would be left to recover, and a run would take a second.
+/// Maximum number of corruptions of one disk: after hundreds nothing would be left to recover, and a run would take a
+/// second.
 const DAMAGES_MAX: usize = 8;
 
 /// Fuzzes recovery. Checks that no entry is read that was never written (unless it was forged with a valid checksum),
@@ -63,7 +64,8 @@ async fn life(disk: &Arc<SimDisk>, env: Env, written: &Written) -> Option<Found>
     Some(found)
 }
 
-/// Reads the entries that Raft may ask for. Entries in segments are left out, since this fuzz target writes no segment files.
+/// Reads the entries that Raft may ask for. Entries in segments are left out, since this fuzz target writes no segment
+/// files.
 async fn entries(group: &Group) -> Vec<Entry> {
     let from = group.purged().max(group.applied()).map_or(0, |id| id.index + 1);
     group.read(from, u64::MAX, usize::MAX).await.unwrap_or_default()
@@ -191,7 +193,8 @@ impl Writer {
         Raw { group: group.0, kind, first, end, parts: entry::encode(owner, entries).parts }
     }
 
-    /// Damages the disk once: removes, cuts, extends or changes a file, and sometimes corrects the checksums after a change.
+    /// Damages the disk once: removes, cuts, extends or changes a file, and sometimes corrects the checksums after a
+    /// change.
     fn damage(&mut self, input: &mut Input<'_>) {
         let what = input.u8();
         let names: Vec<String> = self.files.keys().cloned().collect();
@@ -230,7 +233,8 @@ fn sequence(path: &str) -> Option<u64> {
 }
 
 fn id(input: &mut Input<'_>) -> LogId {
-    // Indexes may be above the bound that readers accept; only `u64::MAX` could not be written, since one is added to it.
+    // Indexes may be above the bound that readers accept; only `u64::MAX` could not be written, since one is added to
+    // it.
     LogId { term: u64::from(input.u8() % 8), index: input.u64().min(u64::MAX - 1) }
 }
 

@@ -1,4 +1,5 @@
-//! Reads that wait for a reader thread while their entries are moved or trimmed; damaged segments; and panics of the log's threads.
+//! Reads that wait for a reader thread while their entries are moved or trimmed; damaged segments; and panics of the
+//! log's threads.
 //!
 //! A *sealed* segment is one that is complete and no longer written.
 
@@ -20,7 +21,8 @@ fn checkpoint(index: u64) -> Checkpoint {
     Checkpoint { last, offset: index + 1, membership: Bytes::new(), machine: Bytes::from(format!("at {index}")) }
 }
 
-/// Creates a group of 40 entries with one record each. Entries below index `upto` are in segments and evicted from memory.
+/// Creates a group of 40 entries with one record each. Entries below index `upto` are in segments and evicted from
+/// memory.
 async fn moved(node: &Node, upto: u64) -> (Directory, Group) {
     let directory = node.open().await;
     let group = create(&directory, G).await;
@@ -55,7 +57,8 @@ async fn trim(group: &Group, offset: u64) {
     sealed().await;
 }
 
-/// Starts `read` while all reader threads are blocked, runs `work`, then unblocks them and returns the result of `read`.
+/// Starts `read` while all reader threads are blocked, runs `work`, then unblocks them and returns the result of
+/// `read`.
 async fn while_readers_are_busy<T: 'static>(
     group: &Group,
     read: impl Future<Output = T> + 'static,
@@ -141,7 +144,8 @@ async fn a_sealed_segment_without_entries_is_damaged() {
     .await;
 }
 
-/// A segment is renamed as damaged before the WAL has durably recorded that it is sealed: later starts find only that replica faulty.
+/// A segment is renamed as damaged before the WAL has durably recorded that it is sealed: later starts find only that
+/// replica faulty.
 #[tokio::test(start_paused = true)]
 async fn damage_found_before_the_seal_is_durable_costs_one_replica() {
     let mut node = Node::new(25);

@@ -11,7 +11,8 @@ use super::super::{
 };
 use super::*;
 
-/// Encodes a WAL frame with one record, applies `change` to its bytes, corrects the header's checksum, and parses the result.
+/// Encodes a WAL frame with one record, applies `change` to its bytes, corrects the header's checksum, and parses the
+/// result.
 fn changed(change: impl FnOnce(&mut [u8])) -> Front {
     let seed = Seed::new(DIRECTORY, 3);
     let parts = [Bytes::from_static(b"record")];

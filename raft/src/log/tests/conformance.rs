@@ -115,13 +115,14 @@ struct Losses {
 /// State of the three test groups: for each, its next entry index and its vote as a number.
 type Found = [(u64, u64); 3];
 
-/// Appends and votes in three groups without waiting, then loses power or kills the process at a random moment; does so four times. All
-/// operations are sent in one order: the next start must find the result of a prefix of them that includes every acknowledged operation.
-/// That must hold across flushes and for both kinds of crash.
+/// Appends and votes in three groups without waiting, then loses power or kills the process at a random moment; does so
+/// four times. All operations are sent in one order: the next start must find the result of a prefix of them that
+/// includes every acknowledged operation. That must hold across flushes and for both kinds of crash.
 async fn survives(seed: u64) -> Losses {
     const LIVES: u64 = 4;
     let (mut node, mut losses) = (Node::new(seed), Losses::default());
-    // `made`: the state found at the last start, then the state after each operation. `acked`: the number of acknowledged operations.
+    // `made`: the state found at the last start, then the state after each operation. `acked`: the number of
+    // acknowledged operations.
     let (mut made, mut acked) = (vec![Found::default()], 0);
     for life in 0..=LIVES {
         let directory = node.open().await;

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Writes one entry to each of two groups, in separate flushes, and returns the node after its process was killed. With `seal`, first waits
-/// for the extra frame that proves to recovery that the last flush was synced.
+/// Writes one entry to each of two groups, in separate flushes, and returns the node after its process was killed. With
+/// `seal`, first waits for the extra frame that proves to recovery that the last flush was synced.
 async fn two_groups(seal: bool) -> Node {
     let mut node = Node::new(11);
     let directory = node.open().await;
@@ -160,8 +160,8 @@ async fn the_newest_file_is_missed_too() {
             since.push(directory.id());
             node.kill();
         }
-        // Replicas made in the missing file are unknown, so the directory gets a new id: ids given out under the old one
-        // must not come back.
+        // Replicas made in the missing file are unknown, so the directory gets a new id: ids given out under the old
+        // one must not come back.
         assert!(since[0] != before && since[1] == since[0], "{before:?}, then {since:?}");
         let directory = node.open().await;
         directory.create(G, ReplicaId(88)).await.unwrap();

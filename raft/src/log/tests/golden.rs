@@ -152,7 +152,8 @@ fn segment_v2_and_index_v1() {
     assert_eq!((parsed.first, parsed.base, parsed.offset), (7, segment.base, 40));
 }
 
-/// Segments of version 1 are still read. They differ in the version in their header, and have no padding between writes.
+/// Segments of version 1 are still read. They differ in the version in their header, and have no padding between
+/// writes.
 #[tokio::test(start_paused = true)]
 async fn segment_v1_is_read() {
     let segment = segment::Segment::behind(Some(LogId { term: 2, index: 6 }), 40);

@@ -43,8 +43,8 @@ async fn a_log_waits_for_file_descriptors() {
     .await;
 }
 
-/// `flush_age_ms` counts whichever disk call a flush hangs in. Some of the test's flushes begin a new WAL file, which takes a rename, a
-/// write of `wal/newest` and several syncs.
+/// `flush_age_ms` counts whichever disk call a flush hangs in. Some of the test's flushes begin a new WAL file, which
+/// takes a rename, a write of `wal/newest` and several syncs.
 #[tokio::test(start_paused = true)]
 async fn whatever_a_flush_hangs_in_it_has_an_age() {
     local(async {
@@ -87,7 +87,8 @@ async fn an_owner_that_gives_no_checkpoint_holds_up_one_file_not_all() {
     .await;
 }
 
-/// WAL files are still recycled while a damaged replica stays in the directory: with one node, or without a quorum, it is never replaced.
+/// WAL files are still recycled while a damaged replica stays in the directory: with one node, or without a quorum, it
+/// is never replaced.
 #[tokio::test(start_paused = true)]
 async fn files_go_on_being_recycled_beside_a_damaged_replica_that_stays() {
     local(async {
@@ -145,7 +146,8 @@ async fn a_file_that_a_large_record_made_does_not_stay_that_large() {
     .await;
 }
 
-/// Bytes that are wrong only in the page cache make no replica faulty. Some kernels serve such bytes when a readahead races a direct write.
+/// Bytes that are wrong only in the page cache make no replica faulty. Some kernels serve such bytes when a readahead
+/// races a direct write.
 #[tokio::test(start_paused = true)]
 async fn what_memory_has_wrong_and_the_medium_right_marks_nothing_faulty() {
     local(async {
@@ -215,7 +217,8 @@ async fn a_replica_that_reads_does_not_queue_behind_consumers() {
     .await;
 }
 
-/// Synced blocks of a segment are never rewritten, because a write that fails may damage the whole block that it was to change.
+/// Synced blocks of a segment are never rewritten, because a write that fails may damage the whole block that it was to
+/// change.
 #[tokio::test(start_paused = true)]
 async fn no_block_of_a_segment_is_written_again_once_it_was_synced() {
     local(async {

@@ -25,7 +25,8 @@ enum Op {
     Install {
         ahead: u8,
     },
-    /// Installs a checkpoint at an entry that is not applied yet. With `follows` its term matches the log's, so later entries stay.
+    /// Installs a checkpoint at an entry that is not applied yet. With `follows` its term matches the log's, so later
+    /// entries stay.
     Overtake {
         by: u8,
         follows: bool,
@@ -602,8 +603,8 @@ async fn segmented(seed: u64) -> World {
     world
 }
 
-/// A second purge or install is requested once the first is durable, and is lost in a crash. The lost request must not have deleted any
-/// file that the next start needs.
+/// A second purge or install is requested once the first is durable, and is lost in a crash. The lost request must not
+/// have deleted any file that the next start needs.
 #[test]
 fn what_is_not_durable_yet_takes_no_file_away() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();

@@ -1,5 +1,5 @@
-//! Tests of the recycler (the thread that empties and reuses WAL files) beside other work: wherever a crash comes, the next start needs no
-//! file that the recycler removed.
+//! Tests of the recycler (the thread that empties and reuses WAL files) beside other work: wherever a crash comes, the
+//! next start needs no file that the recycler removed.
 
 use super::{
     super::{io::waiter, record::Record, segment_writer},
@@ -28,8 +28,8 @@ async fn rotate(node: &Node, group: &Group, then: fn(&SimDisk)) {
     }
 }
 
-/// A WAL file is durably recorded as no longer needed (`Retired`), but is still listed as live in memory when the next file begins. The new
-/// file must not name it as needed.
+/// A WAL file is durably recorded as no longer needed (`Retired`), but is still listed as live in memory when the next
+/// file begins. The new file must not name it as needed.
 #[tokio::test(start_paused = true)]
 async fn a_file_that_has_retired_is_in_no_later_table() {
     local(async {
@@ -73,8 +73,8 @@ async fn damage_that_the_recycler_finds_costs_one_replica() {
     .await;
 }
 
-/// An entry's WAL file is missing, as if it had been recycled too early: reads fail instead of retrying for ever, and only that entry's
-/// replica becomes faulty.
+/// An entry's WAL file is missing, as if it had been recycled too early: reads fail instead of retrying for ever, and
+/// only that entry's replica becomes faulty.
 #[tokio::test(start_paused = true)]
 async fn an_entry_whose_file_is_gone_costs_one_replica() {
     local(async {

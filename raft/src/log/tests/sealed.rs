@@ -83,8 +83,8 @@ fn checkpoint(index: u64) -> Checkpoint {
     Checkpoint { last, offset: index + 1, membership: Bytes::new(), machine: Bytes::from(format!("at {index:06}")) }
 }
 
-/// Opens a directory whose group has `segments` sealed segments of about 60 KiB. Returns the counts of opens and reads of the group's files
-/// during that start, and the total size of those files in bytes.
+/// Opens a directory whose group has `segments` sealed segments of about 60 KiB. Returns the counts of opens and reads
+/// of the group's files during that start, and the total size of those files in bytes.
 async fn start_with(segments: u64) -> (Count, u64) {
     const PER_SEGMENT: u64 = 8;
     let mut node = Node::new(18);

@@ -1,4 +1,5 @@
-//! Segments after a crash that came between a segment's sync and the WAL record of that sync: they hold more entries than the WAL knows of.
+//! Segments after a crash that came between a segment's sync and the WAL record of that sync: they hold more entries
+//! than the WAL knows of.
 
 use super::{
     super::{
@@ -24,7 +25,8 @@ fn first(group: &Group) -> Segment {
     group.shared.state().segments[0].clone()
 }
 
-/// Writes applied entries to a segment in batches of `steps` entries, records only the first batch in the WAL, then kills the process.
+/// Writes applied entries to a segment in batches of `steps` entries, records only the first batch in the WAL, then
+/// kills the process.
 async fn die_in_the_middle(node: &mut Node, steps: &[u64]) {
     let directory = node.open().await;
     let group = match directory.group(G) {
@@ -90,7 +92,8 @@ async fn the_index_of_a_sealed_segment_is_used_by_later_lives_and_is_never_that_
         for dies in [false, true] {
             let mut node = Node::new(42);
             if dies {
-                // Leaves a segment of the same length as the next process writes, but with most entries 64 bytes further on.
+                // Leaves a segment of the same length as the next process writes, but with most entries 64 bytes
+                // further on.
                 die_in_the_middle(&mut node, &[40, 16, 64]).await;
             } else {
                 let directory = node.open().await;
@@ -118,12 +121,13 @@ async fn the_index_of_a_sealed_segment_is_used_by_later_lives_and_is_never_that_
     .await;
 }
 
-/// The first release appended within a segment's last block, so a later process may find entries there that the WAL never recorded. Reads
-/// must return each entry only once.
+/// The first release appended within a segment's last block, so a later process may find entries there that the WAL
+/// never recorded. Reads must return each entry only once.
 #[tokio::test(start_paused = true)]
 async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
     local(async {
-        // The fifth unrecorded entry either ends with the block, or is cut off by the write that starts at the next block.
+        // The fifth unrecorded entry either ends with the block, or is cut off by the write that starts at the next
+        // block.
         for fifth in [424, 700] {
             let entry = |index| entry(index, 1, if index == 10 { fifth } else { 700 });
             let mut node = Node::new(43);
@@ -154,7 +158,8 @@ async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
     .await;
 }
 
-/// A read does not touch an entry beyond its byte limit. The test damages the second entry's payload, so that touching it fails the read.
+/// A read does not touch an entry beyond its byte limit. The test damages the second entry's payload, so that touching
+/// it fails the read.
 #[tokio::test(start_paused = true)]
 async fn an_entry_beyond_the_limit_of_a_read_is_not_read() {
     local(async {

@@ -1,4 +1,5 @@
-//! Spare files of the write-ahead log. They have their full size in advance, so a flush syncs only data and no new file length.
+//! Spare files of the write-ahead log. They have their full size in advance, so a flush syncs only data and no new file
+//! length.
 
 use super::{
     super::walfiles::{self, Spares},
@@ -7,7 +8,8 @@ use super::{
 use crate::disk::Disk;
 use std::collections::BTreeSet;
 
-/// A file size in bytes that is above the 1 MiB chunk in which spares are zero-filled, and not a multiple of that chunk.
+/// A file size in bytes that is above the 1 MiB chunk in which spares are zero-filled, and not a multiple of that
+/// chunk.
 const LARGE: u64 = (2 << 20) + 12_288;
 
 #[tokio::test(start_paused = true)]
@@ -29,8 +31,8 @@ async fn a_spare_that_was_made_is_of_full_length_in_blocks_and_zero_on_the_mediu
     }
 }
 
-/// Every WAL file but a directory's second comes from a spare of full size. New spares are zero-filled; recycled files keep their bytes,
-/// whose checksums do not verify under another file name.
+/// Every WAL file but a directory's second comes from a spare of full size. New spares are zero-filled; recycled files
+/// keep their bytes, whose checksums do not verify under another file name.
 #[tokio::test(start_paused = true)]
 async fn files_of_the_log_are_full_before_they_are_written_but_the_second_of_a_directory() {
     local(async {

@@ -1,4 +1,5 @@
-//! Tests of repeated starts of a data directory: they leave few files behind, take little memory, and keep the directory's state.
+//! Tests of repeated starts of a data directory: they leave few files behind, take little memory, and keep the
+//! directory's state.
 
 use super::{
     super::{
@@ -55,7 +56,8 @@ async fn lone_small_appends_leave_few_files_and_are_not_slowed_down() {
     .await;
 }
 
-/// With more full WAL files than `wal_files_max` and none of their entries applied, an idle log stops copying those entries to new files.
+/// With more full WAL files than `wal_files_max` and none of their entries applied, an idle log stops copying those
+/// entries to new files.
 #[tokio::test(start_paused = true)]
 async fn a_long_tail_is_not_copied_for_ever() {
     local(async {
@@ -101,7 +103,8 @@ async fn a_start_keeps_the_newer_of_two_checkpoints() {
         append(&group, (11..20).map(|i| entry(i, 1, 100)).collect()).await.unwrap();
         sealed().await;
         node.kill();
-        // Writes a restart checkpoint that is newer than the install, as the recycler does while the install record is still in the WAL.
+        // Writes a restart checkpoint that is newer than the install, as the recycler does while the install record is
+        // still in the WAL.
         let owner = Owner { group: G, replica: group.replica() };
         let path = files::restart_path(owner);
         files::write(&*node.disk, owner, &path, &checkpoint(15)).await.unwrap();
@@ -115,8 +118,8 @@ async fn a_start_keeps_the_newer_of_two_checkpoints() {
     .await;
 }
 
-/// The file with the directory's id is missing, as after an incomplete restore or a careless deletion. The id is recovered from
-/// `wal/newest`; without that file too, opening fails and changes nothing.
+/// The file with the directory's id is missing, as after an incomplete restore or a careless deletion. The id is
+/// recovered from `wal/newest`; without that file too, opening fails and changes nothing.
 #[tokio::test(start_paused = true)]
 async fn a_directory_without_its_identity_keeps_its_records() {
     local(async {

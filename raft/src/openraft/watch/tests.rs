@@ -71,7 +71,8 @@ where
         Self { senders: vec![sender], receivers: [Place::Idle(receiver)].into() }
     }
 
-    /// Runs one operation. Returns its result as text, and how often each waker of each waiting receiver has been called so far.
+    /// Runs one operation. Returns its result as text, and how often each waker of each waiting receiver has been
+    /// called so far.
     fn step(&mut self, op: &Op) -> (String, Vec<Vec<u32>>) {
         let outcome = self.sender_step(op).or_else(|| self.receiver_step(op)).unwrap_or_default();
         let woken = self.receivers.iter().filter_map(|place| match place {
@@ -284,7 +285,8 @@ fn a_receiver_has_at_most_one_waker_in_the_list() {
     assert_eq!((first.0.load(SeqCst), second.0.load(SeqCst)), (1, 0));
 }
 
-/// A waker that records, when woken and when dropped, whether the channel's locks are free and its version matches its value.
+/// A waker that records, when woken and when dropped, whether the channel's locks are free and its version matches its
+/// value.
 struct Outside {
     sender: Sender<u32>,
     free: Arc<Mutex<Vec<bool>>>,
@@ -293,7 +295,7 @@ struct Outside {
 impl Outside {
     fn note(&self) {
         let shared = &self.sender.0;
-        let value = shared.value.try_write().is_ok_and(|value| u64::from(*value) == shared.version.load(SeqCst));
+        let value = shared.value.try_write().is_some_and(|value| u64::from(*value) == shared.version.load(SeqCst));
         let free = value && shared.waiting.list.try_lock().is_some();
         self.free.lock().push(free);
     }
@@ -348,7 +350,8 @@ async fn who_always_finds_something_new_lets_others_have_their_turn() {
     assert!(other.is_finished());
 }
 
-/// Receives until the sender is dropped, and returns the last value. Asserts that each completed send, and the drop, woke the receiver.
+/// Receives until the sender is dropped, and returns the last value. Asserts that each completed send, and the drop,
+/// woke the receiver.
 fn follow(mut receiver: Receiver<u32>, returned: &AtomicU32, ended: &AtomicBool) -> u32 {
     let woken = Arc::new(Woken::default());
     let waker = woken.clone().into();
@@ -383,8 +386,8 @@ fn no_wake_up_is_lost_between_threads() {
         let followers =
             [receiver.clone(), receiver].map(|receiver| scope.spawn(|| follow(receiver, &returned, &ended)));
         for n in 1..=SENDS {
-            // Holding the list's lock stops a receiver that is about to wait between its two checks. The lock is kept only while the list
-            // is empty: otherwise the send would need it too, and deadlock.
+            // Holding the list's lock stops a receiver that is about to wait between its two checks. The lock is kept
+            // only while the list is empty: otherwise the send would need it too, and deadlock.
             let list = (n % 2 == 0).then(|| sender.0.waiting.lock());
             let list = list.filter(|list| list.wakers.is_empty());
             thread::yield_now();

@@ -82,7 +82,8 @@ async fn sync(disk: &SimDisk, folders: &[&str]) {
     }
 }
 
-/// Runs `life` on a new disk and then cuts the power, with 64 seeds. Returns the distinct outcomes: number of files, and listing of `top`.
+/// Runs `life` on a new disk and then cuts the power, with 64 seeds. Returns the distinct outcomes: number of files,
+/// and listing of `top`.
 async fn left_by(life: impl AsyncFn(Arc<SimDisk>)) -> BTreeSet<(usize, Vec<String>)> {
     let mut left = BTreeSet::new();
     for seed in 0..64 {
@@ -155,8 +156,8 @@ const UNSYNCED: std::ops::Range<usize> = 8..16;
 const OLD: u8 = 1;
 const NEW: u8 = 2;
 
-/// Writes into the middle or past the end of a file of `synced` sectors, then loses power. Returns the first byte of each sector
-/// that is left, and the number of torn writes.
+/// Writes into the middle or past the end of a file of `synced` sectors, then loses power. Returns the first byte of
+/// each sector that is left, and the number of torn writes.
 async fn torn_by(seed: u64, synced: usize) -> (Vec<u8>, u64) {
     let disk = SimDisk::new(env(seed), SimLimits::instant());
     let file = disk.open("file", true).await.unwrap();

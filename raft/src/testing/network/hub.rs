@@ -1,4 +1,5 @@
-//! The handles of a simulated network: the simulation's [`Hub`], and a [`SimNetwork`] for each *boot* (one run of a node's process).
+//! The handles of a simulated network: the simulation's [`Hub`], and a [`SimNetwork`] for each *boot* (one run of a
+//! node's process).
 
 use super::{
     Timing,
@@ -27,15 +28,16 @@ impl Hub {
         self.0.lock()
     }
 
-    /// Attaches a new boot of a node and detaches the previous one, as `cut` does. Dropping the result detaches the new boot too.
+    /// Attaches a new boot of a node and detaches the previous one, as `cut` does. Dropping the result detaches the new
+    /// boot too.
     pub fn join(&self, node: NodeId, boot: BootId, env: &Env) -> Arc<SimNetwork> {
         let (life, wake) = self.state().join(Instant::now(), node, boot);
         env.spawn(deliver(self.clone(), life, wake));
         Arc::new(SimNetwork { hub: self.clone(), life })
     }
 
-    /// Detaches a node's current boot: nothing that it sends from now on is delivered, and it receives nothing more. Its peers notice after
-    /// [`Timing::notice`], or when the node's next boot connects.
+    /// Detaches a node's current boot: nothing that it sends from now on is delivered, and it receives nothing more.
+    /// Its peers notice after [`Timing::notice`], or when the node's next boot connects.
     pub fn cut(&self, node: NodeId) {
         self.state().cut(Instant::now(), node);
     }

@@ -1,7 +1,8 @@
-//! The state of the simulated network: connections, messages in flight and scheduled events. Takes time as an argument; makes no callbacks.
+//! The state of the simulated network: connections, messages in flight and scheduled events. Takes time as an argument;
+//! makes no callbacks.
 //!
-//! A *boot* or *life* is one run of a node's process. A *lane* is a class of traffic (control, data or bulk). A *link* is the connection
-//! that one node, the *dialler*, opens to another for one lane; its *ends* are the two boots.
+//! A *boot* or *life* is one run of a node's process. A *lane* is a class of traffic (control, data or bulk). A *link*
+//! is the connection that one node, the *dialler*, opens to another for one lane; its *ends* are the two boots.
 
 use super::Timing;
 use crate::{
@@ -34,12 +35,13 @@ pub(super) struct State {
     pub(super) delivered: u64,
     pub(super) fingerprint: u64,
     connections: BTreeMap<Link, Connection>,
-    /// Ends that have not yet noticed that a connection broke (whichever side dialled it), each with the number of its pending
-    /// `Event::Late`.
+    /// Ends that have not yet noticed that a connection broke (whichever side dialled it), each with the number of its
+    /// pending `Event::Late`.
     unaware: BTreeMap<(LifeNumber, Link), u64>,
     /// Links whose dialler has sent into a broken connection since it last connected.
     swallowed: BTreeSet<Link>,
-    /// The value of the counter `next` when each boot was cut off from the network; no message sent later may be delivered.
+    /// The value of the counter `next` when each boot was cut off from the network; no message sent later may be
+    /// delivered.
     cuts: BTreeMap<LifeNumber, u64>,
     next: u64,
 }
@@ -272,7 +274,8 @@ impl State {
         self.schedule(receiver, at, Event::Message(message));
     }
 
-    /// Breaks one connection: messages in flight are lost, both ends are notified (either may be late), and the dialler redials.
+    /// Breaks one connection: messages in flight are lost, both ends are notified (either may be late), and the dialler
+    /// redials.
     pub(super) fn break_link(&mut self, now: Instant, link: Link) {
         self.end_link(now, link, None);
     }
@@ -400,7 +403,8 @@ impl State {
         if self.connections.contains_key(&link) {
             return;
         }
-        // If one end has not noticed an earlier break yet, answers may have been lost in that connection: both ends get `down`.
+        // If one end has not noticed an earlier break yet, answers may have been lost in that connection: both ends get
+        // `down`.
         let unaware = |(end, of): &(LifeNumber, Link)| (*end == ends.0 || *end == ends.1) && is_between(*of, link);
         let late: Vec<_> = self.unaware.keys().copied().filter(unaware).collect();
         for (end, of) in &late {

@@ -193,8 +193,8 @@ impl Service for Echo {
     }
 }
 
-/// A node closed a connection during a short outage and the close was lost, so its peer still answers over that connection. Calls whose
-/// answers are lost that way must fail once there is a new connection, instead of timing out.
+/// A node closed a connection during a short outage and the close was lost, so its peer still answers over that
+/// connection. Calls whose answers are lost that way must fail once there is a new connection, instead of timing out.
 #[test]
 fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_another() {
     let identities = identities();
@@ -227,7 +227,8 @@ fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_
     });
 }
 
-/// A Raft group's number selects its data stream, so a group that fills its stream does not delay the groups on another stream.
+/// A Raft group's number selects its data stream, so a group that fills its stream does not delay the groups on another
+/// stream.
 #[test]
 fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
     let identities = identities();

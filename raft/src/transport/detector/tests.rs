@@ -25,7 +25,8 @@ impl Script {
         self.machine.step(self.start + at_ms * MS, Input::Heard { from: A, beat: Beat { boot: BootId(boot), vouched } })
     }
 
-    /// Ticks the detector every 100 ms of `range_ms`. Returns its outputs other than heartbeats, each with its time in milliseconds.
+    /// Ticks the detector every 100 ms of `range_ms`. Returns its outputs other than heartbeats, each with its time in
+    /// milliseconds.
     fn ticks(&mut self, range_ms: std::ops::Range<u32>) -> Vec<(u32, Output)> {
         let mut outputs = Vec::new();
         for at in range_ms.step_by(100) {
@@ -35,7 +36,8 @@ impl Script {
         outputs
     }
 
-    /// Feeds the detector a healthy heartbeat with the boot id `boot` every 100 ms of `range_ms`, each followed by a tick.
+    /// Feeds the detector a healthy heartbeat with the boot id `boot` every 100 ms of `range_ms`, each followed by a
+    /// tick.
     fn go_on(&mut self, range_ms: std::ops::Range<u32>, boot: u64) {
         for at in range_ms.step_by(100) {
             self.beat(at, boot, Vouched::default());

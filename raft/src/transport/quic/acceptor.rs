@@ -1,6 +1,7 @@
 //! The accepting side: admits peers' connections and reads their messages.
 //!
-//! HELLO is the first message on a connection, in which the peer identifies itself. The inbox is the receiver of all incoming messages.
+//! HELLO is the first message on a connection, in which the peer identifies itself. The inbox is the receiver of all
+//! incoming messages.
 
 use super::{
     Shared,
@@ -23,7 +24,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// Bytes read from a stream before the reader yields to other tasks.
 const READ_BYTES: usize = 256 << 10;
 
-/// Number of concurrent handshakes at which new peers must first validate their address (QUIC Retry), which costs this node no state.
+/// Number of concurrent handshakes at which new peers must first validate their address (QUIC Retry), which costs this
+/// node no state.
 const HANDSHAKES_PROVED: usize = 16;
 /// Maximum number of concurrent handshakes: a cluster's nodes need a few each.
 const HANDSHAKES_MAX: usize = 256;

@@ -20,20 +20,22 @@ pub(super) const SOCKET_BYTES: usize = 4 << 20;
 const WINDOW: u32 = 1 << 20;
 /// Flow control window of one stream, in bytes, when the system granted smaller socket buffers than requested.
 const WINDOW_SMALL: u32 = 256 << 10;
-/// Initial congestion window over loopback, in bytes. With a large MTU, quinn's default of 12,000 B would let nothing be sent at all.
+/// Initial congestion window over loopback, in bytes. With a large MTU, quinn's default of 12,000 B would let nothing
+/// be sent at all.
 const INITIAL_WINDOW_LOOPBACK: u64 = 1 << 20;
-/// Initial congestion window to other machines, in bytes. It is small because the path may be narrow, and doubles with each round trip.
+/// Initial congestion window to other machines, in bytes. It is small because the path may be narrow, and doubles with
+/// each round trip.
 const INITIAL_WINDOW: u64 = 128 << 10;
 /// Initial RTT estimate over loopback.
 const INITIAL_RTT_LOOPBACK: Duration = Duration::from_millis(1);
-/// Initial RTT estimate to other machines; QUIC resends the first packet after three times this. The value is a compromise: sites are some
-/// 10 to 100 ms apart, but within a site a lost first packet costs that whole wait.
+/// Initial RTT estimate to other machines; QUIC resends the first packet after three times this. The value is a
+/// compromise: sites are some 10 to 100 ms apart, but within a site a lost first packet costs that whole wait.
 const INITIAL_RTT: Duration = Duration::from_millis(30);
 /// The largest MTU, in bytes, that segmentation offload can carry: ten segments must fit one UDP datagram.
 const MTU_WITH_OFFLOAD_MAX: u16 = 6550;
 
-/// Number of packets that may arrive before an acknowledgement is due. Most acknowledgements then travel with an answer, not in their own
-/// packet.
+/// Number of packets that may arrive before an acknowledgement is due. Most acknowledgements then travel with an
+/// answer, not in their own packet.
 const PACKETS_PER_ACK: u32 = 8;
 /// Maximum delay of an acknowledgement.
 const ACK_DELAY: Duration = Duration::from_millis(5);
@@ -105,7 +107,8 @@ impl Profile {
             .stream_receive_window(VarInt::from_u32(self.stream_window))
             .receive_window(VarInt::from_u32(self.stream_window * 4))
             .send_window(u64::from(self.stream_window) * u64::try_from(streams).unwrap_or(1))
-            // Without fairness, a stream that always has data starves the other stream, and with it half of the Raft groups.
+            // Without fairness, a stream that always has data starves the other stream, and with it half of the Raft
+            // groups.
             .send_fairness(true)
             .datagram_receive_buffer_size(None)
             .initial_rtt(rtt)
@@ -136,8 +139,8 @@ impl Profile {
         Ok(config)
     }
 
-    /// Builds the config of the accepting side. That side sends little but acknowledgements, so the settings of a control connection also
-    /// serve data and bulk connections.
+    /// Builds the config of the accepting side. That side sends little but acknowledgements, so the settings of a
+    /// control connection also serve data and bulk connections.
     pub(super) fn server(&self, tls: &Credentials, local: SocketAddr) -> Result<ServerConfig, StartError> {
         let crypto =
             QuicServerConfig::try_from(tls.server.clone()).map_err(|error| StartError::Tls(error.to_string()))?;

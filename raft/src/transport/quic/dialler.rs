@@ -1,7 +1,7 @@
 //! The dialling side: keeps one lane to one peer connected and writes its queued messages.
 //!
-//! A lane is one of the three connections to a peer (control, data, bulk); the link holds all three, each with an outbox of queued
-//! messages. HELLO is the first message on a connection, in which this node identifies itself.
+//! A lane is one of the three connections to a peer (control, data, bulk); the link holds all three, each with an
+//! outbox of queued messages. HELLO is the first message on a connection, in which this node identifies itself.
 
 use super::{
     Shared,
@@ -93,7 +93,8 @@ impl Dialler {
         }
     }
 
-    /// Runs one connection from dialling to its end, and returns why it ended. Returns `None` if the peer is to be dialled again at once.
+    /// Runs one connection from dialling to its end, and returns why it ended. Returns `None` if the peer is to be
+    /// dialled again at once.
     async fn session(&self) -> Option<String> {
         let slow = sleep(SLOW);
         let kicked = async {
@@ -106,7 +107,8 @@ impl Dialler {
                 Ok(connection) => connection,
                 Err(why) => return Some(why),
             },
-            // The peer has just dialled us, so it is up: start afresh rather than wait for a slow attempt's next retransmission.
+            // The peer has just dialled us, so it is up: start afresh rather than wait for a slow attempt's next
+            // retransmission.
             () = kicked => return None,
         };
         let talk = self.talk(&connection);
@@ -131,8 +133,8 @@ impl Dialler {
         Some(why)
     }
 
-    /// Dials all addresses of the peer's host name concurrently, `HEAD_START` apart: over UDP a wrong address does not refuse, it only
-    /// stays silent. The first completed handshake wins.
+    /// Dials all addresses of the peer's host name concurrently, `HEAD_START` apart: over UDP a wrong address does not
+    /// refuse, it only stays silent. The first completed handshake wins.
     async fn connect(&self) -> Result<Connection, String> {
         let address = &self.link.address(self.lane);
         let mut found = self.resolve(address).await?;
@@ -184,7 +186,8 @@ impl Dialler {
         }
     }
 
-    /// Sends HELLO, then writes messages until the answer to HELLO fails or all streams have failed. Returns the reason for closing.
+    /// Sends HELLO, then writes messages until the answer to HELLO fails or all streams have failed. Returns the reason
+    /// for closing.
     async fn talk(&self, connection: &Connection) -> Close {
         let broken = Close::Broken { what: "HELLO" };
         let Ok((mut hello, mut answer)) = connection.open_bi().await else { return broken };
@@ -263,7 +266,8 @@ impl Dialler {
     }
 }
 
-/// Keeps the addresses that a socket bound to `local` can reach: those of its own IP version, or all if it is bound to `[::]`.
+/// Keeps the addresses that a socket bound to `local` can reach: those of its own IP version, or all if it is bound to
+/// `[::]`.
 fn reachable(local: IpAddr, mut found: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let both = local.is_ipv6() && local.is_unspecified();
     found.retain(|found| both || found.is_ipv6() == local.is_ipv6());

@@ -2,8 +2,8 @@
 //!
 //! A message is `length u32 │ MessagePack map with one-letter names`; unknown fields are skipped.
 //!
-//! The dialler is the node that opens the connection and sends HELLO; the acceptor answers. A start is one opening of a data directory, and
-//! a boot id is the random id of one run of a node's process.
+//! The dialler is the node that opens the connection and sends HELLO; the acceptor answers. A start is one opening of a
+//! data directory, and a boot id is the random id of one run of a node's process.
 
 use super::{BOOTS_MAX, Boots, Lineages, lineage};
 use crate::{BootId, DirectoryId, NodeId, transport::Lane};

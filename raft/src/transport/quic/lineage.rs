@@ -1,20 +1,23 @@
-//! Lineages: the recent starts (number and boot id) of data directories, passed on in HELLO to keep two histories of a cluster apart.
+//! Lineages: the recent starts (number and boot id) of data directories, passed on in HELLO to keep two histories of a
+//! cluster apart.
 //!
-//! An older copy of a directory can form a majority with nodes that never saw its later start. That majority may reuse terms, so Raft
-//! mistakes its entries for those of the original history. The two sides can be told apart by the starts that they know of that directory.
+//! An older copy of a directory can form a majority with nodes that never saw its later start. That majority may reuse
+//! terms, so Raft mistakes its entries for those of the original history. The two sides can be told apart by the starts
+//! that they know of that directory.
 //!
 //! **Invariants**
 //! - Two nodes that know conflicting starts of a directory refuse each other, also after that directory is gone.
 //! - A refused HELLO changes nothing.
 //!
-//! A start is one opening of a data directory, and its boot id is the random id of the process that opened it. HELLO is the first message
-//! on a connection.
+//! A start is one opening of a data directory, and its boot id is the random id of the process that opened it. HELLO is
+//! the first message on a connection.
 
 use super::{Boots, hello::Close};
 use crate::{DirectoryId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of directories in [`Lineages`], and (`STARTS_MAX`) of starts for each directory, so that all fit into a HELLO.
+/// Maximum number of directories in [`Lineages`], and (`STARTS_MAX`) of starts for each directory, so that all fit into
+/// a HELLO.
 const DIRECTORIES_MAX: usize = 12;
 const STARTS_MAX: usize = 8;
 /// Maximum size in bytes of encoded [`Lineages`]: each number takes up to nine bytes.
@@ -23,8 +26,8 @@ pub(super) const BYTES_MAX: usize = 1 + DIRECTORIES_MAX * (20 + STARTS_MAX * 18)
 /// A node, its data directory, and that directory's last starts.
 pub(super) type Lineage = (NodeId, DirectoryId, Boots);
 
-/// The last starts of other nodes' data directories, seen directly or reported by peers. The directory whose new start this node saw most
-/// recently comes first.
+/// The last starts of other nodes' data directories, seen directly or reported by peers. The directory whose new start
+/// this node saw most recently comes first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Lineages(Vec<Lineage>);
@@ -34,8 +37,8 @@ impl Lineages {
         self.0.is_empty()
     }
 
-    /// Checks the lineage of a `peer`, and the lineages that the peer passed on (`told`), against the known ones and this node's `own`.
-    /// Stores the new lineages if none conflicts.
+    /// Checks the lineage of a `peer`, and the lineages that the peer passed on (`told`), against the known ones and
+    /// this node's `own`. Stores the new lineages if none conflicts.
     pub(super) fn admit(&mut self, own: Option<&Lineage>, peer: &Lineage, told: &Self) -> Result<(), Close> {
         if let Some(known) = self.0.iter().find_map(|known| conflict(known, peer)) {
             return Err(Close::OlderCopy { node: peer.0, known });
@@ -58,7 +61,8 @@ impl Lineages {
         Ok(())
     }
 
-    /// Stores a lineage and returns its position in the list, if it has a later start than the known lineage of its directory.
+    /// Stores a lineage and returns its position in the list, if it has a later start than the known lineage of its
+    /// directory.
     fn learn(&mut self, new: &Lineage) -> Option<usize> {
         let last = new.2.keys().next_back()?;
         let place = self.0.iter().position(|known| is_same_directory(known, new)).unwrap_or_else(|| {
@@ -78,8 +82,8 @@ fn is_same_directory(one: &Lineage, other: &Lineage) -> bool {
     (one.0, one.1) == (other.0, other.1)
 }
 
-/// Detects diverged lineages of one directory. Takes the lower of their two last start numbers, and returns that number if both lineages
-/// reach back to it but disagree about that start.
+/// Detects diverged lineages of one directory. Takes the lower of their two last start numbers, and returns that number
+/// if both lineages reach back to it but disagree about that start.
 fn conflict(one: &Lineage, other: &Lineage) -> Option<u64> {
     let start = *one.2.keys().next_back()?.min(other.2.keys().next_back()?);
     let differ = one.2.range(..=start).next_back()? != other.2.range(..=start).next_back()?;

@@ -1,13 +1,14 @@
 //! The link to one peer: per lane, its outbox and its inbound and outbound connections.
 //!
-//! **Invariant:** the inbox gets `down` before any message or `up` of a connection that replaced a lost one: every call to the inbox holds
-//! that lane's `status` lock.
+//! **Invariant:** the inbox gets `down` before any message or `up` of a connection that replaced a lost one: every call
+//! to the inbox holds that lane's `status` lock.
 //! **Invariant:** a message of a connection that was replaced or reported lost is never delivered.
-//! **Invariant:** calls made while there was no inbound connection fail (`down`) when a new one arrives: the peer may have answered over a
-//! connection that only it still had.
+//! **Invariant:** calls made while there was no inbound connection fail (`down`) when a new one arrives: the peer may
+//! have answered over a connection that only it still had.
 //!
-//! A lane is one of three kinds of traffic (control, data, bulk), and its outbox is its send queue. The inbox receives all messages and
-//! connection events. HELLO is the first message on a connection. A boot is one run of a node's process, known by a random boot id.
+//! A lane is one of three kinds of traffic (control, data, bulk), and its outbox is its send queue. The inbox receives
+//! all messages and connection events. HELLO is the first message on a connection. A boot is one run of a node's
+//! process, known by a random boot id.
 
 use super::{Shared, hello::Close, outbox::Outbox, stream_count};
 use crate::{
@@ -31,13 +32,14 @@ use tokio::{
     time::Instant,
 };
 
-/// Time without control messages after which a peer's process counts as dead, so that another process with the same node id may connect
-/// from a different address. Heartbeats come every 100 ms.
+/// Time without control messages after which a peer's process counts as dead, so that another process with the same
+/// node id may connect from a different address. Heartbeats come every 100 ms.
 const GONE: Duration = Duration::from_millis(500);
 
 pub(super) struct Link {
     pub(super) node: NodeId,
-    /// Whether the node is a guest: it is not in the list of peers but dialled this node, and is dialled back so that it can be answered.
+    /// Whether the node is a guest: it is not in the list of peers but dialled this node, and is dialled back so that
+    /// it can be answered.
     pub(super) guest: AtomicBool,
     peer: Mutex<Peer>,
     lanes: [LaneLink; 3],
@@ -148,9 +150,9 @@ impl Link {
         self.lanes.iter().any(|lane| lock(&lane.status).inbound.is_some())
     }
 
-    /// Detects two processes with the peer's node id, on two machines or on one. The connecting process has the id `boot`, the IP `from`
-    /// and the listen address `listens`. If another boot with a different IP or listen address was heard within `GONE`, returns that boot's
-    /// IP and listen address.
+    /// Detects two processes with the peer's node id, on two machines or on one. The connecting process has the id
+    /// `boot`, the IP `from` and the listen address `listens`. If another boot with a different IP or listen address
+    /// was heard within `GONE`, returns that boot's IP and listen address.
     pub(super) fn double(&self, boot: BootId, from: IpAddr, listens: &str) -> Option<(IpAddr, String)> {
         let mut known = lock(&self.listens);
         let heard = || {
@@ -169,7 +171,8 @@ impl Link {
         None
     }
 
-    /// Closes and redials the outbound connections that lead to another process of the peer than `boot`, which has just sent HELLO.
+    /// Closes and redials the outbound connections that lead to another process of the peer than `boot`, which has just
+    /// sent HELLO.
     pub(super) fn end_other_lives(&self, boot: BootId) {
         for lane in &self.lanes {
             let outbound = lock(&lane.status).outbound;
@@ -237,8 +240,8 @@ impl LaneLink {
         }
     }
 
-    /// Registers an inbound connection after a valid HELLO. Returns the connection's number, which `deliver` and `inbound_lost` take to
-    /// tell it from its successors.
+    /// Registers an inbound connection after a valid HELLO. Returns the connection's number, which `deliver` and
+    /// `inbound_lost` take to tell it from its successors.
     pub(super) fn inbound_stands(&self, connection: &Connection, boot: BootId, inbox: &dyn Inbox) -> u64 {
         let mut status = lock(&self.status);
         let before = lock(&self.handles).inbound.replace(connection.clone());

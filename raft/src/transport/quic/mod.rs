@@ -1,23 +1,24 @@
 //! The network over QUIC.
 //!
-//! Each node dials a control, a data and (on first use) a bulk connection to each peer, and sends only on the connections that it dialled.
-//! These three are the lanes; a link holds the lanes to one peer. There are two UDP sockets: control has a thread of its own, so that a
-//! busy actor thread never silences the failure detector; data and bulk run on the caller's runtime.
+//! Each node dials a control, a data and (on first use) a bulk connection to each peer, and sends only on the
+//! connections that it dialled. These three are the lanes; a link holds the lanes to one peer. There are two UDP
+//! sockets: control has a thread of its own, so that a busy actor thread never silences the failure detector; data and
+//! bulk run on the caller's runtime.
 //!
 //! ```text
 //!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 2 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
 //! ```
 //!
-//! **Invariant:** HELLO is the first message of a connection, and its node is the one that the certificate proves; every
-//! message's sender is the connection's identity.
-//! **Invariant:** the messages of a `(peer, lane, key)` go over one stream, in order; a lost connection is reported (`down`)
-//! on both sides before a later one delivers.
-//! A node that is not in the list of peers but has a certificate of the cluster may connect, in order to join. It is dialled back at the
-//! addresses in its HELLO for as long as it stays connected.
+//! **Invariant:** HELLO is the first message of a connection, and its node is the one that the certificate proves;
+//! every message's sender is the connection's identity.
+//! **Invariant:** the messages of a `(peer, lane, key)` go over one stream, in order; a lost connection is reported
+//! (`down`) on both sides before a later one delivers.
+//! A node that is not in the list of peers but has a certificate of the cluster may connect, in order to join. It is
+//! dialled back at the addresses in its HELLO for as long as it stays connected.
 //!
-//! A boot is one run of a node's process, and has a random boot id. A start is one opening of a data directory; starts are numbered. A
-//! lineage lists a directory's last starts with their boot ids, and shows whether a node runs on an older or diverged copy of its
-//! directory.
+//! A boot is one run of a node's process, and has a random boot id. A start is one opening of a data directory; starts
+//! are numbered. A lineage lists a directory's last starts with their boot ids, and shows whether a node runs on an
+//! older or diverged copy of its directory.
 
 mod acceptor;
 mod config;
@@ -61,7 +62,8 @@ use tokio::{
     time::timeout,
 };
 
-/// Newest start of each admitted peer: its boot id, its data directory, and the number of times that directory was opened.
+/// Newest start of each admitted peer: its boot id, its data directory, and the number of times that directory was
+/// opened.
 pub type PeerStarts = BTreeMap<NodeId, (BootId, DirectoryId, u64)>;
 
 /// Settings of a node's QUIC network.
@@ -73,27 +75,30 @@ pub struct Options {
     pub boot: BootId,
     /// The cluster's id, if it is already known.
     pub cluster_id: Option<[u8; 16]>,
-    /// The id of this node's data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)). Peers use both to
-    /// refuse an older copy of the directory.
+    /// The id of this node's data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)).
+    /// Peers use both to refuse an older copy of the directory.
     pub directory: Option<(DirectoryId, u64)>,
-    /// The boot ids of the data directory's last starts, at most [`BOOTS_MAX`]. The current start must be among them, and already on disk.
+    /// The boot ids of the data directory's last starts, at most [`BOOTS_MAX`]. The current start must be among them,
+    /// and already on disk.
     pub boots: Boots,
     /// The newest start of each peer, as saved by an earlier run of this node ([`QuicNetwork::changed_starts`]).
     pub peer_starts: PeerStarts,
-    /// The last starts of other nodes' data directories, as saved by an earlier run of this node ([`QuicNetwork::lineages`]).
+    /// The last starts of other nodes' data directories, as saved by an earlier run of this node
+    /// ([`QuicNetwork::lineages`]).
     pub lineages: Lineages,
     /// Listen address for data and bulk connections.
     pub address: SocketAddr,
     /// Listen address for control connections.
     pub control_address: SocketAddr,
-    /// The data and control addresses (`host:port`) advertised to peers that do not know this node; `None` uses the listen addresses.
+    /// The data and control addresses (`host:port`) advertised to peers that do not know this node; `None` uses the
+    /// listen addresses.
     pub advertised: Option<(String, String)>,
     /// Maximum bytes in the send queue of each peer and lane.
     pub waiting_max: usize,
     /// Maximum message size in bytes, except on the bulk lane.
     pub message_max: usize,
-    /// Maximum message size in bytes on the bulk lane, where a whole Raft snapshot is one message. The receiver allocates only as bytes
-    /// arrive.
+    /// Maximum message size in bytes on the bulk lane, where a whole Raft snapshot is one message. The receiver
+    /// allocates only as bytes arrive.
     pub bulk_message_max: usize,
     /// Rate limit of the bulk lane to one peer, in bytes per second.
     pub bulk_rate: u64,
@@ -161,8 +166,8 @@ pub enum StartError {
     Thread(io::Error),
 }
 
-/// Returns the number of QUIC streams that a lane's messages are spread over. Each stream costs a writer and a reader: four streams take 3
-/// to 8 % more CPU than two.
+/// Returns the number of QUIC streams that a lane's messages are spread over. Each stream costs a writer and a reader:
+/// four streams take 3 to 8 % more CPU than two.
 fn stream_count(lane: Lane) -> usize {
     match lane {
         Lane::Data => 2,
@@ -206,14 +211,14 @@ struct Shared {
     cluster_id: OnceLock<[u8; 16]>,
     inbox: OnceLock<Arc<dyn Inbox>>,
     links: ArcSwap<BTreeMap<NodeId, Arc<Link>>>,
-    /// Channels that pass new links to the two endpoint tasks (a handful per change of the cluster). The lock serialises changes of
-    /// `links`.
+    /// Channels that pass new links to the two endpoint tasks (a handful per change of the cluster). The lock
+    /// serialises changes of `links`.
     endpoints: Mutex<Vec<mpsc::UnboundedSender<Arc<Link>>>>,
 }
 
 impl QuicNetwork {
-    /// Binds both sockets and starts accepting connections. Messages are dropped until `set_inbox`; listed peers are dialled after
-    /// `set_peers`.
+    /// Binds both sockets and starts accepting connections. Messages are dropped until `set_inbox`; listed peers are
+    /// dialled after `set_peers`.
     pub async fn start(options: Options, env: Env) -> Result<Arc<QuicNetwork>, StartError> {
         let credentials = options.identity.credentials(&env)?;
         let bound = |address| env.bind_udp(address, config::bind).map_err(|error| StartError::Bind { address, error });
@@ -291,13 +296,14 @@ impl QuicNetwork {
         let _ = self.shared.cluster_id.set(id);
     }
 
-    /// Replaces the certificate and trusted CAs for new connections; existing ones continue. So certificates are renewed while
-    /// the node runs: read the files again and give them here, at any time, on any thread.
+    /// Replaces the certificate and trusted CAs for new connections; existing ones continue. So certificates are
+    /// renewed while the node runs: read the files again and give them here, at any time, on any thread.
     ///
     /// Node and cluster stay what they were at the start, whatever `identity` says.
     ///
     /// # Errors
-    /// Fails if peers would refuse the new certificate, or if it cannot be used at all. The previous one then stays in use.
+    /// Fails if peers would refuse the new certificate, or if it cannot be used at all. The previous one then stays in
+    /// use.
     pub fn replace_identity(&self, identity: &NodeIdentity) -> Result<(), IdentityError> {
         let NodeIdentity { cluster_name, node, .. } = self.shared.options.identity.clone();
         let identity = NodeIdentity { cluster_name, node, ..identity.clone() };
@@ -305,31 +311,33 @@ impl QuicNetwork {
         Ok(())
     }
 
-    /// Returns the number of connections refused on the peer ports: outsiders, nodes with a wrong certificate or config, and overload. The
-    /// reasons are logged, rate-limited.
+    /// Returns the number of connections refused on the peer ports: outsiders, nodes with a wrong certificate or
+    /// config, and overload. The reasons are logged, rate-limited.
     pub fn refused(&self) -> u64 {
         self.shared.refusals.count()
     }
 
-    /// Waits until a peer has refused this node because this node's data directory is an older copy. At most one task may wait at a time.
+    /// Waits until a peer has refused this node because this node's data directory is an older copy. At most one task
+    /// may wait at a time.
     pub async fn refused_as_older_copy(&self) {
         self.shared.older_copy.notified().await;
     }
 
-    /// Waits until a peer next refuses this node because the peer hears another process with this node's id. At most one task may wait at a
-    /// time.
+    /// Waits until a peer next refuses this node because the peer hears another process with this node's id. At most
+    /// one task may wait at a time.
     pub async fn refused_as_double(&self) {
         self.shared.double.notified().await;
     }
 
-    /// Waits until a HELLO shows a new start of any node, then returns the newest start seen of each peer. At most one task may wait at a
-    /// time.
+    /// Waits until a HELLO shows a new start of any node, then returns the newest start seen of each peer. At most one
+    /// task may wait at a time.
     pub async fn changed_starts(&self) -> PeerStarts {
         self.shared.starts_changed.notified().await;
         self.shared.peer_starts.lock().clone()
     }
 
-    /// Returns the known starts of other nodes' data directories. Each change of them wakes [`changed_starts`](Self::changed_starts).
+    /// Returns the known starts of other nodes' data directories. Each change of them wakes
+    /// [`changed_starts`](Self::changed_starts).
     pub fn lineages(&self) -> Lineages {
         self.shared.lineages().clone()
     }
@@ -417,8 +425,8 @@ impl Shared {
         self.lineages.lock()
     }
 
-    /// Refuses a peer whose data directory is an older copy, or whose lineages conflict with those known here; otherwise records the peer's
-    /// start.
+    /// Refuses a peer whose data directory is an older copy, or whose lineages conflict with those known here;
+    /// otherwise records the peer's start.
     fn check_start(
         &self,
         node: NodeId,
@@ -469,8 +477,8 @@ impl Shared {
         begin(&endpoints, new);
     }
 
-    /// Returns the link to a peer that sent HELLO. A peer that is not listed gets a new guest link, which lasts while that peer is
-    /// connected.
+    /// Returns the link to a peer that sent HELLO. A peer that is not listed gets a new guest link, which lasts while
+    /// that peer is connected.
     fn link_of_visitor(&self, peer: Peer) -> Arc<Link> {
         let endpoints = self.endpoints.lock();
         let before = self.links.load_full();
@@ -532,7 +540,8 @@ impl Running {
         listening.map_err(|error| StartError::Bind { address, error })
     }
 
-    /// Runs the endpoint until told to stop. If the endpoint ends earlier the node fails, since it could no longer reach any peer.
+    /// Runs the endpoint until told to stop. If the endpoint ends earlier the node fails, since it could no longer
+    /// reach any peer.
     async fn run(self, quic: Endpoint, mut links: mpsc::UnboundedReceiver<Arc<Link>>) -> vital::Ended {
         let env = &self.shared.env;
         let (mut stop, mut credentials) = (self.stop.clone(), self.shared.credentials.subscribe());
@@ -570,8 +579,8 @@ impl Running {
 #[cfg(test)]
 mod tests;
 
-/// Fuzzes HELLO and message framing. Checks that a decoded HELLO round-trips, and that messages come out whole and within the size limit
-/// however the bytes are split.
+/// Fuzzes HELLO and message framing. Checks that a decoded HELLO round-trips, and that messages come out whole and
+/// within the size limit however the bytes are split.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
     const MESSAGE_MAX: usize = 1 << 20;

@@ -1,7 +1,7 @@
 //! The send queue for one peer and lane (the control, data or bulk connection).
 //!
-//! **Invariant:** `waiting` is the total size of the messages that were accepted and neither written nor dropped. It exceeds the limit only
-//! for a single message that was accepted when nothing else waited.
+//! **Invariant:** `waiting` is the total size of the messages that were accepted and neither written nor dropped. It
+//! exceeds the limit only for a single message that was accepted when nothing else waited.
 
 use crate::{NodeId, Payload, transport::SendError};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 
 /// Maximum bytes of messages in one write; a larger message is written alone.
 const BATCH_BYTES: usize = 256 << 10;
-/// Size in bytes from which a part of a `Payload` goes to QUIC without a copy. Smaller parts are copied into one buffer, because QUIC walks
-/// its list of chunks for each packet.
+/// Size in bytes from which a part of a `Payload` goes to QUIC without a copy. Smaller parts are copied into one
+/// buffer, because QUIC walks its list of chunks for each packet.
 const PART_BYTES: usize = 16 << 10;
 /// Size in bytes of the length prefix of each message.
 pub(super) const FRAME_HEADER: usize = 4;
@@ -24,7 +24,8 @@ pub(super) struct Outbox {
     state: Mutex<State>,
     /// A signal per QUIC stream, which wakes that stream's writer when a message is queued.
     work: Vec<Notify>,
-    /// Signal that a message was queued. A lane that connects only on demand (bulk) waits for this signal before it dials.
+    /// Signal that a message was queued. A lane that connects only on demand (bulk) waits for this signal before it
+    /// dials.
     pub(super) wanted: Notify,
 }
 
@@ -86,8 +87,8 @@ impl Outbox {
         self.state().accepts = true;
     }
 
-    /// Empties the queues, and stops accepting messages unless the lane connects on demand. Returns whether any bytes were unwritten (also
-    /// in a batch that a writer had taken), and the messages that were queued.
+    /// Empties the queues, and stops accepting messages unless the lane connects on demand. Returns whether any bytes
+    /// were unwritten (also in a batch that a writer had taken), and the messages that were queued.
     pub(super) fn close(&self) -> (bool, Vec<Payload>) {
         let mut state = self.state();
         let waited = state.waiting > 0;
@@ -132,7 +133,8 @@ impl Outbox {
     }
 }
 
-/// Maps a key to a stream. The hash spreads consecutive keys over the streams, and also keys that differ only in high bits.
+/// Maps a key to a stream. The hash spreads consecutive keys over the streams, and also keys that differ only in high
+/// bits.
 fn stream_of(key: u64, streams: usize) -> usize {
     let mixed = key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 33;
     usize::try_from(mixed).unwrap_or(0) % streams

@@ -1,12 +1,13 @@
 //! Detection of a peer whose data directory is an older copy, which may have lost votes and acknowledged entries.
 //!
-//! A start is one opening of a data directory; starts are numbered. A boot id is the random id of the process that made a start. HELLO is
-//! the first message on a connection, in which a node reports its last starts.
+//! A start is one opening of a data directory; starts are numbered. A boot id is the random id of the process that made
+//! a start. HELLO is the first message on a connection, in which a node reports its last starts.
 
 use crate::{BootId, DirectoryId};
 use std::collections::BTreeMap;
 
-/// Boot ids of a data directory's last starts, by the number of the start. Starts that failed before any HELLO may be missing.
+/// Boot ids of a data directory's last starts, by the number of the start. Starts that failed before any HELLO may be
+/// missing.
 pub type Boots = BTreeMap<u64, BootId>;
 
 /// Maximum number of starts in [`Boots`], which must fit into a HELLO.
@@ -15,8 +16,9 @@ pub const BOOTS_MAX: usize = 64;
 /// A start of a node: its boot id, the id of its data directory, and the number of the start.
 type Start = (BootId, DirectoryId, u64);
 
-/// Checks whether a peer's directory lacks `known`, the newest start that this node has seen of that peer. Restarts raise the start number
-/// of an older copy too, so a higher number is trusted only if `boots` contains the known start or does not reach back to it.
+/// Checks whether a peer's directory lacks `known`, the newest start that this node has seen of that peer. Restarts
+/// raise the start number of an older copy too, so a higher number is trusted only if `boots` contains the known start
+/// or does not reach back to it.
 pub(super) fn is_older_copy(known: Start, (boot, directory, start): Start, boots: &Boots) -> bool {
     let (known_boot, known_directory, known_start) = known;
     let has_forked = boots.range(..=known_start).next_back().is_some_and(|(_, then)| *then != known_boot);

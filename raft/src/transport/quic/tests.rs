@@ -65,7 +65,8 @@ impl Node {
         while self.next().await != *expected {}
     }
 
-    /// Waits until the network reports a problem with the connection `lane` whose text contains `part`, and returns that text.
+    /// Waits until the network reports a problem with the connection `lane` whose text contains `part`, and returns
+    /// that text.
     async fn trouble(&self, lane: Lane, part: &str) -> String {
         let begun = Wall::now();
         loop {
@@ -321,8 +322,8 @@ async fn what_waits_is_bounded_and_a_disconnect_drops_it() {
     a.until(&Heard::Down(NodeId(2), Lane::Control)).await;
 }
 
-/// Connects to `node` as `liar`, sends a HELLO (the first message) changed by `lie`, then the raw bytes `frame`. Returns the code and the
-/// reason with which `node` closes the connection.
+/// Connects to `node` as `liar`, sends a HELLO (the first message) changed by `lie`, then the raw bytes `frame`.
+/// Returns the code and the reason with which `node` closes the connection.
 async fn told(node: &Node, liar: &NodeIdentity, lie: impl FnOnce(&mut hello::Hello), frame: &[u8]) -> (u64, String) {
     let (env, remote) = (Env::real(), node.network.local_addresses().0);
     let profile = Profile::new(&options(liar.clone(), 1), config::SOCKET_BYTES).unwrap();

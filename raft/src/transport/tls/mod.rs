@@ -1,10 +1,12 @@
 //! A node's TLS identity: the cluster's CA, the node's certificate, and the rustls configs made of them.
 //!
-//! A certificate names its node twice: as URI `highwater://<cluster>/node/<id>`, which says who the peer is, and as DNS name
-//! `node-<id>.<cluster>.highwater`, which is dialled (a URI alone never passes the check of a server's name). A CA with name
-//! constraints must permit both: DNS names below `highwater`, and no constraint on URIs, which webpki refuses altogether.
+//! A certificate names its node twice: as URI `highwater://<cluster>/node/<id>`, which says who the peer is, and as DNS
+//! name `node-<id>.<cluster>.highwater`, which is dialled (a URI alone never passes the check of a server's name). A CA
+//! with name constraints must permit both: DNS names below `highwater`, and no constraint on URIs, which webpki refuses
+//! altogether.
 //!
-//! **Invariant:** TLS 1.3, mutual, one crypto provider given explicitly; no resumption and no 0-RTT, since both skip the checks here.
+//! **Invariant:** TLS 1.3, mutual, one crypto provider given explicitly; no resumption and no 0-RTT, since both skip
+//! the checks here.
 //! **Invariant:** a certificate that passes verification belongs to this cluster and identifies exactly one node.
 //! This module does not create certificates.
 

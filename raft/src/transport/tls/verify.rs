@@ -13,7 +13,8 @@ use rustls::{
 };
 use std::{fmt, sync::Arc};
 
-/// Implements the methods of a rustls verifier that check a handshake's signatures, by passing them to its field `inner`.
+/// Implements the methods of a rustls verifier that check a handshake's signatures, by passing them to its field
+/// `inner`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! signatures_by_inner {
@@ -108,7 +109,8 @@ impl From<NotTrusted> for Error {
     }
 }
 
-/// Extracts the reason of a [`NotTrusted`] from the error text that rustls and QUIC wrapped around it. Other text is returned as is.
+/// Extracts the reason of a [`NotTrusted`] from the error text that rustls and QUIC wrapped around it. Other text is
+/// returned as is.
 pub fn told(text: &str) -> &str {
     match text.split_once("Other(OtherError(") {
         Some((_, inner)) => inner.strip_suffix("))").unwrap_or(inner),
@@ -197,7 +199,8 @@ impl ServerCertVerifier for Server {
     crate::signatures_by_inner!();
 }
 
-/// The verifier of the certificates of peers that dial us. The node id is checked later, against the peer's first message (HELLO).
+/// The verifier of the certificates of peers that dial us. The node id is checked later, against the peer's first
+/// message (HELLO).
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) inner: Arc<dyn ClientCertVerifier>,

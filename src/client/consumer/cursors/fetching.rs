@@ -1,8 +1,9 @@
-//! Incoming side of a consumer's cursors (its read state in each partition): decides which offsets to look up and which records to fetch,
-//! and applies the answers.
+//! Incoming side of a consumer's cursors (its read state in each partition): decides which offsets to look up and which
+//! records to fetch, and applies the answers.
 //!
-//! A cursor's version changes with each seek, pause or revocation; answers that name an older version are ignored. "The program" is the
-//! application that uses the consumer. A push subscription delivers within a credit: the records and bytes that it was allowed to send.
+//! A cursor's version changes with each seek, pause or revocation; answers that name an older version are ignored. "The
+//! program" is the application that uses the consumer. A push subscription delivers within a credit: the records and
+//! bytes that it was allowed to send.
 
 use super::{Chunk, Cursor, Cursors, Notice, OutOfRange, Stand, Want, free};
 use crate::{
@@ -16,19 +17,21 @@ use highwater_util::Bug;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which a leader may fail to read its log before the program gets an error. The leader may be repairing the log from another
-/// replica, which takes some seconds for a segment.
+/// Time for which a leader may fail to read its log before the program gets an error. The leader may be repairing the
+/// log from another replica, which takes some seconds for a segment.
 const UNREADABLE_MAX: Duration = Duration::from_secs(10);
 /// Longest time between two refusals for an unreadable log for them to count as the same, continuing failure.
 const UNREADABLE_GAP: Duration = Duration::from_secs(2);
 
 impl Cursors {
-    /// Returns the partitions that can be fetched now, and the earliest time at which a postponed partition can be fetched.
+    /// Returns the partitions that can be fetched now, and the earliest time at which a postponed partition can be
+    /// fetched.
     pub(in crate::client::consumer) fn wanted(&self, now: Instant) -> (Vec<Want>, Option<Instant>) {
         self.due(now, |cursor| cursor.stand == Stand::Known && !cursor.paused && cursor.leaving.is_none())
     }
 
-    /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed look-up is due.
+    /// Returns the partitions whose offset is to be looked up now, and the earliest time at which a postponed look-up
+    /// is due.
     pub(in crate::client::consumer) fn sought(&self, now: Instant) -> (Vec<(Want, Position)>, Option<Instant>) {
         let open = |stand| matches!(stand, Stand::Sought(_) | Stand::Unsure(_) | Stand::Doubted);
         let (wants, later) = self.due(now, |cursor| open(cursor.stand) && cursor.leaving.is_none());
@@ -71,7 +74,8 @@ impl Cursors {
                     then => return cursor.stand = Stand::Sought(then),
                 }
             }
-            // The position is confirmed and the cursor stays as it is, so that delivered records do not count as processed.
+            // The position is confirmed and the cursor stays as it is, so that delivered records do not count as
+            // processed.
             Stand::Doubted => return cursor.stand = Stand::Known,
             Stand::Sought(_) => offset,
             Stand::Found(_) | Stand::Known | Stand::Failed => return,
@@ -83,8 +87,8 @@ impl Cursors {
         }
     }
 
-    /// Moves a partition to another offset and drops all its buffered batches, even a fully delivered one: after a move backwards that
-    /// batch would advance the position to its own end.
+    /// Moves a partition to another offset and drops all its buffered batches, even a fully delivered one: after a move
+    /// backwards that batch would advance the position to its own end.
     fn move_to(&mut self, partition: TopicPartition, offset: u64) {
         self.drop_buffer(partition);
         if let Some(cursor) = self.all.get_mut(&partition) {
@@ -99,8 +103,8 @@ impl Cursors {
         }
     }
 
-    /// Marks a partition as offline and postpones its requests until `until`. Returns the topic's name, for an error to the program, unless
-    /// the partition was marked already.
+    /// Marks a partition as offline and postpones its requests until `until`. Returns the topic's name, for an error to
+    /// the program, unless the partition was marked already.
     pub(in crate::client::consumer) fn offline(
         &mut self,
         partition: TopicPartition,
@@ -112,8 +116,8 @@ impl Cursors {
         (!std::mem::replace(&mut cursor.offline, true)).then(|| cursor.topic.clone())
     }
 
-    /// Postpones a partition whose leader cannot read its log, as the leader may repair the log from another replica. Returns the topic's
-    /// name, once, for an error to the program when the failure has lasted for `UNREADABLE_MAX`.
+    /// Postpones a partition whose leader cannot read its log, as the leader may repair the log from another replica.
+    /// Returns the topic's name, once, for an error to the program when the failure has lasted for `UNREADABLE_MAX`.
     pub(in crate::client::consumer) fn unreadable(
         &mut self,
         partition: TopicPartition,
@@ -133,16 +137,16 @@ impl Cursors {
         }
     }
 
-    /// Stops fetching a partition until the program seeks. Returns the topic's name, for an error to the program, unless the partition was
-    /// stopped already.
+    /// Stops fetching a partition until the program seeks. Returns the topic's name, for an error to the program,
+    /// unless the partition was stopped already.
     pub(in crate::client::consumer) fn fail(&mut self, partition: TopicPartition, version: u64) -> Option<TopicName> {
         let cursor = self.current(partition, version).filter(|cursor| cursor.stand != Stand::Failed)?;
         cursor.stand = Stand::Failed;
         Some(cursor.topic.clone())
     }
 
-    /// Handles a leader whose log does not reach the wanted offset yet: the offset is verified by a look-up from `again_at` on. Buffered
-    /// records are delivered first.
+    /// Handles a leader whose log does not reach the wanted offset yet: the offset is verified by a look-up from
+    /// `again_at` on. Buffered records are delivered first.
     pub(in crate::client::consumer) fn doubt(&mut self, want: Want, again_at: Instant) {
         let Some(cursor) = self.current(want.partition, want.version) else { return };
         cursor.not_before = Some(again_at);
@@ -151,8 +155,8 @@ impl Cursors {
         }
     }
 
-    /// Applies the `OutOfRange` policy to a position that is not in the log; `nearest` is the closest valid offset. While earlier records
-    /// are still buffered, only postpones the next fetch until `again_at`.
+    /// Applies the `OutOfRange` policy to a position that is not in the log; `nearest` is the closest valid offset.
+    /// While earlier records are still buffered, only postpones the next fetch until `again_at`.
     pub(in crate::client::consumer) fn out_of_range(
         &mut self,
         want: Want,
@@ -171,7 +175,8 @@ impl Cursors {
         let (topic, partition, offset) = (cursor.topic.clone(), want.partition.partition, want.offset);
         let is_removed = offset < nearest;
         match policy {
-            // The offset is known, so the log start is not looked up: if more is removed meanwhile, that is noticed too.
+            // The offset is known, so the log start is not looked up: if more is removed meanwhile, that is noticed
+            // too.
             OutOfRange::Earliest if is_removed => self.move_to(want.partition, nearest),
             OutOfRange::Earliest => cursor.stand = Stand::Sought(Position::Earliest),
             OutOfRange::Latest => cursor.stand = Stand::Sought(Position::Latest),
@@ -183,8 +188,8 @@ impl Cursors {
         Ok(is_removed.then_some(Notice::Removed { topic, partition, offsets: offset..nearest }))
     }
 
-    /// Buffers the fetched records of a partition. If a push subscription delivered them, `source` is its id and `take` is the number of
-    /// records, from the wanted offset on, that its credit covers; later records are ignored.
+    /// Buffers the fetched records of a partition. If a push subscription delivered them, `source` is its id and `take`
+    /// is the number of records, from the wanted offset on, that its credit covers; later records are ignored.
     pub(in crate::client::consumer) fn fetched(
         &mut self,
         want: Want,
@@ -201,8 +206,8 @@ impl Cursors {
         cursor.high_watermark = cursor.high_watermark.max(said.high_watermark);
         cursor.not_before = None;
         cursor.offline = false;
-        // An answer may begin before `fetch_from`, when a new leader was asked before the old one's answers had arrived. Its later part is
-        // still new.
+        // An answer may begin before `fetch_from`, when a new leader was asked before the old one's answers had
+        // arrived. Its later part is still new.
         let continues = match Bug::OverlapDropped.is_injected() {
             false => want.offset <= cursor.fetch_from,
             true => want.offset == cursor.fetch_from,

@@ -1,6 +1,6 @@
-//! Outgoing side of a consumer's cursors (its read state in each partition): delivers buffered records to the application, round-robin over
-//! the partitions. Pushed records hold credit (the allowance of records and bytes that a broker may send), which is freed once they are
-//! processed.
+//! Outgoing side of a consumer's cursors (its read state in each partition): delivers buffered records to the
+//! application, round-robin over the partitions. Pushed records hold credit (the allowance of records and bytes that a
+//! broker may send), which is freed once they are processed.
 
 use super::{Cursors, Freed, Stand, free};
 use crate::{
@@ -9,8 +9,8 @@ use crate::{
 };
 
 impl Cursors {
-    /// Takes up to `max` buffered records, round-robin over the partitions. If a record does not decode, returns the error together with
-    /// the records before it.
+    /// Takes up to `max` buffered records, round-robin over the partitions. If a record does not decode, returns the
+    /// error together with the records before it.
     pub(in crate::client::consumer) fn take(&mut self, max: usize) -> (Vec<Delivery>, Option<ConsumeError>) {
         let mut given = Vec::new();
         while let Some(partition) = self.ready.pop_front() {
@@ -66,7 +66,8 @@ impl Cursors {
                     return Some(failed);
                 }
                 Some(Ok(_)) | None => {
-                    // Batches may end with offsets that have no record (markers, compacted records): the position skips them.
+                    // Batches may end with offsets that have no record (markers, compacted records): the position skips
+                    // them.
                     cursor.position = cursor.position.max(chunk.offset_end);
                     self.buffered -= chunk.bytes;
                     free(&mut self.given, chunk.source, chunk.credit);
@@ -82,7 +83,8 @@ impl Cursors {
         std::mem::take(&mut self.freed)
     }
 
-    /// Marks all delivered records as processed; returns whether a partition that the group revoked can be released now.
+    /// Marks all delivered records as processed; returns whether a partition that the group revoked can be released
+    /// now.
     pub(in crate::client::consumer) fn settle(&mut self) -> bool {
         for (source, credit) in std::mem::take(&mut self.given) {
             free(&mut self.freed, source, credit);

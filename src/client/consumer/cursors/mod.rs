@@ -1,20 +1,23 @@
-//! Cursors of a consumer: its position in each partition, and the records that were fetched ahead. A state machine without I/O or tasks.
+//! Cursors of a consumer: its position in each partition, and the records that were fetched ahead. A state machine
+//! without I/O or tasks.
 //!
-//! "The program" is the application that uses the consumer; a record is "given" when it is delivered to the program. A chunk is one
-//! buffered record batch. A subscription is a stream on which a node pushes records within a credit, the number of records and bytes that
-//! it may send.
+//! "The program" is the application that uses the consumer; a record is "given" when it is delivered to the program. A
+//! chunk is one buffered record batch. A subscription is a stream on which a node pushes records within a credit, the
+//! number of records and bytes that it may send.
 //!
 //! ```text
 //!  committed ≤ processed ≤ position ≤ fetch_from ≤ (high watermark)
 //!              └ given, maybe not done ┘└ buffered ┘
 //! ```
-//! `fetching` buffers incoming records, `giving` delivers them to the program, and `sharing` handles a group's assignments and commits.
+//! `fetching` buffers incoming records, `giving` delivers them to the program, and `sharing` handles a group's
+//! assignments and commits.
 //!
 //! **Invariants**
-//! - records of a partition are delivered in order, without a gap, from its position on; an answer is used only if it belongs to the
-//!   cursor's present version and begins at or before `fetch_from`, and only its records from `fetch_from` on;
-//! - a cursor gets a new version with each seek, pause, revocation and loss of its partition: answers to requests of older versions are
-//!   ignored;
+//! - records of a partition are delivered in order, without a gap, from its position on; an answer is used only if it
+//!   belongs to the cursor's present version and begins at or before `fetch_from`, and only its records from
+//!   `fetch_from` on;
+//! - a cursor gets a new version with each seek, pause, revocation and loss of its partition: answers to requests of
+//!   older versions are ignored;
 //! - a revoked partition delivers nothing more, and stays until all its delivered records are processed;
 //! - a group's partition delivers nothing before the coordinator has stored its start offset.
 
@@ -35,13 +38,14 @@ use tokio::time::Instant;
 /// Policy for a position that is not in the log: below the log start, or above the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum OutOfRange {
-    /// Go on at the log start. Records that were removed unread are counted, logged, and reported to the program as a notice
-    /// ([`Notice::Removed`]).
+    /// Go on at the log start. Records that were removed unread are counted, logged, and reported to the program as a
+    /// notice ([`Notice::Removed`]).
     #[default]
     Earliest,
     /// Go on at the high watermark.
     Latest,
-    /// Fail with [`ConsumeError::OutOfRange`](crate::client::ConsumeError::OutOfRange); the partition stands still until the program seeks.
+    /// Fail with [`ConsumeError::OutOfRange`](crate::client::ConsumeError::OutOfRange); the partition stands still
+    /// until the program seeks.
     Error,
 }
 
@@ -78,9 +82,11 @@ struct Cursor {
     paused: bool,
     leaving: Option<Instant>,
     not_before: Option<Instant>,
-    /// Whether the program was told that the partition is offline or unreadable, and no leader has served the partition since.
+    /// Whether the program was told that the partition is offline or unreadable, and no leader has served the partition
+    /// since.
     offline: bool,
-    /// Times of the first and the latest refusal in the current series of refusals by a leader that cannot read its log.
+    /// Times of the first and the latest refusal in the current series of refusals by a leader that cannot read its
+    /// log.
     unreadable: Option<(Instant, Instant)>,
     chunks: VecDeque<Chunk>,
     high_watermark: u64,
@@ -97,14 +103,15 @@ struct Cursor {
 enum Stand {
     /// The start position (earliest, latest, a time or an offset) still has to be resolved to an offset.
     Sought(Position),
-    /// The session of the partition's previous owner expired, so any record in the log may have been delivered before. The log's end is
-    /// looked up first, to mark redeliveries; then this start position is resolved.
+    /// The session of the partition's previous owner expired, so any record in the log may have been delivered before.
+    /// The log's end is looked up first, to mark redeliveries; then this start position is resolved.
     Unsure(Position),
-    /// The start offset is looked up, and the group's coordinator still has to confirm it or replace it with an offset that it has stored.
+    /// The start offset is looked up, and the group's coordinator still has to confirm it or replace it with an offset
+    /// that it has stored.
     Found(u64),
     Known,
-    /// The position is known, but lies above a leader's high watermark. An offset look-up, which the leader answers only after confirming
-    /// its leadership, has to verify the position.
+    /// The position is known, but lies above a leader's high watermark. An offset look-up, which the leader answers
+    /// only after confirming its leadership, has to verify the position.
     Doubted,
     /// The partition stands still until the program seeks.
     Failed,
@@ -146,12 +153,14 @@ impl Cursor {
         matches!(self.stand, Stand::Known | Stand::Doubted)
     }
 
-    /// Whether the cursor has a position that can be committed. A partition that failed after its position was resolved still has one.
+    /// Whether the cursor has a position that can be committed. A partition that failed after its position was resolved
+    /// still has one.
     fn is_committable(&self) -> bool {
         self.stands() || self.stand == Stand::Failed && self.stood
     }
 
-    /// Returns the offset up to which records were delivered, to this consumer or to earlier members; `None` while that is unknown.
+    /// Returns the offset up to which records were delivered, to this consumer or to earlier members; `None` while that
+    /// is unknown.
     fn given(&self) -> Option<u64> {
         match self.stand {
             Stand::Unsure(_) => None,
@@ -167,7 +176,8 @@ struct Chunk {
     leader_epoch: u64,
     offset_end: u64,
     bytes: usize,
-    /// Id of the subscription that delivered the chunk; `credit` is the (records, bytes) of its credit that the chunk still holds.
+    /// Id of the subscription that delivered the chunk; `credit` is the (records, bytes) of its credit that the chunk
+    /// still holds.
     source: u64,
     credit: (u32, u32),
 }
@@ -231,7 +241,8 @@ impl Cursors {
         }
     }
 
-    /// Stops consuming a partition that goes to another member; returns a notice of the uncommitted records that will be redelivered.
+    /// Stops consuming a partition that goes to another member; returns a notice of the uncommitted records that will
+    /// be redelivered.
     pub(super) fn lose(&mut self, partition: TopicPartition) -> Option<Notice> {
         let uncommitted = self.all.get(&partition).and_then(|cursor| {
             let offsets = cursor.committed?..cursor.position;
@@ -283,7 +294,8 @@ impl Cursors {
         cursor.fetch_from = cursor.position;
     }
 
-    /// Drops a partition's buffered records and gives its cursor a new version, so that answers to earlier requests are ignored.
+    /// Drops a partition's buffered records and gives its cursor a new version, so that answers to earlier requests are
+    /// ignored.
     fn renew(&mut self, partition: TopicPartition) {
         self.drop_buffer(partition);
         let version = self.version();
@@ -292,7 +304,8 @@ impl Cursors {
         }
     }
 
-    /// Drops the buffered records of all partitions, and ignores answers that are under way: all those records are fetched again.
+    /// Drops the buffered records of all partitions, and ignores answers that are under way: all those records are
+    /// fetched again.
     pub(super) fn fetch_again(&mut self) {
         for partition in self.partitions() {
             self.renew(partition);

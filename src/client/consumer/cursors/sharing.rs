@@ -1,5 +1,5 @@
-//! Group side of a consumer's cursors (its read state in each partition): assignments, start offsets, and reports to the group's
-//! coordinator.
+//! Group side of a consumer's cursors (its read state in each partition): assignments, start offsets, and reports to
+//! the group's coordinator.
 //!
 //! "The program" is the application that uses the consumer.
 
@@ -29,8 +29,8 @@ impl Begin {
 }
 
 impl Cursors {
-    /// Applies an assignment from the coordinator: starts new partitions, revokes those that are no longer assigned, and leaves the others
-    /// unchanged. Returns notices for the program.
+    /// Applies an assignment from the coordinator: starts new partitions, revokes those that are no longer assigned,
+    /// and leaves the others unchanged. Returns notices for the program.
     pub(in crate::client::consumer) fn assign(
         &mut self,
         assigned: &[AssignedPartition],
@@ -115,7 +115,8 @@ impl Cursors {
 
     // ---- what the coordinator is told
 
-    /// Returns the offsets to commit: the processed or the delivered position of each partition, where it differs from the committed one.
+    /// Returns the offsets to commit: the processed or the delivered position of each partition, where it differs from
+    /// the committed one.
     pub(in crate::client::consumer) fn uncommitted(&self, upto: Upto) -> Vec<CommitOffset> {
         let known = self.all.iter().filter(|(_, cursor)| cursor.is_committable());
         let offsets = known.map(|(at, cursor)| match upto {
@@ -141,14 +142,15 @@ impl Cursors {
         }
     }
 
-    /// Whether any of these partitions has delivered records that no commit covers: the coordinator must be told of them before the next
-    /// owner begins.
+    /// Whether any of these partitions has delivered records that no commit covers: the coordinator must be told of
+    /// them before the next owner begins.
     pub(in crate::client::consumer) fn is_untold(&self, among: impl Fn(&TopicPartition) -> bool) -> bool {
         let open = |cursor: &Cursor| cursor.given() > Some(cursor.committed.unwrap_or(0));
         self.all.iter().any(|(partition, cursor)| among(partition) && open(cursor))
     }
 
-    /// Returns all partitions that this member holds, each with the offset up to which its records were delivered, for a heartbeat.
+    /// Returns all partitions that this member holds, each with the offset up to which its records were delivered, for
+    /// a heartbeat.
     pub(in crate::client::consumer) fn owned(&self) -> Vec<OwnedPartition> {
         let owned = |(partition, cursor): (&TopicPartition, &Cursor)| OwnedPartition {
             topic: partition.topic,
@@ -160,8 +162,8 @@ impl Cursors {
 
     // ---- leaving
 
-    /// Returns the revoked partitions that can be released: those whose delivered records are all processed, and those that were revoked at
-    /// the time `leaving_since_max` or earlier.
+    /// Returns the revoked partitions that can be released: those whose delivered records are all processed, and those
+    /// that were revoked at the time `leaving_since_max` or earlier.
     pub(in crate::client::consumer) fn releasable(&self, leaving_since_max: Option<Instant>) -> Vec<TopicPartition> {
         let late = |since: Instant| leaving_since_max.is_some_and(|max| since <= max);
         let may =

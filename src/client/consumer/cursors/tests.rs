@@ -1,4 +1,5 @@
-//! Tests of a consumer's cursors (its read state in each partition) with answers that overlap or move a position backwards.
+//! Tests of a consumer's cursors (its read state in each partition) with answers that overlap or move a position
+//! backwards.
 
 use super::{Cursors, OutOfRange, Want};
 use crate::{
@@ -45,7 +46,8 @@ fn given(cursors: &mut Cursors) -> Vec<u64> {
     given.iter().map(|delivery| delivery.offset).collect()
 }
 
-/// A subscription to the new leader begins while the old leader still delivers: records that both send reach the application once.
+/// A subscription to the new leader begins while the old leader still delivers: records that both send reach the
+/// application once.
 #[test]
 fn deliveries_of_two_leaders_that_overlap_are_taken_once() {
     let mut cursors = cursors(10);
@@ -61,8 +63,8 @@ fn deliveries_of_two_leaders_that_overlap_are_taken_once() {
     assert_eq!(records, [(1, 10), (2, 20)]);
 }
 
-/// After a loss of data the log ends before the consumer's position: reading goes on at the offset that is looked up then, and skips no
-/// record.
+/// After a loss of data the log ends before the consumer's position: reading goes on at the offset that is looked up
+/// then, and skips no record.
 #[test]
 fn a_position_that_goes_back_skips_nothing() {
     let mut cursors = cursors(10);

@@ -1,4 +1,5 @@
-//! Tests of how a producer's window (its unacknowledged batches for one partition) handles refusals, time-outs and late answers.
+//! Tests of how a producer's window (its unacknowledged batches for one partition) handles refusals, time-outs and late
+//! answers.
 
 use super::*;
 use crate::{
@@ -88,7 +89,8 @@ fn a_refusal_says_whether_an_earlier_attempt_may_be_in_the_log() {
     }
 }
 
-/// A late answer to a batch that has timed out must not be taken as the answer to one half of a batch that was split afterwards.
+/// A late answer to a batch that has timed out must not be taken as the answer to one half of a batch that was split
+/// afterwards.
 #[test]
 fn a_late_answer_is_of_no_batch_that_was_split_off() {
     let mut window = window(true);
@@ -118,8 +120,8 @@ fn a_late_answer_is_of_no_batch_that_was_split_off() {
     assert!(receipts[1].clone().now_or_never().is_none() && receipts[2].clone().now_or_never().is_none());
 }
 
-/// A batch that timed out may still reach the broker much later. Later batches carry a higher epoch of the same producer id, which fences
-/// the old batch; a new id would not.
+/// A batch that timed out may still reach the broker much later. Later batches carry a higher epoch of the same
+/// producer id, which fences the old batch; a new id would not.
 #[test]
 fn records_behind_one_that_was_given_up_fence_it() {
     let (mut window, room, mut now) = (window(true), Arc::new(Semaphore::new(1)), Instant::now());

@@ -62,9 +62,9 @@ impl Group {
         self.send_assignments(now);
     }
 
-    /// Returns the error for a requester whose instance id belongs to the member `holder`: normally `FencedInstance`. If `holder` was only
-    /// restored from the roster, the requester may have replaced it since the roster was stored. The requester then gets `UnknownMember`
-    /// and joins again, because being fenced is fatal to a client.
+    /// Returns the error for a requester whose instance id belongs to the member `holder`: normally `FencedInstance`.
+    /// If `holder` was only restored from the roster, the requester may have replaced it since the roster was stored.
+    /// The requester then gets `UnknownMember` and joins again, because being fenced is fatal to a client.
     pub(super) fn fenced_by(&self, holder: &str) -> Wrong {
         match self.members.get(holder) {
             Some(holder) if holder.is_restored => Wrong::UnknownMember,

@@ -1,4 +1,5 @@
-//! Property tests: a group's invariants hold for any order of joins, leaves, expiries, late reports, commits and topic changes.
+//! Property tests: a group's invariants hold for any order of joins, leaves, expiries, late reports, commits and topic
+//! changes.
 //!
 //! Members are modelled as clients are: a client consumes what the newest answer lists, and reports what it consumes.
 //! Reports and answers are delayed and overtake each other.
@@ -45,8 +46,8 @@ fn step() -> impl Strategy<Value = Step> {
 struct Client {
     generation: Generation,
     consumes: BTreeSet<TopicPartition>,
-    /// The number of this client among those that used its member id. Answers to an earlier client are dropped, as they would be with that
-    /// client's connection.
+    /// The number of this client among those that used its member id. Answers to an earlier client are dropped, as they
+    /// would be with that client's connection.
     life: u64,
 }
 
@@ -223,7 +224,8 @@ impl World {
         }
     }
 
-    /// Exchanges reports and answers until the group is stable, then checks that each member consumes exactly the partitions meant for it.
+    /// Exchanges reports and answers until the group is stable, then checks that each member consumes exactly the
+    /// partitions meant for it.
     fn settle(&mut self) {
         (self.reports, self.answers) = (Vec::new(), Vec::new());
         for _ in 0..4 {

@@ -38,9 +38,9 @@ fn member(word: &str) -> Option<MemberId> {
 }
 
 /// Parses a line of a script, which is one of:
-/// `join G MEMBER|- TOPIC… [start=POSITION]`, `leave G M`, `expire G M SESSION`, `report G M GENERATION T/P=DELIVERED…`,
-/// `commit G M|- GENERATION [#N] T/P=OFFSET…`, `start G M GENERATION T/P=OFFSET…`, `reset G T/P=OFFSET…`, `delete G`,
-/// `topics VERSION NAME:PARTITIONS… -GONE…`.
+/// `join G MEMBER|- TOPIC… [start=POSITION]`, `leave G M`, `expire G M SESSION`,
+/// `report G M GENERATION T/P=DELIVERED…`, `commit G M|- GENERATION [#N] T/P=OFFSET…`,
+/// `start G M GENERATION T/P=OFFSET…`, `reset G T/P=OFFSET…`, `delete G`, `topics VERSION NAME:PARTITIONS… -GONE…`.
 fn command(line: &str) -> Command {
     let words: Vec<_> = line.split_whitespace().collect();
     let group = || words[1].parse().unwrap();
@@ -172,7 +172,8 @@ pub(super) fn restored(machine: &CoordinatorMachine) -> CoordinatorMachine {
     other
 }
 
-/// Restoring refuses a checkpoint that decodes well but holds counters that would overflow later, or a huge partition count.
+/// Restoring refuses a checkpoint that decodes well but holds counters that would overflow later, or a huge partition
+/// count.
 #[test]
 fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
     let counters: [fn(&mut CoordinatorMachine); 4] = [

@@ -1,5 +1,6 @@
-//! Property test of ownership, generations and offsets against a model that does not know the assignment algorithm. The model
-//! observes owners as members do, and from that alone predicts the result of each commit, start, reset and delete.
+//! Property test of ownership, generations and offsets against a model that does not know the assignment algorithm. The
+//! model observes owners as members do, and from that alone predicts the result of each commit, start, reset and
+//! delete.
 
 use super::*;
 use proptest::prelude::*;
@@ -19,7 +20,8 @@ enum Step {
     Expire {
         who: usize,
     },
-    /// A member reports that it consumes just its assigned partitions. It states the current generation if `knows`, else the one before.
+    /// A member reports that it consumes just its assigned partitions. It states the current generation if `knows`,
+    /// else the one before.
     Report {
         who: usize,
         knows: bool,

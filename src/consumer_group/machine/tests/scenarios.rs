@@ -357,8 +357,8 @@ fn partitions_that_appear_later_start_at_zero() {
         "#);
 }
 
-/// A coordinator that first learnt of an empty topic list treats the first topic as new, so groups that already subscribe to it start at
-/// offset 0.
+/// A coordinator that first learnt of an empty topic list treats the first topic as new, so groups that already
+/// subscribe to it start at offset 0.
 #[test]
 fn partitions_of_the_first_topic_start_at_zero_for_who_came_before_it() {
     check!("

@@ -1,5 +1,5 @@
-//! Property tests over any order of lost replicas, late reports and topic changes: ids are unique, quorums never shrink, and every group
-//! with a quorum heals.
+//! Property tests over any order of lost replicas, late reports and topic changes: ids are unique, quorums never
+//! shrink, and every group with a quorum heals.
 
 use super::*;
 use proptest::prelude::*;
@@ -121,7 +121,8 @@ impl World {
         metadata.groups.iter().nth(of).map(|(id, placement)| (*id, placement.clone()))
     }
 
-    /// Sets a group's wanted voters as its leader would, and reports them if `told`. Returns `false` if the group has no quorum.
+    /// Sets a group's wanted voters as its leader would, and reports them if `told`. Returns `false` if the group has
+    /// no quorum.
     fn swap(&mut self, group: GroupId, placement: &Placement, told: bool) -> bool {
         let actual = self.voters[&group].clone();
         let votes = |id: &&ReplicaId| {
@@ -217,14 +218,14 @@ impl World {
         }
     }
 
-    /// Plays each group's leader: reports learners as caught up and makes them voters. Asserts that this restores every group with a
-    /// quorum.
+    /// Plays each group's leader: reports learners as caught up and makes them voters. Asserts that this restores every
+    /// group with a quorum.
     fn heal(&mut self) {
         let groups: Vec<_> = self.machine.metadata().groups.keys().copied().collect();
         for group in groups {
             let mut quorum = true;
-            // Two rounds: a report may show that a majority is not lost after all, and the replacements for its lost replicas start only
-            // then.
+            // Two rounds: a report may show that a majority is not lost after all, and the replacements for its lost
+            // replicas start only then.
             for _ in 0..2 {
                 let placement = self.machine.metadata().groups[&group].clone();
                 for replica in placement.replicas.iter().filter(|r| r.state == ReplicaState::Learner) {

@@ -1,5 +1,5 @@
-//! Harness for scripted tests of the controller's state machine: a script of commands yields a transcript of replies and metadata. After
-//! each command the state is written to a checkpoint and restored from it.
+//! Harness for scripted tests of the controller's state machine: a script of commands yields a transcript of replies
+//! and metadata. After each command the state is written to a checkpoint and restored from it.
 
 use super::*;
 use crate::types::{NodeId, TopicId, TopicName};
@@ -21,7 +21,8 @@ fn number<T: std::str::FromStr + Default>(words: &[&str], name: &str) -> T {
     words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok()).unwrap_or_default()
 }
 
-/// Returns the topic settings among `words`: the `NAME=VALUE` pairs whose name is longer than those of the options, such as `avoid`.
+/// Returns the topic settings among `words`: the `NAME=VALUE` pairs whose name is longer than those of the options,
+/// such as `avoid`.
 fn settings<'a>(words: &'a [&'a str]) -> impl Iterator<Item = (String, &'a str)> {
     let pairs = words.iter().filter_map(|word| word.split_once('='));
     pairs.filter(|(name, _)| name.len() > 5).map(|(name, value)| (name.to_owned(), value))
@@ -87,8 +88,8 @@ fn command(line: &str) -> Command {
     }
 }
 
-/// Runs a script and returns its transcript. A line is a command in the syntax of `command`; `quiet COMMAND` prints nothing; `version`,
-/// `nodes`, `topics`, `group N` and `hosted NODE` show state.
+/// Runs a script and returns its transcript. A line is a command in the syntax of `command`; `quiet COMMAND` prints
+/// nothing; `version`, `nodes`, `topics`, `group N` and `hosted NODE` show state.
 fn run(script: &str) -> String {
     let mut machine = ControllerMachine::default();
     let mut out = String::new();

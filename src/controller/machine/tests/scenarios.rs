@@ -261,8 +261,8 @@ fn a_lost_majority_is_offline_and_keeps_what_is_left() {
         ");
 }
 
-/// A node that returns with its former data directory brings groups that had lost their majority back online, whether or not a learner had
-/// started to replace the node's replica. A replica that was reported as damaged stays lost.
+/// A node that returns with its former data directory brings groups that had lost their majority back online, whether
+/// or not a learner had started to replace the node's replica. A replica that was reported as damaged stays lost.
 #[test]
 fn a_directory_that_is_back_brings_back_what_is_offline() {
     check!("
@@ -330,7 +330,8 @@ fn a_majority_that_only_seems_lost_gets_its_successors_with_the_report_of_a_swap
         ");
 }
 
-/// Three nodes lose their data one after another, before any replacement is reported as a voter. Each gets a new replica id all the same.
+/// Three nodes lose their data one after another, before any replacement is reported as a voter. Each gets a new
+/// replica id all the same.
 #[test]
 fn a_node_never_gets_back_the_id_of_a_replica_of_the_controller_that_is_lost() {
     check!("

@@ -1,5 +1,5 @@
-//! Decoder of Produce requests. The codec library limits only the length of each single list; a frame of up to 64 MiB needs a limit on the
-//! partitions of all its topics together.
+//! Decoder of Produce requests. The codec library limits only the length of each single list; a frame of up to 64 MiB
+//! needs a limit on the partitions of all its topics together.
 
 use super::BY_ID;
 use crate::{

@@ -1,8 +1,9 @@
 //! Handling of a batch whose idempotent producer is unknown to the partition, and whose sequence is above 0.
 //!
-//! Either the partition has forgotten the producer (expiry, a topic created again) and must take the batch, or an earlier batch was
-//! refused, perhaps by another node, and must not be overtaken. The client's retry tells which, as clients retry from their oldest
-//! unacknowledged batch: the batch gets a retriable error, and is taken if it comes again with no lower sequence before it.
+//! Either the partition has forgotten the producer (expiry, a topic created again) and must take the batch, or an
+//! earlier batch was refused, perhaps by another node, and must not be overtaken. The client's retry tells which, as
+//! clients retry from their oldest unacknowledged batch: the batch gets a retriable error, and is taken if it comes
+//! again with no lower sequence before it.
 
 use crate::{
     batch::Producer,
@@ -12,11 +13,11 @@ use crate::{
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// Maximum entries (one per partition and producer) kept per connection. Above it all are dropped, which costs their producers one more
-/// retry.
+/// Maximum entries (one per partition and producer) kept per connection. Above it all are dropped, which costs their
+/// producers one more retry.
 const ENTRIES_MAX: usize = limits::PARTITIONS_PER_SESSION_MAX as usize;
-/// Time after which a batch that was not retried stops blocking its producer's later batches: another leader has taken it, or the client
-/// gave up.
+/// Time after which a batch that was not retried stops blocking its producer's later batches: another leader has taken
+/// it, or the client gave up.
 const RETRIED_WITHIN: Duration = Duration::from_secs(300);
 
 /// The lowest sequence that each producer has sent on a connection since its last acknowledgement.
@@ -33,8 +34,8 @@ struct Lowest {
 }
 
 impl Sequences {
-    /// Records a batch's arrival. Returns true if the batch has its producer's lowest outstanding sequence and was refused before because
-    /// the producer is unknown: the partition must then accept this sequence.
+    /// Records a batch's arrival. Returns true if the batch has its producer's lowest outstanding sequence and was
+    /// refused before because the producer is unknown: the partition must then accept this sequence.
     pub(super) fn arrived(
         &mut self,
         at: TopicPartition,

@@ -28,8 +28,8 @@ async fn truncated_and_oversized_requests_close_their_connection_at_once() {
     .await;
 }
 
-/// Writes list lengths of 1 and of about 2^31 at every byte position of every request, followed by zeros or small random bytes. Tries only
-/// a sample of these cases unless `HIGHWATER_EXHAUSTIVE` is set.
+/// Writes list lengths of 1 and of about 2^31 at every byte position of every request, followed by zeros or small
+/// random bytes. Tries only a sample of these cases unless `HIGHWATER_EXHAUSTIVE` is set.
 #[tokio::test(start_paused = true)]
 async fn a_damaged_request_is_answered_if_and_only_if_it_decodes() {
     local(async {

@@ -83,7 +83,8 @@ impl Client {
         id
     }
 
-    /// Deletes the committed offsets of partition 0 and of a partition that does not exist, and returns the two error codes.
+    /// Deletes the committed offsets of partition 0 and of a partition that does not exist, and returns the two error
+    /// codes.
     async fn delete_offsets(&mut self) -> Vec<i16> {
         let partitions =
             [0, 9].map(|partition_index| message!(OffsetDeleteRequestPartition { partition_index })).into();

@@ -148,8 +148,8 @@ async fn a_fetch_is_checked_against_leader_epochs() {
     .await;
 }
 
-/// librdkafka compares positions by leader epoch first, and commits no position below the committed one. An old offset listed with a new
-/// epoch would therefore block its commits.
+/// librdkafka compares positions by leader epoch first, and commits no position below the committed one. An old offset
+/// listed with a new epoch would therefore block its commits.
 #[tokio::test(start_paused = true)]
 async fn an_old_record_is_not_listed_with_the_epoch_of_a_later_leader() {
     local(async {

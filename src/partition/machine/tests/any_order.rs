@@ -4,7 +4,8 @@ use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// A test step. In `Send`, a negative `off` retries the batch that many batches back, and a positive one skips that many sequences.
+/// A test step. In `Send`, a negative `off` retries the batch that many batches back, and a positive one skips that
+/// many sequences.
 #[derive(Clone, Debug)]
 enum Step {
     Send { producer: i64, epoch: i16, off: i64, records: i32 },
@@ -29,7 +30,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// Appended batches, per producer: (epoch, sequence, records, offset) in order.
 type Appends = BTreeMap<i64, Vec<(i16, u32, i32, u64)>>;
 
-/// Builds a step's command, and for a `Send` also the batch's (producer, epoch, sequence, records). A retry repeats an appended batch.
+/// Builds a step's command, and for a `Send` also the batch's (producer, epoch, sequence, records). A retry repeats an
+/// appended batch.
 fn command(step: &Step, appended: &Appends) -> (Command, Option<(i64, i16, u32, i32)>) {
     match step {
         Step::Send { producer, epoch, off, records } => {

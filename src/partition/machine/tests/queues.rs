@@ -1,4 +1,5 @@
-//! Tests of a work queue's cursor, which stores records' states by ranges, against a model that keeps one state per record.
+//! Tests of a work queue's cursor, which stores records' states by ranges, against a model that keeps one state per
+//! record.
 
 use super::*;
 use crate::types::QueueMode;

@@ -63,7 +63,8 @@ impl Leader {
         self.proposals(request).iter().for_each(|command| self.apply(command));
     }
 
-    /// Runs what the actor does after each round of requests: rollbacks, lease expiry and notifications. Returns the next deadline.
+    /// Runs what the actor does after each round of requests: rollbacks, lease expiry and notifications. Returns the
+    /// next deadline.
     fn turn(&mut self, undone: Vec<Undone>) -> Option<Instant> {
         self.queues.settle(&self.machine, &self.status, &self.env, undone, &mut Out::default())
     }
@@ -179,7 +180,8 @@ async fn nothing_is_given_while_an_expiry_is_on_its_way() {
     assert_eq!(leader.acquire().first, 1);
 }
 
-/// Returns a `Wanted` request from a node whose metadata, at `version`, has the queue in `mode`; with `None` it has no queue.
+/// Returns a `Wanted` request from a node whose metadata, at `version`, has the queue in `mode`; with `None` it has no
+/// queue.
 fn wanted(mode: Option<QueueMode>, version: u64) -> Request {
     let attach =
         |mode| Attach { queue: QUEUE, start: 0, mode, attempts_max: 5, backoff_ms: 0, lease_ms: 30_000, version: 0 };

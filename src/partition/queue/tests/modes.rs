@@ -22,7 +22,8 @@ impl World {
         self.settle(self.held.iter().position(|held| held.first == offset).unwrap(), change);
     }
 
-    /// Returns a queue that changed to mode `keyed` while records 0, 1 and 2 were leased. Records 0 and 2 have the same key.
+    /// Returns a queue that changed to mode `keyed` while records 0, 1 and 2 were leased. Records 0 and 2 have the same
+    /// key.
     fn newly_keyed() -> Self {
         let mut world = Self::new(QueueMode::Any);
         world.produce(3);

@@ -1,5 +1,5 @@
-//! Tests of the memory and time that work queues with many records take. Run them with `HIGHWATER_RECORDS=1000000` and `--nocapture` to
-//! print the figures for that many records.
+//! Tests of the memory and time that work queues with many records take. Run them with `HIGHWATER_RECORDS=1000000` and
+//! `--nocapture` to print the figures for that many records.
 
 use super::*;
 
@@ -41,8 +41,8 @@ impl World {
     }
 }
 
-/// Returns a queue in which one failing key holds up `parked` records, and the key hashes of all records. Every second record has that key,
-/// so each leaves a gap among the accepted records, which is the worst case for memory.
+/// Returns a queue in which one failing key holds up `parked` records, and the key hashes of all records. Every second
+/// record has that key, so each leaves a gap among the accepted records, which is the worst case for memory.
 fn blocked(parked: u64) -> (World, Vec<Option<u64>>) {
     let mut world = World::filled(QueueMode::Keyed, 2 * parked);
     let keys: Vec<_> = (0..2 * parked).map(|n| Some(if n.is_multiple_of(2) { 0 } else { n % 2_000 })).collect();

@@ -1,4 +1,5 @@
-//! Tests of a worker's credit (its limit on the records and bytes that it holds at once), and of fairness between partitions.
+//! Tests of a worker's credit (its limit on the records and bytes that it holds at once), and of fairness between
+//! partitions.
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! Model of a disk that lists every state in which a loss of power may leave it.
 //!
-//! Any subset of the changes since a file's last sync may survive, and any sectors of one write. Of the changes to names
-//! since their folder's last sync a prefix survives. (A journalling file system writes names in order and data in any
-//! order.) A folder is a name in its parent; an empty folder is the same as none.
+//! Any subset of the changes since a file's last sync may survive, and any sectors of one write. Of the changes to
+//! names since their folder's last sync a prefix survives. (A journalling file system writes names in order and data in
+//! any order.) A folder is a name in its parent; an empty folder is the same as none.
 
 use crate::testing::disk::{NameChange, Names, Step, put};
 use bytes::Bytes;
@@ -78,7 +78,8 @@ impl Sectors {
     }
 }
 
-/// Description of the disk after a power loss: the changes to files and names that survived. Equal states have equal bytes.
+/// Description of the disk after a power loss: the changes to files and names that survived. Equal states have equal
+/// bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct State {
     names: BTreeMap<String, u64>,
@@ -125,8 +126,8 @@ impl Medium {
         }
     }
 
-    /// Returns all states that a loss of power may leave now. With `deep`, more ways to tear a write are included: for a small write, every
-    /// subset of its sectors.
+    /// Returns all states that a loss of power may leave now. With `deep`, more ways to tear a write are included: for
+    /// a small write, every subset of its sectors.
     pub(super) fn states(&self, deep: bool) -> BTreeSet<State> {
         let mut states = BTreeSet::new();
         let mut names = self.names.clone();
@@ -172,7 +173,8 @@ impl Medium {
 
 type Kept = BTreeMap<u64, Sectors>;
 
-/// Returns the subsets of the unsynced changes that a loss of power may leave. Each change is given as (its number, its count of sectors).
+/// Returns the subsets of the unsynced changes that a loss of power may leave. Each change is given as (its number, its
+/// count of sectors).
 fn subsets(unsynced: &[(u64, usize)], deep: bool) -> Vec<Kept> {
     let whole = |chosen: &[(u64, usize)]| chosen.iter().map(|(n, _)| (*n, Sectors::All)).collect::<Kept>();
     let mut all: Vec<Kept> = (0..=unsynced.len()).map(|len| whole(&unsynced[..len])).collect();
@@ -195,7 +197,8 @@ fn subsets(unsynced: &[(u64, usize)], deep: bool) -> Vec<Kept> {
     all
 }
 
-/// Returns ways to tear a write: a prefix survives, or all sectors but one; sampled for large writes. `deep` adds further subsets.
+/// Returns ways to tear a write: a prefix survives, or all sectors but one; sampled for large writes. `deep` adds
+/// further subsets.
 fn tears(sectors: u32, deep: bool) -> Vec<Sectors> {
     if deep && sectors <= 9 {
         return (1..(1u64 << sectors) - 1).map(Sectors::Mask).collect();

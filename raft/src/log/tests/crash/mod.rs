@@ -1,15 +1,17 @@
-//! Recovery from every state that a power loss can leave: after each disk step of a short workload, with each subset of the
-//! unsynced changes and with writes torn between sectors; and after a second power loss in the middle of recovery itself.
+//! Recovery from every state that a power loss can leave: after each disk step of a short workload, with each subset of
+//! the unsynced changes and with writes torn between sectors; and after a second power loss in the middle of recovery
+//! itself.
 //!
 //! Assertions after each crash: the directory opens and no group is faulty (torn is not damaged); all groups hold
 //! exactly the state after one and the same operation, with no acknowledged operation missing and no unrequested one
 //! present; a second recovery gives the same state.
 //!
-//! The opposite case is tested too: if synced data are missing, every start reports that until the damage is durably recorded.
+//! The opposite case is tested too: if synced data are missing, every start reports that until the damage is durably
+//! recorded.
 //!
-//! `HIGHWATER_CRASH=deep` (with `-- --nocapture every_crash`, to see progress) also tries each subset of the sectors of small
-//! writes, recovers twice from every state, and interrupts more recoveries. If there are more than [`DEEP_STATES`] such states it
-//! tries a sample, the same in each run: a few minutes in a debug build.
+//! `HIGHWATER_CRASH=deep` (with `-- --nocapture every_crash`, to see progress) also tries each subset of the sectors of
+//! small writes, recovers twice from every state, and interrupts more recoveries. If there are more than
+//! [`DEEP_STATES`] such states it tries a sample, the same in each run: a few minutes in a debug build.
 
 mod medium;
 mod workload;
@@ -26,8 +28,8 @@ use workload::{Life, Logical, Seen, checkpoint, is_content, live, offset_at, sta
 const RECOVERED_TWICE: usize = 4;
 /// Sampling interval: every n-th recovery is also interrupted by a power loss at each of its steps.
 const BROKEN_OFF: usize = 200;
-/// Sampling interval that replaces `BROKEN_OFF` in a `deep` run. Interrupting one recovery costs about fifty more recoveries, so
-/// interrupting all would take hours.
+/// Sampling interval that replaces `BROKEN_OFF` in a `deep` run. Interrupting one recovery costs about fifty more
+/// recoveries, so interrupting all would take hours.
 const DEEP_BROKEN_OFF: usize = 40;
 /// Maximum number of states that a `deep` run tries in addition to the usual ones.
 const DEEP_STATES: usize = 50_000;
@@ -131,8 +133,8 @@ fn number(left: &Left) -> u64 {
     hasher.finish()
 }
 
-/// Checks that the workload covers what this test is for: WAL files are recycled and used again, segments are created and deleted, and
-/// checkpoint files are written.
+/// Checks that the workload covers what this test is for: WAL files are recycled and used again, segments are created
+/// and deleted, and checkpoint files are written.
 fn reaches_what_it_is_for(life: &Life) {
     let named = |wanted: &dyn Fn(&str, &str) -> bool| {
         use crate::testing::disk::{NameChange, Step};
@@ -154,8 +156,8 @@ fn reaches_what_it_is_for(life: &Life) {
     assert!(reached.iter().all(|count| *count > 0), "retired, reused, segments, gone, bases, restarts: {reached:?}");
 }
 
-/// Shows that the crash check can fail: if the syncs of the folder `groups` are left out, a group's folder may be lost, and that is
-/// noticed.
+/// Shows that the crash check can fail: if the syncs of the folder `groups` are left out, a group's folder may be lost,
+/// and that is noticed.
 #[test]
 fn a_folder_whose_name_is_not_synced_is_missed() {
     use crate::testing::disk::Step;
@@ -174,8 +176,8 @@ fn a_folder_whose_name_is_not_synced_is_missed() {
     assert!(why.as_ref().is_some_and(|why| why.starts_with("group ")), "{why:?}");
 }
 
-/// Recovers from `files`, and returns the number of the operation after which the workload had the recovered state. That number must lie
-/// within `bounds`: the last acknowledged and the last requested operation.
+/// Recovers from `files`, and returns the number of the operation after which the workload had the recovered state.
+/// That number must lie within `bounds`: the last acknowledged and the last requested operation.
 async fn recovered(
     life: &Life,
     files: Files,
@@ -224,7 +226,8 @@ fn place(life: &Life, seen: &Seen, (acked, asked): (usize, usize)) -> Result<usi
     })
 }
 
-/// Opens a data directory made of `files`, reads all its content, then kills the simulated process. Returns the content and the disk.
+/// Opens a data directory made of `files`, reads all its content, then kills the simulated process. Returns the content
+/// and the disk.
 async fn open(files: Files) -> Result<(Seen, Arc<SimDisk>), String> {
     let disk = holding(files);
     read_all(&disk).await.map(|seen| (seen, disk))

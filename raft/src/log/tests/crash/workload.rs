@@ -173,7 +173,8 @@ impl Run {
         self.directory.close().await;
     }
 
-    /// Registers the next operation, whose expected effect is `change`; returns its callback and a future for its acknowledgement.
+    /// Registers the next operation, whose expected effect is `change`; returns its callback and a future for its
+    /// acknowledgement.
     fn asks(&mut self, change: impl FnOnce(&mut Seen)) -> (Done, Wait) {
         let mut seen = self.seen.last().unwrap().clone();
         change(&mut seen);

@@ -1,0 +1,181 @@
+//! Finds anomalies in a history, in linear passes over its events. Uses no product code, only what clients observed and
+//! what nodes reported about themselves. Names follow Jepsen's Kafka workload where it has one.
+//!
+//! A value is the unique number that a test record carries. The final read is the read of all partitions at the end of
+//! a run, after healing (the end of all injected faults). A boot is one run of a node's process. A waiter is a fetch
+//! that is parked until its partition reaches a mark (an offset or a byte count); a turn is one round in which a
+//! replica handles its pending messages.
+//!
+//! | family | anomaly | definition |
+//! |---|---|---|
+//! | `writes` | lost write | a value that was acknowledged, or read despite an unknown outcome, is missing at or below the last offset of the final read |
+//! | | unseen | a value was acknowledged above the last offset of the final read |
+//! | | inconsistent offset | one offset holds two values, by acks, reads or the final read |
+//! | | duplicate | one value at two offsets |
+//! | | aborted read | a value that surely was not appended was read |
+//! | | gap | the final read misses an offset between two others |
+//! | | value of nobody | a partition holds a value that no producer sent to it |
+//! | | no final read | values were acknowledged in a partition that the final read left out |
+//! | | damaged batch | a batch was served that does not verify |
+//! | | trimmed without cause | an acknowledged or read value is below the final log start, although the topic has no retention |
+//! | | epochs differ | an offset was delivered with two leader epochs, epochs fall as offsets rise, or a record was acknowledged in an epoch before its own |
+//! | | served late | with all healed, a write or a change of a topic took more than 20 s |
+//! | `order` | reordered | two values of one producer are stored in another order than they were sent |
+//! | | nonmonotonic send | a producer's later value was acknowledged at a lower offset |
+//! | | internal poll skip, internal nonmonotonic poll | within one poll an assigned reader skipped records or went back; or a group member skipped acknowledged records or went back, and the later record was not marked as redelivered |
+//! | | poll skip, nonmonotonic poll | an assigned reader skipped records or went back between two polls |
+//! | | G0 | a value was acknowledged before a value at a lower offset was sent |
+//! | | G1c | a value was read before a value at a lower offset was sent |
+//! | `marks` | watermark regressed | a query returned less than an earlier response, acknowledgement or delivery had shown; or a replica's watermark went back within one boot |
+//! | | log start regressed | a replica's log start went back within one boot |
+//! | | false out-of-range | a consumer between the final log start and end was told out-of-range |
+//! | `trims` | trimmed too early | a log start moved above a record that is younger than its topic keeps, with no clock that jumped |
+//! | `replicas` | replicas differ | two replicas of a partition are not equal at the end |
+//! | | entries differ | two replicas applied different entries at one index |
+//! | | checkpoints differ | two replicas' states differ at one boundary |
+//! | | two leaders | two replicas of a group lead one term |
+//! | `promises` | durable entries lost | a replica started with fewer entries than it had reported durable |
+//! | | state ahead of its log | a replica started with a state that includes entries missing from its log |
+//! | | damaged by itself | a node finds its files damaged, and nobody touched them |
+//! | | stopped by itself | a node ended, and nothing was wrong with its disk |
+//! | `groups` | group lost | a group never got a record of the final read |
+//! | | group unmarked | a group got an offset twice and the later delivery was not marked as redelivered |
+//! | | ownership overlaps | a member was assigned a partition that another member had not given up |
+//! | `commits` | commit regressed | a group's committed offset went back without a reset, in its coordinator's log or in answers, or below what a member was told is committed |
+//! | | reset lost | after an acknowledged reset and before any commit, a query returned another committed offset |
+//! | | reset of nobody | a coordinator's log has a reset that nobody asked for |
+//! | `topics` | topic lost | a topic is missing although its creation was acknowledged and nobody asked for its deletion |
+//! | | topic came back | a topic exists although its deletion was acknowledged and nobody asked for its creation |
+//! | | topic made twice | a topic's creation was acknowledged while the topic existed |
+//! | | topic of nobody | a topic exists that nobody asked for |
+//! | | partitions differ | at the end a topic has fewer partitions than were acknowledged, or a number that nobody asked for |
+//! | `wakes` | woken late | a waiter was not woken in the virtual instant in which its mark was reached; in real time: before its replica reported two more turns |
+//! | `credit` | credit overdrawn | more was sent to a subscription than was granted |
+//! | `queues` | key overlap, key reordered | a job was delivered while another job of its key was being processed, or after a later job of its key |
+//! | | settled then delivered | a job came again after it was acknowledged as done |
+//! | | credit exceeded, released twice | a worker had more jobs than it asked for; a scheduled job came to its topic twice |
+//! | | attempts lost | a job's attempt number was not above the number of its acknowledged failures |
+//! | | dead-lettered twice, left in two ways, left in none or two ways | a job did not end exactly once, as done or as a dead letter; or the queue's own counts disagree with that |
+//! | `ages` | write gap | a producer's records waited over 10 s for an acknowledgement, while a majority of the partition's voters was up, connected and reachable |
+//! | | left behind | a producer had no acknowledgement for 2 s while others kept getting theirs, with no fault active |
+//! | | outcome late | a record had no outcome a second after its producer's delivery timeout |
+//! | | failed for nothing | a record failed, and neither a fault nor a change of leader came shortly before it was sent |
+//! | | read late | a reader got nothing for 5 s, a group for 30 s, while an acknowledged record was available to it |
+//! | | leaders restless | a Raft group elected a leader four times within 10 s, with no fault active |
+//!
+//! Elle's other cycles need transactions; where each operation touches one partition once, an order of offsets that
+//! contradicts real time is the only cycle that can exist, and G0 and G1c are its two kinds.
+
+mod ages;
+mod commits;
+mod credit;
+mod facts;
+mod groups;
+mod marks;
+mod order;
+mod promises;
+mod queues;
+mod replicas;
+mod rising;
+#[cfg(test)]
+mod tests;
+mod topics;
+mod trims;
+mod wakes;
+mod writes;
+
+pub use queues::jobs_done;
+
+use crate::chaos::history::{History, Partition};
+use facts::Facts;
+
+/// A violation of a guarantee, found in a history, with the evidence for it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+pub struct Anomaly {
+    /// The name of the broken rule, as in the table of this module.
+    pub kind: &'static str,
+    /// The number of the affected partition, or the id of the Raft group if no partition of the run's topic is
+    /// concerned.
+    pub partition: Partition,
+    /// The evidence, as text.
+    pub evidence: String,
+}
+
+/// The result of checking a history: counts of records, and the anomalies found.
+#[derive(Clone, Debug, Default, serde::Serialize)]
+pub struct Verdict {
+    /// Number of values handed to producers.
+    pub sent: u64,
+    /// Number of values that were acknowledged.
+    pub acked: u64,
+    /// Number of sends that failed, or whose outcome is unknown.
+    pub failed: u64,
+    /// Number of values that were acknowledged 5 s or more after their send.
+    pub late: u64,
+    /// Number of values in the final read.
+    pub read: u64,
+    /// Number of deliveries to consumer groups that were marked as redelivered.
+    pub redelivered: u64,
+    /// The anomalies, by kind; the shortest evidence of each kind first.
+    pub anomalies: Vec<Anomaly>,
+}
+
+impl Verdict {
+    /// Whether there is no anomaly.
+    pub fn is_clean(&self) -> bool {
+        self.anomalies.is_empty()
+    }
+
+    /// Counts the anomalies of a kind.
+    pub fn count(&self, kind: &str) -> usize {
+        self.anomalies.iter().filter(|a| a.kind == kind).count()
+    }
+
+    /// Returns one line of text per kind of anomaly, with its count and its shortest evidence.
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        let kinds = self.anomalies.chunk_by(|a, b| a.kind == b.kind);
+        kinds.map(|some| {
+            format!("{} x {} in partition {}: {}", some.len(), some[0].kind, some[0].partition, some[0].evidence)
+        })
+    }
+}
+
+/// Runs all checks on a history and returns the verdict.
+pub fn check(history: &History) -> Verdict {
+    let events = &history.events;
+    let facts = Facts::gather(events);
+    let mut found = Vec::new();
+    writes::check(events, &facts, &mut found);
+    order::check(events, &facts, &mut found);
+    marks::check(events, &facts, &mut found);
+    trims::check(events, &facts, &mut found);
+    replicas::check(events, &mut found);
+    promises::check(events, &mut found);
+    groups::check(events, &facts, &mut found);
+    commits::check(events, &mut found);
+    topics::check(events, &mut found);
+    wakes::check(events, &mut found);
+    credit::check(events, &mut found);
+    queues::check(events, &mut found);
+    ages::check(events, &mut found);
+    found.sort_by(|a: &Anomaly, b| (a.kind, a.evidence.len(), a).cmp(&(b.kind, b.evidence.len(), b)));
+    found.dedup();
+    Verdict {
+        sent: facts.sent,
+        acked: facts.acked.len() as u64,
+        failed: facts.sends_failed,
+        late: facts.sends_late,
+        read: facts.finals.values().map(|log| log.len() as u64).sum(),
+        redelivered: facts.redelivered,
+        anomalies: found,
+    }
+}
+
+fn anomaly(kind: &'static str, partition: Partition, evidence: String) -> Anomaly {
+    Anomaly { kind, partition, evidence }
+}
+
+/// Converts a Raft group id for an anomaly's `partition` field.
+fn group_place(group: u64) -> Partition {
+    Partition::try_from(group).unwrap_or(Partition::MAX)
+}

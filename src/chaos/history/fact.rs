@@ -1,0 +1,216 @@
+//! Internal events of nodes, which no client sees. The product's `observe.rs` modules emit them on one `tracing`
+//! target.
+//!
+//! A partition's marks are its log start, high watermark and byte count. A waiter is a fetch that is parked until the
+//! high watermark or the byte count reaches a given value; a token identifies it. A boot is one run of a node's
+//! process. A session is a node's state for one client's fetches and subscriptions; a link is one stream of a client's
+//! connection.
+
+use serde::{Deserialize, Serialize};
+
+/// An internal event of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "fact", rename_all = "snake_case")]
+pub enum Fact {
+    /// A replica of a partition published its marks.
+    Marks {
+        /// The partition's Raft group.
+        group: u64,
+        /// The partition's number within the topic.
+        partition: u32,
+        /// The replica.
+        replica: u64,
+        /// The offset of the first record that retention has left.
+        log_start: u64,
+        /// The offset after the last committed record.
+        high_watermark: u64,
+        /// Total bytes of the batches below the high watermark. Only differences within one boot have a meaning.
+        bytes: u64,
+        /// Whether the replica leads.
+        leads: bool,
+    },
+    /// A waiter was parked at a partition.
+    Parked {
+        /// The Raft group.
+        group: u64,
+        /// The partition.
+        partition: u32,
+        /// The waiter's token, unique on the node.
+        token: u64,
+        /// Whether the waiter waits for bytes rather than for an offset.
+        by_bytes: bool,
+        /// The byte count or high watermark (see `by_bytes`) at which the waiter wants to be woken.
+        mark: u64,
+    },
+    /// A waiter left without being woken.
+    Unparked {
+        /// The Raft group.
+        group: u64,
+        /// The waiter's token.
+        token: u64,
+    },
+    /// A waiter was woken.
+    Fired {
+        /// The Raft group.
+        group: u64,
+        /// The waiter's token.
+        token: u64,
+        /// Whether the waiter was woken because its mark was reached.
+        ready: bool,
+    },
+    /// A replica became the leader of its Raft group.
+    Leads {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+        /// The term.
+        term: u64,
+    },
+    /// A replica reported entries as durable.
+    Kept {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+        /// Entries below this index are durable.
+        end: u64,
+    },
+    /// A replica applied a membership entry, which names the Raft group's voters.
+    Voters {
+        /// The Raft group.
+        group: u64,
+        /// The entry's index.
+        index: u64,
+        /// Voter ids, as `1,2,3`; during a membership change, the old set and the new one: `1,2,3 1,2,4`.
+        sets: String,
+    },
+    /// A replica truncated its log, to remove entries that conflict with a new leader's.
+    Cut {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+        /// Index of the first removed entry.
+        end: u64,
+    },
+    /// A replica started.
+    Opened {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+        /// Index after the last entry of the replica's log.
+        end: u64,
+        /// Index after the last entry that the replica's state machine has applied.
+        state: u64,
+    },
+    /// A node found a replica's files damaged.
+    Faulty {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+        /// Description of the damage.
+        why: String,
+    },
+    /// A replica applied an entry.
+    Applied {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+        /// The entry's index.
+        index: u64,
+        /// The entry's term.
+        term: u64,
+        /// A hash over the entry's bytes.
+        digest: u64,
+    },
+    /// A replica's state machine was checkpointed at a segment boundary.
+    Boundary {
+        /// The Raft group.
+        group: u64,
+        /// The replica.
+        replica: u64,
+        /// Index of the last entry that the checkpoint includes.
+        index: u64,
+        /// A hash over the checkpoint.
+        digest: u64,
+    },
+    /// A consumer group's coordinator sent a member its assignment.
+    Told {
+        /// The consumer group's name.
+        of: String,
+        /// The member.
+        member: String,
+        /// The generation of this assignment.
+        generation: u64,
+        /// The assigned partitions, each as `topic/partition`, separated by spaces.
+        partitions: String,
+    },
+    /// A member reported the partitions that it consumes.
+    Said {
+        /// The consumer group's name.
+        of: String,
+        /// The member.
+        member: String,
+        /// The newest generation that the member knows.
+        generation: u64,
+        /// The consumed partitions, each as `topic/partition`, separated by spaces.
+        partitions: String,
+    },
+    /// A member left its consumer group, or its session expired.
+    Gone {
+        /// The consumer group's name.
+        of: String,
+        /// The member.
+        member: String,
+        /// The group's generation after the member's removal.
+        generation: u64,
+        /// Index of the log entry that removed the member.
+        index: u64,
+    },
+    /// A consumer group's offset was committed in the coordinator's log.
+    Committed {
+        /// The consumer group's name.
+        of: String,
+        /// Index of the log entry that committed the offset.
+        index: u64,
+        /// The partition, as `topic/partition`.
+        place: String,
+        /// The committed offset.
+        offset: u64,
+        /// Whether this is a reset of the group, which may move offsets back.
+        reset: bool,
+    },
+    /// A push subscription was granted credit.
+    Granted {
+        /// The session's id, unique on the node.
+        session: u64,
+        /// Id of the link that carries the subscription.
+        link: u64,
+        /// Whether this is the subscription's first grant.
+        fresh: bool,
+        /// Additional credit in records.
+        records: u64,
+        /// Additional credit in bytes.
+        bytes: u64,
+    },
+    /// Records were sent to a push subscription.
+    Delivered {
+        /// The session's id, unique on the node.
+        session: u64,
+        /// Id of the link that carries the subscription.
+        link: u64,
+        /// Number of records.
+        records: u64,
+        /// Size of the delivered batches, in bytes.
+        bytes: u64,
+    },
+    /// The code reached a coverage point: a rare state that at least one run in a set of simulations must reach.
+    Reached {
+        /// The state's name.
+        what: String,
+    },
+}

@@ -1,0 +1,426 @@
+//! The history of clients' operations and results: one event per line of JSON. It is the checker's only input.
+//!
+//! Outcomes follow Jepsen's: `ok` surely happened, `fail` surely did not, `info` is unknown. `fail` is written only
+//! when it is certain. Times are microseconds since the start of the run (virtual in simulation); a sequence number
+//! orders events of one instant.
+//!
+//! A process is a client or a node, by its numeric id. A fault is a failure that the run injects; healing is the end of
+//! all faults. "At the end" marks events of the last phase of a run, after healing.
+
+mod fact;
+mod operation;
+
+pub use fact::Fact;
+pub use operation::{Because, Operation};
+
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The number of a partition of the run's main topic.
+pub type Partition = u32;
+/// A record's value, unique in the run: the producer's id in the upper 32 bits, its record counter in the lower.
+pub type Value = u64;
+
+/// The value that stands for a record whose bytes no producer could have made. No producer sends this value.
+pub const GARBAGE: Value = 0;
+
+/// An event of a history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Event {
+    /// Time at which the event was recorded, in microseconds.
+    pub at: u64,
+    /// Id of the client or node that acted.
+    pub process: u32,
+    /// The event's kind and data.
+    #[serde(flatten)]
+    pub what: What,
+}
+
+/// The kind and data of an event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "e", rename_all = "snake_case")]
+pub enum What {
+    /// A producer hands a record to the client library. A producer's values for one partition are sent in the order of
+    /// these events.
+    Send {
+        /// The partition.
+        partition: Partition,
+        /// The record's value.
+        value: Value,
+    },
+    /// A send was acknowledged.
+    SendOk {
+        /// The partition.
+        partition: Partition,
+        /// The record's value.
+        value: Value,
+        /// The record's offset.
+        offset: u64,
+        /// Epoch of the acknowledging leader.
+        epoch: u64,
+    },
+    /// A send failed and certainly was not appended.
+    SendFail {
+        /// The partition.
+        partition: Partition,
+        /// The record's value.
+        value: Value,
+    },
+    /// A send's outcome is unknown.
+    SendInfo {
+        /// The partition.
+        partition: Partition,
+        /// The record's value.
+        value: Value,
+    },
+    /// Records were given to a consumer.
+    Poll {
+        /// The partition.
+        partition: Partition,
+        /// The records as `(offset, value)`, in the order of delivery.
+        records: Vec<(u64, Value)>,
+        /// Whether the reader consumes assigned partitions without a group; such a reader may not skip records.
+        assigned: bool,
+    },
+    /// A reader moved to another offset or was replaced by a new one: the check for consecutive offsets restarts.
+    Seek {
+        /// The partition.
+        partition: Partition,
+    },
+    /// A consumer was told that its offset is out of range.
+    OutOfRange {
+        /// The partition.
+        partition: Partition,
+        /// The offset that the consumer asked for.
+        offset: u64,
+    },
+    /// A client queried the high watermark.
+    Latest {
+        /// The partition.
+        partition: Partition,
+        /// Time of the request, in microseconds.
+        asked: u64,
+        /// The high watermark in the answer.
+        offset: u64,
+    },
+    /// A member of a consumer group started: the group must receive every record.
+    Joined {
+        /// The consumer group's id in this history.
+        group: u32,
+    },
+    /// An administrator asks for a change.
+    Admin {
+        /// The requested change.
+        operation: Operation,
+    },
+    /// An administrator's change was acknowledged.
+    AdminOk {
+        /// The requested change.
+        operation: Operation,
+    },
+    /// An administrator's change was refused.
+    AdminFail {
+        /// The requested change.
+        operation: Operation,
+        /// The reason for the refusal.
+        because: Because,
+    },
+    /// The outcome of an administrator's change is unknown; it may still take effect.
+    AdminInfo {
+        /// The requested change.
+        operation: Operation,
+    },
+    /// A client listed the topics.
+    Topics {
+        /// Number of partitions of each topic, by name.
+        topics: BTreeMap<String, u32>,
+        /// Whether this is the run's final listing, from an up-to-date node after healing; earlier listings may be
+        /// stale.
+        last: bool,
+    },
+    /// A client queried a group's committed offset.
+    Committed {
+        /// The consumer group's id in this history.
+        group: u32,
+        /// The partition.
+        partition: Partition,
+        /// Time of the request, in microseconds.
+        asked: u64,
+        /// The committed offset in the answer.
+        offset: u64,
+    },
+    /// A member's commit was acknowledged.
+    CommitOk {
+        /// The consumer group's id in this history.
+        group: u32,
+        /// The partition.
+        partition: Partition,
+        /// Time at which the member requested the commit, in microseconds.
+        asked: u64,
+        /// The committed offset.
+        offset: u64,
+    },
+    /// A commit's outcome is unknown. This includes refused commits, since an earlier attempt may have been accepted.
+    CommitInfo {
+        /// The consumer group's id in this history.
+        group: u32,
+        /// The partition.
+        partition: Partition,
+        /// The offset that the member tried to commit.
+        offset: u64,
+    },
+    /// A group member's poll returned records. They follow as the member's `Given` events for this group, up to its
+    /// next `Polled`.
+    Polled {
+        /// The consumer group's id in this history.
+        group: u32,
+    },
+    /// A record was delivered to a group member.
+    Given {
+        /// The consumer group's id in this history.
+        group: u32,
+        /// The partition.
+        partition: Partition,
+        /// The record's offset.
+        offset: u64,
+        /// The record's value.
+        value: Value,
+        /// Epoch of the leader that appended the record.
+        epoch: u64,
+        /// Whether the delivery was marked as a possible redelivery.
+        redelivered: bool,
+    },
+    /// A summary of one replica's whole partition, read at the end of the run, after healing.
+    Replica {
+        /// Id of the node that hosts the replica.
+        node: u32,
+        /// The partition.
+        partition: Partition,
+        /// The offset of the first record that the replica served.
+        log_start: u64,
+        /// The offset after the last record that the replica served.
+        high_watermark: u64,
+        /// A hash over all served bytes.
+        digest: u64,
+    },
+    /// A served batch failed verification.
+    Damaged {
+        /// The partition.
+        partition: Partition,
+        /// Description of the problem.
+        text: String,
+    },
+    /// A node did something that clients do not see. `process` is the node.
+    Saw {
+        /// Number that identifies the run of the node's process; it changes with each restart.
+        life: u64,
+        /// The internal event.
+        #[serde(flatten)]
+        fact: Fact,
+    },
+    /// At the end: a read of everything from the log start, by a fresh reader.
+    Final {
+        /// The partition.
+        partition: Partition,
+        /// The log start: retention removed the records below this offset.
+        start: u64,
+        /// The records read, as `(offset, value)`.
+        records: Vec<(u64, Value)>,
+    },
+    /// Declares that time passes while code runs (real nodes, `--uneven` simulations), so a node's reaction to an event
+    /// may take any time.
+    RealTime,
+    /// A node's files were changed by a fault, so the node may lack data that it had reported as synced. `process` is
+    /// the node.
+    Tampered,
+    /// The run's topic was created.
+    Topic {
+        /// Whether retention may delete records during the run.
+        retention: bool,
+    },
+    /// The retention time of the run's topic.
+    Keeps {
+        /// Duration in milliseconds.
+        ms: u64,
+    },
+    /// The Raft groups of the run's partitions, in partition order.
+    Groups {
+        /// The ids of the Raft groups.
+        groups: Vec<u64>,
+    },
+    /// The health and reachability of nodes and clients from here on. Healthy, connected nodes and clients must make
+    /// progress; before the first of these events no latency is checked.
+    Reach {
+        /// Nodes that run, and that no fault slows.
+        well: BTreeSet<u32>,
+        /// Links `(from, to)` between nodes that lose or delay messages.
+        apart: BTreeSet<(u32, u32)>,
+        /// Nodes that no client reaches.
+        parted: BTreeSet<u32>,
+        /// Ids of the clients that reach no node.
+        deaf: BTreeSet<u32>,
+    },
+    /// Declares how long `process` may wait. For a producer: its delivery timeout, counted from when the client library
+    /// took a record. For a reader: the time by which a delivery may exceed the checker's usual limit.
+    Patience {
+        /// Duration in milliseconds.
+        ms: u64,
+    },
+    /// A leadership transfer was requested for a partition.
+    Transfer {
+        /// The partition.
+        partition: Partition,
+    },
+    /// The run has a work queue.
+    Queue {
+        /// Whether jobs of one key are delivered one at a time, in order.
+        is_keyed: bool,
+        /// Maximum number of jobs that a worker may hold at a time.
+        credit: usize,
+        /// Lease time in milliseconds, after which a silent worker loses its jobs.
+        lease_ms: u64,
+    },
+    /// A worker began a job.
+    JobBegun {
+        /// Partition of the queue's topic.
+        partition: Partition,
+        /// The record's offset.
+        offset: u64,
+        /// The job's key.
+        key: u64,
+        /// Number of deliveries of the job, this one included.
+        attempt: u32,
+    },
+    /// A worker stopped working on a job, with any outcome.
+    JobEnded {
+        /// The partition.
+        partition: Partition,
+        /// The record's offset.
+        offset: u64,
+    },
+    /// A job's completion was acknowledged.
+    JobDone {
+        /// The partition.
+        partition: Partition,
+        /// The record's offset.
+        offset: u64,
+    },
+    /// The failure of a job's attempt was acknowledged.
+    JobFailed {
+        /// The partition.
+        partition: Partition,
+        /// The record's offset.
+        offset: u64,
+    },
+    /// At the end: a job that was scheduled for later delivery was found in the queue's topic.
+    JobReleased {
+        /// Partition that holds the job.
+        partition: Partition,
+        /// The sequence number that the job's producer gave it.
+        job: u64,
+    },
+    /// At the end: the broker's own count of the jobs that the schedule (the topic of delayed jobs) released into the
+    /// queue.
+    ScheduleLeft {
+        /// Number of jobs that the schedule released.
+        released: u64,
+    },
+    /// At the end: a job was found in the dead-letter topic.
+    DeadLetter {
+        /// The job's partition in the queue's topic.
+        partition: Partition,
+        /// The job's offset in the queue's topic.
+        offset: u64,
+    },
+    /// At the end: the broker's own counts of the ways in which a partition's jobs left the queue.
+    QueueLeft {
+        /// The partition.
+        partition: Partition,
+        /// Total number of jobs.
+        end: u64,
+        /// Numbers of jobs that were accepted (done), dead-lettered, expired and purged, in this order.
+        settled: [u64; 4],
+    },
+    /// A reader stops reading until its next `Seek`.
+    Rests,
+    /// A node's disk was replaced by an empty one. `process` is the node.
+    Wiped,
+    /// The last fault is over and all nodes run: from here on every request must be served.
+    Healed,
+    /// A request that probes availability after healing succeeded.
+    Served {
+        /// Description of the request.
+        what: String,
+        /// Time of the request, microseconds.
+        asked: u64,
+    },
+    /// A node's wall clock is wrong from now on. `process` is the node.
+    Clock {
+        /// Milliseconds by which the clock is ahead of the true time; negative when it is behind.
+        ahead_ms: i64,
+    },
+    /// A node stopped without being told to. `process` is the node.
+    Stopped {
+        /// The reason that the node gave.
+        why: String,
+        /// Whether the node's disk had failed or been full before.
+        disk_failed: bool,
+    },
+    /// A fault was injected. Only for reports; the checker ignores it.
+    Fault {
+        /// Description of the fault.
+        text: String,
+    },
+}
+
+/// The history of a run: its events, in the order in which they were recorded.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    /// The events, oldest first.
+    pub events: Vec<Event>,
+}
+
+impl History {
+    /// Appends an event.
+    pub fn push(&mut self, at: u64, process: u32, what: What) {
+        self.events.push(Event { at, process, what });
+    }
+
+    /// Returns a hash over all events: equal histories have equal hashes.
+    pub fn hash(&self) -> u64 {
+        let mut hash = 0xcbf2_9ce4_8422_2325u64;
+        for event in &self.events {
+            let line = serde_json::to_string(event).unwrap_or_default();
+            for byte in line.bytes().chain(*b"\n") {
+                hash = (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+            }
+        }
+        hash
+    }
+
+    /// Writes one JSON line per event.
+    pub fn write(&self, out: &mut impl std::io::Write) -> std::io::Result<()> {
+        for event in &self.events {
+            serde_json::to_writer(&mut *out, event)?;
+            out.write_all(b"\n")?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_reads_back() {
+        let parked = Fact::Parked { group: 1024, partition: 0, token: 7, by_bytes: true, mark: 11 };
+        let mut history = History::default();
+        history.push(5, 2, What::Saw { life: 3, fact: parked });
+        history.push(6, 2, What::RealTime);
+        let mut text = Vec::new();
+        history.write(&mut text).unwrap();
+        let events = text.split_inclusive(|byte| *byte == b'\n').map(|line| serde_json::from_slice(line).unwrap());
+        assert_eq!(events.collect::<Vec<Event>>(), history.events, "no name stands twice in a line");
+    }
+}

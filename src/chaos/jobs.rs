@@ -1,0 +1,261 @@
+//! The work queue workload, which runs beside the main topic's: jobs with keys, some of which are scheduled, take long
+//! or always fail, and workers that join, leave and vanish without notice. It runs on simulated and on real nodes.
+//!
+//! The schedule is the topic that holds delayed jobs until they are due. The history is the list of events that the
+//! checker reads; a process is a client, by its id there.
+
+use crate::chaos::history::What;
+use crate::{
+    client::{Admin, Client, Delivery, Failure, Job, NewQueue, NewTopic, QueueState, Record},
+    types::{GroupName, QueueMode, SCHEDULE_HEADER, TopicName},
+};
+use highwater_raft::env::Env;
+use std::{rc::Rc, time::Duration};
+
+/// Partitions of the queue's topic.
+const PARTITIONS: u32 = 2;
+/// Number of distinct keys. Jobs of one key wait for each other if the queue's mode requires it.
+const KEYS: u64 = 11;
+/// A job whose number is a multiple of this always fails.
+const HOPELESS: u64 = 5;
+/// A job whose number is a multiple of this is scheduled for delivery up to a second later.
+const SCHEDULED: u64 = 3;
+/// While faults are injected, one attempt in this many, at random, takes longer than a leader election.
+const LONG: u64 = 60;
+/// Maximum number of jobs that a worker holds at a time.
+const CREDIT: usize = 3;
+/// Id in the history of the client that sends the jobs.
+pub const PRODUCER: u32 = 71;
+/// Ids in the history of the workers.
+pub const WORKERS: std::ops::Range<u32> = 72..75;
+/// Id in the history of the client that records the final outcomes of the jobs.
+const AUDITOR: u32 = 98;
+/// Lease time, after which a silent worker loses its jobs.
+const LEASE: Duration = Duration::from_secs(5);
+
+/// The interface that the queue workload needs from a simulated or real run.
+#[allow(async_fn_in_trait, reason = "workloads run on one thread, so their futures need not be Send")]
+pub trait Run: 'static {
+    /// Adds an event to the history.
+    fn note(&self, process: u32, what: What);
+    /// Records the condition that the run is waiting for, to be reported if the wait times out.
+    fn waits(&self, what: String);
+    /// Returns the run's source of wall-clock time and random numbers.
+    fn env(&self) -> &Env;
+    /// Connects a new client, however long that takes.
+    async fn connect(&self, process: u32) -> Client;
+    /// Whether the run has stopped injecting faults.
+    fn is_calm(&self) -> bool;
+    /// Whether [`finish`] has ended: the queue is empty and will get no more jobs.
+    fn is_drained(&self) -> bool;
+}
+
+/// Serde helpers that write a queue mode by its name, for scripts and scenarios.
+pub mod by_name {
+    use crate::types::QueueMode;
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer, de::Error as _};
+
+    pub fn serialize<S: Serializer>(mode: &Option<QueueMode>, to: S) -> Result<S::Ok, S::Error> {
+        mode.map(QueueMode::name).serialize(to)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<QueueMode>, D::Error> {
+        String::deserialize(from)?.parse().map(Some).map_err(D::Error::custom)
+    }
+}
+
+fn schedule() -> TopicName {
+    "work.later".parse().expect("a good name")
+}
+
+fn topic() -> TopicName {
+    "work".parse().expect("a good name")
+}
+
+/// Whether a topic holds the queue's jobs or its dead letters.
+pub fn is_of_queue(name: &TopicName) -> bool {
+    name.to_string() == "work" || name.to_string().starts_with("work.")
+}
+
+fn workers() -> GroupName {
+    "workers".parse().expect("a good name")
+}
+
+/// Creates the queue's topic and its schedule, retrying until both exist.
+pub async fn create(run: &impl Run, client: &Client, mode: QueueMode) {
+    let queue =
+        NewQueue::new(workers(), [topic()]).mode(mode).lease(LEASE).backoff(Duration::from_millis(50)).attempts(3);
+    let (name, spec) = queue.setting();
+    let new = NewTopic::new(topic()).partitions(PARTITIONS).setting(name, spec);
+    while let Err(error) = client.admin().create_topic(new.clone()).await {
+        if error.code() == Some(crate::api::Code::TopicExists) {
+            break;
+        }
+        run.waits(format!("a topic with a queue: {error}"));
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    while let Err(error) = client.admin().ensure_schedule(&topic()).await {
+        run.waits(format!("a schedule: {error}"));
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let is_keyed = mode != QueueMode::Any;
+    run.note(
+        0,
+        What::Queue { is_keyed, credit: CREDIT, lease_ms: u64::try_from(LEASE.as_millis()).unwrap_or(u64::MAX) },
+    );
+}
+
+/// Sends numbered jobs until the run stops injecting faults.
+pub async fn produce(run: Rc<impl Run>, process: u32) {
+    let client = run.connect(process).await;
+    let producer = client.producer().build();
+    let mut n = 0_u64;
+    while !run.is_calm() {
+        let record = Record::new(topic(), n.to_string()).key((n % KEYS).to_string());
+        let at_ms = run.env().now_ms() + run.env().random_below(1_000);
+        let record = if n.is_multiple_of(SCHEDULED) { record.deliver_at(&schedule(), at_ms) } else { record };
+        if let Ok(receipt) = producer.send(record).await {
+            let _ = receipt.await;
+        }
+        n += 1;
+        tokio::time::sleep(Duration::from_millis(run.env().random_below(60))).await;
+    }
+    let _ = producer.close().await;
+    client.close();
+}
+
+fn number(text: Option<&[u8]>) -> u64 {
+    text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0)
+}
+
+/// A guard that records the end of a job when dropped, so also when its worker vanishes.
+struct Open<R: Run> {
+    run: Rc<R>,
+    process: u32,
+    place: (u32, u64),
+}
+
+impl<R: Run> Drop for Open<R> {
+    fn drop(&mut self) {
+        let (partition, offset) = self.place;
+        self.run.note(self.process, What::JobEnded { partition, offset });
+    }
+}
+
+async fn one(run: Rc<impl Run>, process: u32, mut job: Job) {
+    let Delivery { partition, offset, attempt, .. } = job.record;
+    let (n, key) = (number(job.record.value.as_deref()), number(job.record.key.as_deref()));
+    run.note(process, What::JobBegun { partition, offset, key, attempt });
+    let open = Open { run: run.clone(), process, place: (partition, offset) };
+    let is_long = !run.is_calm() && run.env().random_below(LONG) == 0;
+    let takes = Duration::from_millis(if is_long { 2_500 } else { 5 + run.env().random_below(30) });
+    let is_lost = tokio::time::timeout(takes, job.lost()).await.is_ok();
+    drop(open);
+    if is_lost {
+        return;
+    }
+    if n.is_multiple_of(HOPELESS) || run.env().random_below(10) == 0 {
+        let failure = Failure::again("it does not work");
+        let failure = if n.is_multiple_of(HOPELESS) { failure } else { failure.after(takes) };
+        if job.fail(failure).await.is_ok() {
+            run.note(process, What::JobFailed { partition, offset });
+        }
+    } else if job.done().await.is_ok() {
+        run.note(process, What::JobDone { partition, offset });
+    }
+}
+
+/// Runs a worker until no more jobs will come; now and then the worker leaves, or vanishes with its leased jobs.
+pub async fn work(run: Rc<impl Run>, process: u32) {
+    let mut client = run.connect(process).await;
+    while !run.is_drained() {
+        let Ok(mut jobs) = client.worker(workers()).topics([topic()]).concurrency(CREDIT).jobs().await else {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            continue;
+        };
+        let mut running = tokio::task::JoinSet::new();
+        let stays = Duration::from_millis(1_000 + run.env().random_below(10_000));
+        let taking = async {
+            while let Some(Ok(job)) = jobs.next().await {
+                running.spawn_local(one(run.clone(), process, job));
+            }
+        };
+        let _ = tokio::time::timeout(stays, taking).await;
+        if !run.is_calm() && run.env().random_below(3) == 0 {
+            client.close();
+            running.abort_all();
+            while running.join_next().await.is_some() {}
+            client = run.connect(process).await;
+        } else {
+            let closed = jobs.close();
+            while running.join_next().await.is_some() {}
+            let _ = tokio::time::timeout(LEASE, closed).await;
+        }
+    }
+    client.close();
+}
+
+/// Waits until schedule and queue are empty, and records the jobs' outcomes.
+pub async fn finish(run: &impl Run) {
+    let client = run.connect(AUDITOR).await;
+    let scheduled = drained(run, &client, &Admin::schedule_group(), schedule()).await;
+    // A schedule counts the jobs that it released as dead.
+    run.note(AUDITOR, What::ScheduleLeft { released: scheduled.iter().map(|it| it.state.dead).sum() });
+    for QueueState { partition, state, .. } in drained(run, &client, &workers(), topic()).await {
+        let settled = [state.accepted, state.dead, state.expired, state.purged];
+        run.note(AUDITOR, What::QueueLeft { partition, end: state.end, settled });
+    }
+    for job in read(run, &client, &topic()).await.iter().filter(|job| header(job, SCHEDULE_HEADER).is_some()) {
+        run.note(AUDITOR, What::JobReleased { partition: job.partition, job: number(job.value.as_deref()) });
+    }
+    for letter in read(run, &client, &"work.workers.dead".parse().expect("a good name")).await {
+        let partition = u32::try_from(number(header(&letter, "dead-letter-partition"))).unwrap_or(u32::MAX);
+        run.note(AUDITOR, What::DeadLetter { partition, offset: number(header(&letter, "dead-letter-offset")) });
+    }
+    client.close();
+}
+
+fn header<'a>(record: &'a Delivery, name: &str) -> Option<&'a [u8]> {
+    record.headers.iter().find(|header| header.name == name)?.value.as_deref()
+}
+
+/// Waits until a queue is empty. Records still in the schedule are cancelled: its leader's clock may be minutes behind.
+async fn drained(run: &impl Run, client: &Client, group: &GroupName, topic: TopicName) -> Vec<QueueState> {
+    let admin = client.admin();
+    loop {
+        match admin.describe_queue(group, std::slice::from_ref(&topic), None).await {
+            Ok(states) if states.iter().all(|it| it.state.unsettled == 0) => return states,
+            states => {
+                run.waits(format!("{topic} without jobs: {states:?}"));
+                for QueueState { partition, state, .. } in states.into_iter().flatten().filter(|_| topic == schedule())
+                {
+                    for offset in state.start..state.end {
+                        let _ = admin.cancel(&topic, partition, offset).await;
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Reads all records of a topic; none, if there is no such topic.
+async fn read(run: &impl Run, client: &Client, topic: &TopicName) -> Vec<Delivery> {
+    loop {
+        let reading = async {
+            let mut records = Vec::new();
+            if client.admin().topics().await?.iter().any(|known| known.name == *topic) {
+                let mut all = client.read_all(topic).await?;
+                while let Some(more) = all.next().await? {
+                    records.extend(more);
+                }
+            }
+            anyhow::Ok(records)
+        };
+        match reading.await {
+            Ok(records) => return records,
+            Err(error) => run.waits(format!("the records of {topic}: {error}")),
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}

@@ -1,0 +1,495 @@
+//! The target cluster of a run: one that is already running, as under `highwater dev`, or node processes that the run
+//! starts itself, on a network that can inject faults.
+
+use super::{Scenario, disks::Disks, facts::Facts, net::Net, processes, spaces};
+use crate::{
+    cli::{ClusterFile, ClusterNode, find, make_certificates},
+    client::Client,
+    config::{Address, Config},
+};
+use anyhow::{Context as _, bail};
+use rustix::process::{Pid, Signal};
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    net::SocketAddr,
+    os::unix::process::ExitStatusExt as _,
+    path::{Path, PathBuf},
+    process::{ExitStatus, Stdio},
+    time::Duration,
+};
+use tokio::{
+    process::{Child, Command},
+    time::Instant,
+};
+
+/// Time limit for a started or killed node to come up.
+const READY_MAX: Duration = Duration::from_secs(60);
+/// Time limit for a node to exit after its disk has failed.
+const END_MAX: Duration = Duration::from_secs(30);
+/// Time that a process may take to stop after SIGSTOP.
+const FREEZES: Duration = Duration::from_secs(1);
+/// Number of ports reserved for each node; the first seven are used.
+const STEP: u16 = 10;
+
+/// The cluster that faults are injected into.
+pub(super) enum Target {
+    /// Nodes of `highwater dev`, which restarts them; with the path of the cluster file, if one was given.
+    Dev(Option<PathBuf>),
+    /// Nodes that run from config files on this machine, under a supervisor such as systemd.
+    Listed(RefCell<ClusterFile>),
+    /// Nodes that this run started.
+    Own(Box<Own>),
+}
+
+impl Target {
+    pub(super) fn file(&self) -> anyhow::Result<ClusterFile> {
+        match self {
+            Self::Dev(path) => {
+                let mut file = find(path.as_deref())?;
+                // A killed `dev` cluster leaves process ids behind, which other processes may have by now.
+                let is_node =
+                    |node: &ClusterNode| node.pid.filter(|pid| processes::at_address(&node.native) == Some(*pid));
+                file.nodes.iter_mut().for_each(|node| node.pid = is_node(node));
+                Ok(file)
+            }
+            Self::Own(own) => Ok(own.file()),
+            Self::Listed(file) => {
+                let mut file = file.borrow().clone();
+                file.nodes.iter_mut().for_each(|node| node.pid = processes::at_address(&node.native));
+                Ok(file)
+            }
+        }
+    }
+
+    /// Finds a running cluster. Unless it belongs to `highwater dev`, its nodes may be killed only if its path was
+    /// given on the command line.
+    pub(super) fn running(path: Option<&Path>) -> anyhow::Result<Self> {
+        let file = find(path)?;
+        may_be_killed(&file, path.is_some())?;
+        Ok(if file.from_dev { Self::Dev(path.map(Path::to_owned)) } else { Self::Listed(RefCell::new(file)) })
+    }
+
+    /// Asks the cluster for its nodes, since a config file names only one.
+    pub(super) async fn learn(&self, client: &Client) -> anyhow::Result<()> {
+        let Self::Listed(file) = self else { return Ok(()) };
+        let known = file.borrow().nodes[0].clone();
+        let nodes = client.admin().cluster_status().await?.nodes.into_iter();
+        file.borrow_mut().nodes =
+            nodes.map(|node| ClusterNode { id: node.node.0, native: node.address, ..known.clone() }).collect();
+        each_has_a_process(&self.file()?.nodes)
+    }
+
+    /// Waits until the supervisor has restarted the killed nodes.
+    pub(super) async fn returned(&self, nodes: &[u32]) -> anyhow::Result<()> {
+        if !matches!(self, Self::Listed(_)) {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        while self.file()?.nodes.iter().any(|node| nodes.contains(&node.id) && node.pid.is_none()) {
+            anyhow::ensure!(
+                begun.elapsed() < READY_MAX,
+                "nodes {nodes:?} were killed, and nothing started them again within 60 s: chaos needs a supervisor (systemd: Restart=always)"
+            );
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    }
+
+    pub(super) fn nodes(&self) -> anyhow::Result<Vec<u32>> {
+        Ok(self.file()?.nodes.iter().map(|node| node.id).collect())
+    }
+
+    /// Sends a signal to a node's process; returns `false` when the node is down.
+    pub(super) fn signal(&self, node: u32, signal: Signal) -> anyhow::Result<bool> {
+        let file = self.file()?;
+        if file.nodes.iter().all(|node| node.pid.is_none()) && matches!(self, Self::Dev(_)) {
+            bail!("the cluster file has no process ids: `highwater dev` has ended; start it again");
+        }
+        let pid = file.nodes.iter().find(|n| n.id == node).and_then(|n| n.pid);
+        let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw) else { return Ok(false) };
+        match rustix::process::kill_process(pid, signal) {
+            Ok(()) => Ok(true),
+            Err(rustix::io::Errno::SRCH) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(super) fn own(&self) -> anyhow::Result<&Own> {
+        match self {
+            Self::Own(own) => Ok(own),
+            Self::Dev(_) | Self::Listed(_) => bail!("this fault needs a cluster of the scenario's own"),
+        }
+    }
+}
+
+/// A cluster of node processes that the run starts itself, with their network and disks.
+pub(super) struct Own {
+    folder: PathBuf,
+    configs: Vec<Config>,
+    children: RefCell<Vec<Option<Child>>>,
+    pub(super) net: Net,
+    pub(super) disks: Option<Disks>,
+    pub(super) facts: Option<Facts>,
+    clocks: Option<PathBuf>,
+    /// Per node, the time until which its exit is expected, because a fault filled its disk.
+    excused: RefCell<BTreeMap<u32, Instant>>,
+}
+
+/// The exit of a node that was not killed.
+pub(super) struct Ended {
+    pub(super) node: u32,
+    pub(super) status: ExitStatus,
+    /// Whether an injected disk fault explains the exit: a storage error ends a node by design.
+    pub(super) is_explained: bool,
+}
+
+/// Finds libfaketime, which gives a process another wall clock.
+pub(super) fn fake_clock() -> Option<PathBuf> {
+    let places = std::fs::read_dir("/usr/lib").ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+    places.map(|folder| folder.join("faketime/libfaketime.so.1")).find(|path| path.exists())
+}
+
+/// Makes the command run under libfaketime (`library`) and read its wall-clock offset from `file`.
+pub(super) fn with_clock(command: &mut Command, library: &Path, file: &Path) {
+    command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", file);
+    command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_NO_CACHE", "1");
+}
+
+/// Writes a wall-clock offset of `by_s` seconds to `file`, for libfaketime.
+pub(super) fn set_clock(file: &Path, by_s: i64) -> anyhow::Result<()> {
+    Ok(std::fs::write(file, format!("{by_s:+}s\n"))?)
+}
+
+impl Own {
+    /// Writes the nodes' certificates and config files into `folder`, and opens their proxies if the network uses any.
+    /// Starts no node.
+    pub(super) async fn make(
+        folder: &Path,
+        (scenario, port): (&Scenario, u16),
+        net: Net,
+        disks: Option<Disks>,
+        clocks: bool,
+        facts: Option<Facts>,
+    ) -> anyhow::Result<Self> {
+        let nodes = scenario.nodes;
+        let certificates = folder.join("certs");
+        let host = |node| (!net.is_proxied()).then(|| spaces::address(node).to_string());
+        make_certificates(&certificates, "chaos", nodes, host)?;
+        let at = |node: u16, offset: u16| net.at(node, port + STEP * (node - 1) + offset);
+        // Port offsets at which peers reach a node: those of its proxies, or its own.
+        let (peer, control) = if net.is_proxied() { (4, 5) } else { (1, 2) };
+        let mut configs = Vec::new();
+        for id in 1..=nodes {
+            let mut config = Config::local(id, nodes);
+            config.cluster.name = "chaos".into();
+            for (seed, id) in config.cluster.seeds.iter_mut().zip(1..) {
+                (seed.peer, seed.control) = (Address::from(at(id, peer)), Address::from(at(id, control)));
+            }
+            (config.node.peer_bind, config.node.control_bind) = (at(id, 1), at(id, 2));
+            for (listener, offset) in config.listeners.0.iter_mut().zip([0, 3]) {
+                listener.bind = at(id, offset);
+                // Anonymous access is safe in a namespace, which nobody else can reach.
+                listener.anonymous = !net.is_proxied();
+            }
+            let place = disks.as_ref().map_or_else(|| folder.join(format!("node-{id}")), |disks| disks.at(id.into()));
+            config.node.data_dir = place.join("data");
+            config.tls.ca = certificates.join("ca.pem");
+            config.tls.certificate = certificates.join(format!("node-{id}.pem"));
+            config.tls.key = certificates.join(format!("node-{id}.key"));
+            // Small sizes, so that log files are recycled within minutes.
+            (config.log.wal_file_bytes, config.log.free_bytes_min) = (8 << 20, 64 << 20);
+            config.log.segment_bytes = 4 << 20;
+            if let Net::Proxies(proxies) = &net {
+                let mut ways = vec![(4, config.node.peer_bind), (5, config.node.control_bind)];
+                if scenario.cuts_clients() {
+                    let native = &mut config.listeners.0[0];
+                    native.advertised = Some(at(id, 6).into());
+                    ways.push((6, native.bind));
+                }
+                for (offset, back) in ways {
+                    proxies.open(id.into(), at(id, offset), back).await.with_context(|| busy(at(id, offset)))?;
+                }
+            }
+            std::fs::write(folder.join(format!("node-{id}.toml")), config.to_toml())?;
+            configs.push(config);
+        }
+        let clocks = if clocks { fake_clock() } else { None };
+        let children = RefCell::new((0..nodes).map(|_| None).collect());
+        let excused = RefCell::default();
+        Ok(Self { folder: folder.to_owned(), configs, children, net, disks, facts, clocks, excused })
+    }
+
+    /// Starts all nodes.
+    pub(super) async fn start(&self) -> anyhow::Result<()> {
+        for id in self.ids() {
+            self.set_clock(id, 0)?;
+            self.spawn(id)?;
+        }
+        for id in self.ids() {
+            self.ready(id).await?;
+        }
+        Ok(())
+    }
+
+    fn ids(&self) -> impl Iterator<Item = u32> + use<> {
+        1..=u32::try_from(self.configs.len()).unwrap_or(0)
+    }
+
+    fn config(&self, node: u32) -> &Config {
+        &self.configs[node as usize - 1]
+    }
+
+    fn file(&self) -> ClusterFile {
+        let children = self.children.borrow();
+        let nodes = self.configs.iter().zip(children.iter()).map(|(config, child)| ClusterNode {
+            id: config.node.id.0,
+            native: config.listeners.0[0].advertised().to_string(),
+            http: config.listeners.0[1].bind.to_string(),
+            kafka: String::new(),
+            config: self.folder.join(format!("node-{}.toml", config.node.id.0)),
+            pid: child.as_ref().and_then(Child::id),
+        });
+        let ca = self.configs[0].tls.ca.clone();
+        ClusterFile { name: "chaos".into(), ca, nodes: nodes.collect(), from_dev: false }
+    }
+
+    /// Starts a node that is down.
+    pub(super) fn spawn(&self, node: u32) -> anyhow::Result<()> {
+        let name = format!("node-{node}");
+        let log = self.folder.join(format!("{name}.log"));
+        let log = std::fs::File::options().create(true).append(true).open(log)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg("serve").arg("--config").arg(format!("{name}.toml")).current_dir(&self.folder);
+        if let Some(facts) = &self.facts {
+            command.arg("--facts").arg(facts.born(node));
+        }
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
+        if let Some(library) = &self.clocks {
+            with_clock(&mut command, library, &self.clock_of(node));
+        }
+        // Own process group, so that Ctrl-C in the terminal reaches only this process, not the nodes.
+        command.process_group(0);
+        if !self.disks.as_ref().is_some_and(|disks| disks.is_full(node)) {
+            self.excused.borrow_mut().remove(&node);
+        }
+        self.children.borrow_mut()[node as usize - 1] = Some(self.net.inside(node, || command.spawn())??);
+        Ok(())
+    }
+
+    fn clock_of(&self, node: u32) -> PathBuf {
+        self.folder.join(format!("clock-{node}"))
+    }
+
+    /// Shifts a node's wall clock to `by_s` seconds ahead of the true time.
+    pub(super) fn set_clock(&self, node: u32, by_s: i64) -> anyhow::Result<()> {
+        set_clock(&self.clock_of(node), by_s)
+    }
+
+    /// Waits until a node is ready.
+    pub(super) async fn ready(&self, node: u32) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        let address = self.config(node).listeners.0[1].bind.to_string();
+        while !crate::cli::is_ready(&address).await {
+            let log = || self.folder.join(format!("node-{node}.log"));
+            if let Some(status) = self.ended(node)? {
+                bail!("node {node} ended while it started ({status}); see {}", log().display());
+            }
+            anyhow::ensure!(begun.elapsed() < READY_MAX, "node {node} is not ready; see {}", log().display());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Ok(())
+    }
+
+    /// Whether the node's process runs.
+    pub(super) fn is_up(&self, node: u32) -> anyhow::Result<bool> {
+        let was_started = self.children.borrow()[node as usize - 1].is_some();
+        Ok(was_started && self.ended(node)?.is_none())
+    }
+
+    fn ended(&self, node: u32) -> anyhow::Result<Option<ExitStatus>> {
+        match &mut self.children.borrow_mut()[node as usize - 1] {
+            Some(child) => Ok(child.try_wait()?),
+            None => Ok(None),
+        }
+    }
+
+    /// Marks an exit of the node as expected during `time`, in which its disk is full, and for `END_MAX` longer.
+    pub(super) fn excuse(&self, node: u32, time: Duration) {
+        self.excused.borrow_mut().insert(node, Instant::now() + time + END_MAX);
+    }
+
+    fn by_itself(&self, node: u32, status: ExitStatus) -> Ended {
+        let is_explained = self.excused.borrow().get(&node).is_some_and(|until| Instant::now() < *until);
+        Ended { node, status, is_explained }
+    }
+
+    /// Sends SIGSTOP and waits until the process can do nothing more, even when a pending system call returns.
+    pub(super) async fn freeze(&self, node: u32) -> anyhow::Result<()> {
+        let pid = self.children.borrow()[node as usize - 1].as_ref().and_then(tokio::process::Child::id);
+        let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()) else { return Ok(()) };
+        let Some(process) = Pid::from_raw(pid) else { return Ok(()) };
+        rustix::process::kill_process(process, Signal::STOP)?;
+        let until = Instant::now() + FREEZES;
+        while !processes::stand_still(pid) {
+            anyhow::ensure!(Instant::now() < until, "node {node} did not stand still within {} s", FREEZES.as_secs());
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        Ok(())
+    }
+
+    /// Sends SIGKILL and reaps the process; returns its exit if it had already ended by itself.
+    pub(super) async fn kill(&self, node: u32) -> anyhow::Result<Option<Ended>> {
+        let child = self.children.borrow_mut()[node as usize - 1].take();
+        let Some(mut child) = child else { return Ok(None) };
+        // The process may have exited already; its exit status shows that.
+        let _ = child.start_kill();
+        let status = child.wait().await?;
+        let is_killed = status.signal() == Some(Signal::KILL.as_raw());
+        Ok((!is_killed).then(|| self.by_itself(node, status)))
+    }
+
+    /// Kills all nodes.
+    pub(super) async fn end(&self) -> anyhow::Result<()> {
+        for node in self.ids() {
+            self.kill(node).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a node has exited by itself; returns false on a timeout.
+    pub(super) async fn ends(&self, node: u32) -> anyhow::Result<bool> {
+        let begun = Instant::now();
+        while self.ended(node)?.is_none() {
+            if begun.elapsed() > END_MAX {
+                return Ok(false);
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        self.children.borrow_mut()[node as usize - 1] = None;
+        Ok(true)
+    }
+
+    /// Restarts the nodes that exited by themselves, and returns their exits.
+    pub(super) fn revive(&self) -> anyhow::Result<Vec<Ended>> {
+        let mut revived = Vec::new();
+        for node in self.ids() {
+            if let Some(status) = self.ended(node)? {
+                revived.push(self.by_itself(node, status));
+                self.spawn(node)?;
+            }
+        }
+        Ok(revived)
+    }
+}
+
+impl Drop for Own {
+    fn drop(&mut self) {
+        for child in self.children.borrow_mut().iter_mut().flatten() {
+            let _ = child.start_kill();
+        }
+    }
+}
+
+fn may_be_killed(file: &ClusterFile, is_typed: bool) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        file.from_dev || is_typed,
+        "the cluster {:?} is not one of `highwater dev`: to kill its nodes, name it with --cluster FILE; $HIGHWATER_CLUSTER is not enough",
+        file.name
+    );
+    Ok(())
+}
+
+/// Checks that each node is a separate process on this machine.
+fn each_has_a_process(nodes: &[ClusterNode]) -> anyhow::Result<()> {
+    let mut seen = BTreeMap::new();
+    for ClusterNode { id, native, pid, .. } in nodes {
+        let Some(pid) = pid else {
+            bail!(
+                "no process of this machine that may be killed from here has {native} of node {id}: chaos runs on the machine of the nodes, as their user or root"
+            );
+        };
+        if let Some(other) = seen.insert(pid, id) {
+            bail!("process {pid} has the addresses of nodes {other} and {id}: it is none of them, and is left alone");
+        }
+    }
+    Ok(())
+}
+
+fn busy(address: SocketAddr) -> String {
+    format!("{address} is in use: is another run under way? (choose other ports with --port)")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chaos::real::proxy::Proxies;
+
+    #[test]
+    fn only_processes_of_nodes_are_killed() {
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let port = socket.local_addr().unwrap().port();
+        let node = |id, host: &str| ClusterNode {
+            id,
+            native: format!("{host}:{port}"),
+            http: String::new(),
+            kafka: String::new(),
+            config: PathBuf::new(),
+            pid: None,
+        };
+        let listed = |hosts: [&str; 2]| {
+            let nodes = hosts.into_iter().zip(1..).map(|(host, id)| node(id, host)).collect();
+            let file = ClusterFile { name: "x".into(), ca: PathBuf::new(), nodes, from_dev: false };
+            each_has_a_process(&Target::Listed(RefCell::new(file)).file().unwrap().nodes).map_err(|e| e.to_string())
+        };
+        // 192.0.2.0/24 is reserved and never local: matching by port alone would find this test's process.
+        assert!(listed(["192.0.2.1", "192.0.2.2"]).unwrap_err().contains("192.0.2.1"));
+        assert!(listed(["127.0.0.1", "192.0.2.2"]).unwrap_err().contains("node 2"));
+        assert!(listed(["127.0.0.1", "127.0.0.1"]).unwrap_err().contains("nodes 1 and 2"));
+        let _other = std::net::UdpSocket::bind(("127.0.0.2", port)).unwrap();
+        assert!(listed(["127.0.0.1", "127.0.0.2"]).unwrap_err().contains("nodes 1 and 2"), "one process is one node");
+    }
+
+    #[test]
+    fn a_cluster_that_only_a_variable_names_is_left_alone() {
+        let file = |from_dev| ClusterFile { name: "shop".into(), ca: PathBuf::new(), nodes: Vec::new(), from_dev };
+        assert!(may_be_killed(&file(false), false).unwrap_err().to_string().contains("--cluster FILE"));
+        may_be_killed(&file(false), true).unwrap();
+        may_be_killed(&file(true), false).unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_node_that_ends_by_itself_is_told_from_one_that_was_killed() {
+        let dir = tempfile::tempdir().unwrap();
+        let local = tokio::task::LocalSet::new();
+        let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port() - 30;
+        let net = Net::Proxies(Proxies::new());
+        let one = Scenario { nodes: 1, ..Scenario::default() };
+        let own = local.run_until(Own::make(dir.path(), (&one, port), net, None, false, None)).await.unwrap();
+        assert!(!own.is_up(1).unwrap());
+        // The test binary is not a node, so the spawned process exits at once.
+        let again = async || {
+            own.spawn(1).unwrap();
+            while own.ended(1).unwrap().is_none() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        again().await;
+        let ended = own.revive().unwrap();
+        assert!(ended[0].node == 1 && !ended[0].is_explained && !ended[0].status.success());
+        again().await;
+        assert!(own.kill(1).await.unwrap().is_some_and(|ended| !ended.is_explained));
+        assert!(!own.is_up(1).unwrap());
+        own.children.borrow_mut()[0] = Some(Command::new("sleep").arg("600").kill_on_drop(true).spawn().unwrap());
+        assert!(own.is_up(1).unwrap());
+        own.freeze(1).await.unwrap();
+        assert!(own.is_up(1).unwrap());
+        assert!(own.kill(1).await.unwrap().is_none());
+        own.freeze(1).await.unwrap();
+        again().await;
+        own.excuse(1, Duration::ZERO);
+        assert!(own.revive().unwrap()[0].is_explained);
+        again().await;
+        assert!(!own.revive().unwrap()[0].is_explained, "the excuse is for one life");
+    }
+}

@@ -1,0 +1,175 @@
+//! The report of a chaos run on real nodes, in numbers and text.
+//!
+//! An anomaly is a violated guarantee that the checker found in the run's history. A failover is the failure of a node
+//! that led a partition; its write gap is the longest time without an acknowledgement in any partition that the node
+//! led.
+
+use super::Ability;
+use crate::chaos::checker::{Anomaly, Verdict};
+use std::{collections::BTreeMap, time::Duration};
+
+/// The result of a run.
+#[derive(Debug, Default, serde::Serialize)]
+pub struct Report {
+    /// Number of records that were acknowledged.
+    pub acked: u64,
+    /// Number of records in the read of all partitions at the end of the run.
+    pub read: u64,
+    /// Number of acknowledged records that are missing, including those above the last offset read.
+    pub lost: usize,
+    /// Number of records that were stored more than once.
+    pub duplicated: usize,
+    /// Number of cases in which a producer's records were stored in another order than they were sent.
+    pub reordered: usize,
+    /// Number of anomalies other than lost, duplicated and reordered records.
+    pub other: usize,
+    /// Number of sends that failed, or whose outcome is unknown.
+    pub failed: u64,
+    /// Number of sends that were acknowledged after 5 s or more.
+    pub late: u64,
+    /// How long records were sent, in seconds.
+    pub seconds: f64,
+    /// Number of injected faults, by kind.
+    pub faults: BTreeMap<&'static str, u64>,
+    /// Number of the nodes' internal events that were checked along with the clients' events.
+    pub facts: u64,
+    /// Number of jobs that workers completed, if the run had a work queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jobs_done: Option<usize>,
+    /// Number of datagrams that network faults dropped.
+    pub datagrams_lost: u64,
+    /// Features that the scenario's faults need and this machine lacks, each with the reason.
+    pub not_applied: Vec<String>,
+    /// Descriptions of problems other than anomalies, such as a node that exited unexpectedly.
+    pub failures: Vec<String>,
+    /// Number of failures of nodes that led a partition of the load's topic.
+    pub failovers: u64,
+    /// Median write gap of the failovers, in milliseconds.
+    pub gap_p50_ms: u64,
+    /// Longest write gap of any failover, in milliseconds.
+    pub gap_max_ms: u64,
+    /// The first ten anomalies at most, with their evidence.
+    pub evidence: Vec<Anomaly>,
+}
+
+impl Report {
+    /// Builds a report from the checker's verdict.
+    pub(super) fn of(verdict: Verdict) -> Self {
+        let lost = verdict.count("lost write") + verdict.count("unseen");
+        let (duplicated, reordered) = (verdict.count("duplicate"), verdict.count("reordered"));
+        Self {
+            acked: verdict.acked,
+            failed: verdict.failed,
+            late: verdict.late,
+            read: verdict.read,
+            lost,
+            duplicated,
+            reordered,
+            other: verdict.anomalies.len() - lost - duplicated - reordered,
+            evidence: verdict.anomalies.into_iter().take(10).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Builds the report of a run that failed to start.
+    pub(super) fn failed(error: &anyhow::Error) -> Self {
+        Self { failures: vec![format!("{error:#}")], ..Self::default() }
+    }
+
+    /// Adds a failure for each ability (machine feature, such as namespaces) that `--require` names and no injected
+    /// fault used.
+    pub(super) fn require(&mut self, required: &[Ability]) {
+        let undone =
+            required.iter().filter(|ability| ability.faults().iter().all(|kind| !self.faults.contains_key(kind)));
+        self.failures.extend(undone.map(|ability| format!("{ability:?} is required, and was never done")));
+    }
+
+    /// Whether the run passed. Sends may fail or be late only if there were faults.
+    pub fn is_good(&self) -> bool {
+        let is_whole = self.lost + self.duplicated + self.reordered + self.other == 0;
+        let is_explained = !self.faults.is_empty() || self.failed + self.late == 0;
+        is_whole && is_explained && self.failures.is_empty() && self.acked > 0 && self.jobs_done != Some(0)
+    }
+
+    /// Formats a one-line summary.
+    pub fn line(&self) -> String {
+        format!(
+            "acked {} · read {} · lost {} · duplicated {} · reordered {} · other {} · failovers {} · write gap p50 {:.1} s max {:.1} s · failed sends {} · late sends {}",
+            self.acked,
+            self.read,
+            self.lost,
+            self.duplicated,
+            self.reordered,
+            self.other,
+            self.failovers,
+            Duration::from_millis(self.gap_p50_ms).as_secs_f64(),
+            Duration::from_millis(self.gap_max_ms).as_secs_f64(),
+            self.failed,
+            self.late,
+        )
+    }
+
+    /// Summarizes the injected faults.
+    pub fn faults_done(&self) -> String {
+        let mut faults_done: Vec<String> = self.faults.iter().map(|(kind, times)| format!("{kind} {times}")).collect();
+        if self.datagrams_lost > 0 {
+            faults_done.push(format!("{} datagrams lost", self.datagrams_lost));
+        }
+        if self.facts > 0 {
+            faults_done.push(format!("{} facts of nodes", self.facts));
+        }
+        faults_done.extend(self.jobs_done.map(|jobs| format!("{jobs} jobs done")));
+        faults_done.join(" · ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chaos::{
+        checker,
+        history::{History, What},
+    };
+
+    #[test]
+    fn what_is_above_the_last_that_was_read_is_lost() {
+        let mut history = History::default();
+        for (at, value) in (0u64..).zip(10..14) {
+            history.push(at, 1, What::Send { partition: 0, value });
+            history.push(at, 1, What::SendOk { partition: 0, value, offset: at, epoch: 1 });
+        }
+        // Of offsets 0 to 3, two are missing: one below the last offset read, one above it.
+        history.push(9, 0, What::Final { partition: 0, start: 0, records: vec![(0, 10), (2, 12)] });
+        let report = Report::of(checker::check(&history));
+        assert_eq!((report.acked, report.read, report.lost, report.other), (4, 2, 2, 1), "{:?}", report.evidence);
+        assert!(report.line().contains("lost 2") && !report.is_good());
+    }
+
+    #[test]
+    fn sends_that_fail_or_are_late_need_a_fault() {
+        let mut history = History::default();
+        for (at, value) in [(0, 1), (1, 2), (2, 3)] {
+            history.push(at, 1, What::Send { partition: 0, value });
+        }
+        history.push(9, 1, What::SendInfo { partition: 0, value: 1 });
+        history.push(4_999_999, 1, What::SendOk { partition: 0, value: 2, offset: 0, epoch: 1 });
+        history.push(5_000_003, 1, What::SendOk { partition: 0, value: 3, offset: 1, epoch: 1 });
+        history.push(5_000_004, 0, What::Final { partition: 0, start: 0, records: vec![(0, 2), (1, 3)] });
+        let mut report = Report::of(checker::check(&history));
+        assert_eq!((report.failed, report.late, report.other), (1, 1, 0), "{:?}", report.evidence);
+        assert!(report.line().contains("failed sends 1 · late sends 1") && !report.is_good());
+        report.faults = [("kill", 1)].into();
+        assert!(report.is_good());
+    }
+
+    #[test]
+    fn what_is_required_must_have_been_done() {
+        let mut report =
+            Report { acked: 1, faults: [("power loss of all", 2), ("mute", 1)].into(), ..Report::default() };
+        report.require(&[Ability::PowerLoss, Ability::Netns]);
+        assert!(report.is_good(), "{report:?}");
+        report.require(&[Ability::PowerLoss, Ability::Clock, Ability::Delay]);
+        assert_eq!(report.failures, ["Clock is required, and was never done", "Delay is required, and was never done"]);
+        assert!(!report.is_good());
+    }
+}

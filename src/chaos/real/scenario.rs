@@ -1,0 +1,330 @@
+//! Scenario files: the load and the faults for a cluster of real nodes.
+//!
+//! ```toml
+//! about = "leaders die, then everybody"
+//! pause_s = 5                       # between faults
+//! [[fault]]
+//! do = "kill"
+//! who = "leader"
+//! ```
+//! The faults come one after the other, and again from the first, until the time is up.
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, path::Path, time::Duration};
+
+/// A scenario: the size of the cluster, the load on it, and the faults to inject.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Scenario {
+    /// Description of the scenario.
+    pub about: String,
+    /// Number of nodes in the cluster.
+    pub nodes: u16,
+    /// Number of partitions of the load's topic.
+    pub partitions: u32,
+    /// Number of producers.
+    pub producers: u32,
+    /// Maximum number of records that each producer sends per second.
+    pub rate: u32,
+    /// Duration of the run in minutes, unless the command line gives one.
+    pub minutes: f64,
+    /// Seconds between the end of one fault and the start of the next.
+    pub pause_s: f64,
+    /// The kind of network between the nodes.
+    pub network: Network,
+    /// Mode of a work queue that runs beside the load's topic; no queue, if absent.
+    #[serde(default, with = "crate::chaos::jobs::by_name", skip_serializing_if = "Option::is_none")]
+    pub queue: Option<crate::types::QueueMode>,
+    /// The faults, in their order.
+    #[serde(rename = "fault")]
+    pub faults: Vec<Fault>,
+}
+
+impl Default for Scenario {
+    fn default() -> Self {
+        Self {
+            about: String::new(),
+            nodes: 3,
+            partitions: 6,
+            producers: 4,
+            rate: 2_000,
+            minutes: 1.0,
+            pause_s: 5.0,
+            network: Network::Proxies,
+            queue: None,
+            faults: Vec::new(),
+        }
+    }
+}
+
+/// The kind of network between the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Network {
+    /// Nodes talk through UDP proxies, one per port, which inject the network faults.
+    Proxies,
+    /// Each node has a network namespace; proxies are used instead if the machine does not allow namespaces.
+    Namespaces,
+}
+
+/// The target of a fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Who {
+    /// The leader of one of the load's partitions, of the next partition each time
+    Leader,
+    /// Each node in turn
+    Any,
+    /// All nodes at once
+    All,
+}
+
+/// A fault on real nodes.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
+pub enum Fault {
+    /// The node's process is killed with SIGKILL, and started again later.
+    Kill {
+        /// The target of the fault.
+        who: Who,
+        /// Seconds until the node is started again.
+        #[serde(default = "second")]
+        down_s: f64,
+    },
+    /// The node's process is paused with SIGSTOP, and resumed later with SIGCONT.
+    Pause {
+        /// The target of the fault.
+        who: Who,
+        /// Seconds between SIGSTOP and SIGCONT.
+        for_s: f64,
+    },
+    /// The node is cut off from the other nodes in both directions.
+    Alone {
+        /// The target of the fault.
+        who: Who,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// No datagram goes between clients and the node; the other nodes reach it.
+    CutClients {
+        /// The target of the fault.
+        who: Who,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// Datagrams from the node to the other nodes are dropped; the node still receives theirs.
+    Mute {
+        /// The target of the fault.
+        who: Who,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// The other nodes are split into two halves, and only the target node reaches both.
+    Middle {
+        /// The target of the fault.
+        who: Who,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// The node's network interface goes down: neither nodes nor clients reach it.
+    Unplug {
+        /// The target of the fault.
+        who: Who,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// Datagrams between all nodes are delayed, lost and duplicated.
+    Rough {
+        /// Base delay of each datagram, milliseconds.
+        #[serde(default)]
+        delay_ms: u64,
+        /// Maximum random extra delay, milliseconds.
+        #[serde(default)]
+        jitter_ms: u64,
+        /// Percentage of datagrams that are lost.
+        #[serde(default)]
+        loss: u32,
+        /// Percentage of datagrams that are duplicated.
+        #[serde(default)]
+        twice: u32,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// The node's file system loses everything that was not synced.
+    PowerLoss {
+        /// The target of the fault.
+        who: Who,
+        /// Seconds until the node is started again.
+        #[serde(default = "second")]
+        down_s: f64,
+    },
+    /// The node's device fails: writes succeed in memory, but `fdatasync` and reads of uncached data fail with `EIO`.
+    /// The node exits by itself, and is started again without the data that could not be written.
+    SyncError {
+        /// The target of the fault.
+        who: Who,
+    },
+    /// The node's file system is full.
+    DiskFull {
+        /// The target of the fault.
+        who: Who,
+        /// Duration in seconds.
+        for_s: f64,
+    },
+    /// The node's wall clock jumps.
+    Clock {
+        /// The target of the fault.
+        who: Who,
+        /// Size of the jump in seconds; negative: backwards.
+        by_s: i64,
+    },
+}
+
+fn second() -> f64 {
+    1.0
+}
+
+/// A feature that some faults need from the machine, which may lack it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Ability {
+    /// A file system per node that can lose what was not synced (root, loop devices, ext4)
+    PowerLoss,
+    /// Syncs that fail while writes succeed (root, loop devices, ext4)
+    FsyncError,
+    /// A file system per node that can be filled up (root, loop devices, ext4)
+    DiskFull,
+    /// A wall clock per node (libfaketime)
+    Clock,
+    /// A network namespace per node (root, iproute2, nftables)
+    Netns,
+    /// Delay of packets between namespaces (a kernel with netem)
+    Delay,
+}
+
+impl Ability {
+    /// Whether the ability needs a file system per node.
+    pub fn is_of_disks(self) -> bool {
+        matches!(self, Self::PowerLoss | Self::FsyncError | Self::DiskFull)
+    }
+
+    /// Returns the names, as in a report, of the faults that use this ability.
+    pub fn faults(self) -> &'static [&'static str] {
+        match self {
+            Self::PowerLoss => &["power loss", "power loss of all"],
+            Self::FsyncError => &["sync error"],
+            Self::DiskFull => &["disk full"],
+            Self::Clock => &["clock jump"],
+            // If namespaces are required, proxies are not used, so each of these faults used namespaces.
+            Self::Netns => &["alone", "mute", "middle", "unplug", "rough"],
+            Self::Delay => &["rough"],
+        }
+    }
+}
+
+impl Fault {
+    /// Returns the ability that this fault needs, if any.
+    pub fn needs(&self) -> Option<Ability> {
+        match self {
+            Self::PowerLoss { .. } => Some(Ability::PowerLoss),
+            Self::SyncError { .. } => Some(Ability::FsyncError),
+            Self::DiskFull { .. } => Some(Ability::DiskFull),
+            Self::Clock { .. } => Some(Ability::Clock),
+            Self::Unplug { .. } => Some(Ability::Netns),
+            _ => None,
+        }
+    }
+}
+
+impl Scenario {
+    /// Reads and validates a scenario file.
+    ///
+    /// # Errors
+    /// When the file cannot be read or is not a valid scenario.
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
+        let text = std::fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))?;
+        Self::parse(&text).with_context(|| format!("{} is no scenario", path.display()))
+    }
+
+    fn parse(text: &str) -> anyhow::Result<Self> {
+        let scenario: Self = toml::from_str(text)?;
+        let names_faults = text.parse::<toml::Table>()?.contains_key("fault");
+        anyhow::ensure!(names_faults, "it has no [[fault]]; a run without any says `fault = []`");
+        let most = crate::limits::SEEDS_MAX;
+        anyhow::ensure!(
+            (1..=most).contains(&usize::from(scenario.nodes)),
+            "nodes = {}: a cluster is made of 1 to {most}",
+            scenario.nodes
+        );
+        let pulled = scenario.faults.iter().any(|fault| matches!(fault, Fault::Unplug { .. }));
+        anyhow::ensure!(
+            !pulled || scenario.network == Network::Namespaces,
+            "cables can be pulled with network = \"namespaces\" alone"
+        );
+        anyhow::ensure!(
+            !scenario.cuts_clients() || scenario.network == Network::Proxies,
+            "clients can be cut off with network = \"proxies\" alone"
+        );
+        anyhow::ensure!(scenario.pause_s > 0.0, "pause_s = {}: faults need time in between", scenario.pause_s);
+        Ok(scenario)
+    }
+
+    /// Returns the abilities that the scenario needs beyond signals and proxies.
+    pub fn needs(&self) -> BTreeSet<Ability> {
+        let mut needs: BTreeSet<_> = self.faults.iter().filter_map(Fault::needs).collect();
+        if self.network == Network::Namespaces {
+            needs.insert(Ability::Netns);
+            let is_late =
+                |fault: &Fault| matches!(fault, Fault::Rough { delay_ms, jitter_ms, .. } if delay_ms + jitter_ms > 0);
+            needs.extend(self.faults.iter().any(is_late).then_some(Ability::Delay));
+        }
+        needs
+    }
+
+    /// Whether a fault cuts clients off, so that their traffic must be intercepted too.
+    pub(super) fn cuts_clients(&self) -> bool {
+        self.faults.iter().any(|fault| matches!(fault, Fault::CutClients { .. }))
+    }
+
+    /// Returns the pause between faults.
+    pub fn pause(&self) -> Duration {
+        Duration::from_secs_f64(self.pause_s)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_kept_scenario_can_be_read() {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios");
+        let all: Vec<_> = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()).collect();
+        assert!(!all.is_empty());
+        for path in all {
+            let scenario = Scenario::read(&path).unwrap();
+            assert!(!scenario.about.is_empty(), "{} does not say what it shows", path.display());
+            let again = Scenario::parse(&toml::to_string(&scenario).unwrap()).unwrap();
+            assert_eq!(again, scenario);
+        }
+    }
+
+    #[test]
+    fn nonsense_is_said() {
+        for (text, said) in [
+            ("", "no [[fault]]"),
+            ("[[fault]]\ndo = \"kil\"\nwho = \"any\"", "unknown variant `kil`"),
+            ("[[fault]]\ndo = \"kill\"\nwho = \"nobody\"", "unknown variant `nobody`"),
+            ("nodez = 3", "unknown field `nodez`"),
+            ("[[fault]]\ndo = \"unplug\"\nwho = \"any\"\nfor_s = 1", "cables can be pulled"),
+            (
+                "network = \"namespaces\"\n[[fault]]\ndo = \"cut_clients\"\nwho = \"any\"\nfor_s = 1",
+                "clients can be cut off with network = \"proxies\" alone",
+            ),
+            ("nodes = 30\n[[fault]]\ndo = \"kill\"\nwho = \"any\"", "made of 1 to 7"),
+        ] {
+            let error = Scenario::parse(text).unwrap_err().to_string();
+            assert!(error.contains(said), "{text:?}: {error}");
+        }
+    }
+}

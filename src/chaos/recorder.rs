@@ -1,0 +1,98 @@
+//! Writes a real node's internal events to a file, for the history checker.
+
+use anyhow::Context as _;
+use highwater_raft::observe::TARGET;
+use parking_lot::Mutex;
+use serde_json::Value;
+use std::{
+    fmt::{self, Write as _},
+    fs::File,
+    io::Write as _,
+    path::Path,
+};
+use tracing::{
+    Event, Metadata, Subscriber,
+    field::{Field, Visit},
+};
+use tracing_subscriber::{
+    EnvFilter, Layer,
+    filter::filter_fn,
+    layer::{Context, SubscriberExt},
+    util::SubscriberInitExt,
+};
+
+/// Sends logs to stderr as a node does, and the facts of this process's one node into a new file, one line of JSON
+/// each: `{"at":81234567,"fact":"leads","group":7,"replica":2,"term":3}`, where `at` is the time by [`machine_us`].
+///
+/// Each line is handed to the kernel before the node continues: SIGKILL truncates at most the last line, and every
+/// action that others observed is in the node's facts.
+///
+/// # Errors
+/// When the file cannot be made, or there is a subscriber already.
+pub fn record(path: &Path, default_filter: &str) -> anyhow::Result<()> {
+    let file = File::options()
+        .append(true)
+        .create_new(true)
+        .open(path)
+        .with_context(|| format!("could not make {}", path.display()))?;
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
+    let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false).with_filter(filter);
+    let facts = Recorder(Mutex::new((file, String::new()))).with_filter(filter_fn(is_fact));
+    Ok(tracing_subscriber::registry().with(logs).with(facts).try_init()?)
+}
+
+/// Returns the monotonic clock in microseconds. All processes of this machine share it, whatever their wall clocks say.
+pub fn machine_us() -> u64 {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    // Both are never negative.
+    (now.tv_sec * 1_000_000 + now.tv_nsec / 1_000).unsigned_abs()
+}
+
+/// Whether a tracing event is one that the history records.
+pub fn is_fact(meta: &Metadata<'_>) -> bool {
+    meta.target() == TARGET
+}
+
+/// A tracing layer that writes facts to a file, with its line buffer.
+struct Recorder(Mutex<(File, String)>);
+
+impl<S: Subscriber> Layer<S> for Recorder {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut fields = Written(String::with_capacity(160));
+        event.record(&mut fields);
+        let mut shared = self.0.lock();
+        let (file, line) = &mut *shared;
+        line.clear();
+        // The clock is read under the lock, so that lines are in time order.
+        let _ = writeln!(line, "{{\"at\":{}{}}}", machine_us(), fields.0);
+        if let Err(error) = file.write_all(line.as_bytes()) {
+            // With facts missing, the checker would report false anomalies.
+            eprintln!("a fact could not be written: {error}");
+            std::process::abort();
+        }
+    }
+}
+
+/// An event's fields as JSON object members, each preceded by a comma.
+struct Written(String);
+
+impl Written {
+    fn put(&mut self, field: &Field, value: impl fmt::Display) {
+        let _ = write!(self.0, ",\"{}\":{value}", field.name());
+    }
+}
+
+impl Visit for Written {
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.put(field, value);
+    }
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.put(field, value);
+    }
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.put(field, Value::from(value));
+    }
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.put(field, Value::from(format!("{value:?}")));
+    }
+}

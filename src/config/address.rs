@@ -38,20 +38,24 @@ impl FromStr for Address {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let refuse = |why: &str| format!("{text:?} is not an address ({why}); write it as \"host:port\"");
-        let (host, port) = text.rsplit_once(':').ok_or_else(|| refuse("it has no port"))?;
-        let port = port.parse().map_err(|_| refuse("its port is not a number below 65536"))?;
+        let refuse = |why: &str| format!("invalid address {text:?} ({why}); expected \"host:port\"");
+        let (host, port) = text.rsplit_once(':').ok_or_else(|| refuse("missing port"))?;
+        let port = port.parse().map_err(|_| refuse("the port must be a number below 65536"))?;
         if port == 0 {
-            return Err(refuse("nobody can connect to port 0"));
+            return Err(refuse("the port must not be 0"));
         }
+
         let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
-            Some(ip) => ip.parse::<Ipv6Addr>().map_err(|_| refuse("brackets are for IPv6 addresses"))?.to_string(),
-            None if host.is_empty() => return Err(refuse("it has no host")),
+            Some(ip) => {
+                ip.parse::<Ipv6Addr>().map_err(|_| refuse("only an IPv6 address may be in brackets"))?.to_string()
+            }
+            None if host.is_empty() => return Err(refuse("missing host")),
             None if host.contains(|c: char| !(c.is_ascii_alphanumeric() || c == '.' || c == '-' || c == '_')) => {
-                return Err(refuse("its host has a character that no name or IP address has; IPv6 goes into brackets"));
+                return Err(refuse("invalid character in the host; an IPv6 address must be in brackets"));
             }
             None => host.to_owned(),
         };
+
         Ok(Self { host, port })
     }
 }

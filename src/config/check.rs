@@ -7,12 +7,13 @@ use std::{collections::BTreeMap, net::SocketAddr};
 /// Returns warnings about settings that are valid but probably a mistake.
 pub(super) fn remarks(config: &Config) -> Vec<String> {
     let remark = |listener: &Listener| {
-        let (bind, address) = (listener.bind, listener.advertised.as_ref()?);
+        let bind = listener.bind;
+        let address = listener.advertised.as_ref()?;
         let leads_nowhere = address.is_loopback() && !bind.ip().is_loopback() && listener.kind != ListenerKind::Http;
         leads_nowhere.then(|| {
             format!(
-                "the listener on {bind} tells clients to connect to {address}: those of other machines find nothing there; \
-                 say in advertised under which name or address this machine is reached"
+                "the listener on {bind} advertises {address}, which clients on other machines cannot reach; \
+                 set `advertised` to this machine's host name or IP address"
             )
         })
     };
@@ -34,12 +35,14 @@ fn cluster(config: &Config, report: &mut Report<'_>) {
     let cluster = &config.cluster;
     if !tls::is_cluster_name(&cluster.name) {
         let said = format!(
-            "{:?} cannot name a cluster; use 1 to {} of a-z, 0-9 and '-' (not at its ends): certificates carry it",
+            "invalid cluster name {:?}; use 1 to {} characters of a-z, 0-9 and '-' (not first or last), \
+             because the name is part of certificates",
             cluster.name,
             limits::CERTIFIED_NAME_BYTES_MAX
         );
         report.about("cluster.name", &said);
     }
+
     if cluster.seeds.is_empty() {
         report.about(
             "cluster.seeds",
@@ -48,28 +51,31 @@ fn cluster(config: &Config, report: &mut Report<'_>) {
     }
     if cluster.seeds.len() > limits::SEEDS_MAX {
         let said = format!(
-            "{} seeds are too many, at most {} make a cluster; let the others join it later",
+            "too many seeds ({}, the maximum is {}); let the other nodes join the cluster later",
             cluster.seeds.len(),
             limits::SEEDS_MAX
         );
         report.about("cluster.seeds", &said);
     }
+
     if !(1..=limits::COORDINATORS_MAX).contains(&cluster.home_groups) {
-        report.about("cluster.home_groups", &format!("home_groups is between 1 and {}", limits::COORDINATORS_MAX));
+        report.about("cluster.home_groups", &format!("home_groups must be between 1 and {}", limits::COORDINATORS_MAX));
     }
+
     let mut ids = BTreeMap::new();
     let mut addresses: BTreeMap<&Address, usize> = BTreeMap::new();
     for (i, seed) in cluster.seeds.iter().enumerate() {
         let path = format!("cluster.seeds.{i}");
         check_id(&format!("{path}.id"), seed.id, report);
         if ids.insert(seed.id, i).is_some() {
-            report.about(&format!("{path}.id"), &format!("seed {} is there twice; each node has its own id", seed.id));
+            report
+                .about(&format!("{path}.id"), &format!("duplicate seed id {}; use a unique id for each node", seed.id));
         }
         for (key, address) in [("peer", &seed.peer), ("control", &seed.control)] {
             if addresses.insert(address, i).is_some() {
                 report.about(
                     &format!("{path}.{key}"),
-                    &format!("{address} is there twice; each seed has its own two addresses"),
+                    &format!("duplicate seed address {address}; use unique peer and control addresses for each seed"),
                 );
             }
         }
@@ -78,7 +84,7 @@ fn cluster(config: &Config, report: &mut Report<'_>) {
 
 fn check_id(path: &str, id: types::NodeId, report: &mut Report<'_>) {
     if id.0 == 0 || id.0 >= limits::NODE_ID_END {
-        report.about(path, &format!("{id} cannot be a node's id; ids are from 1 to {}", limits::NODE_ID_END - 1));
+        report.about(path, &format!("invalid node id {id}; expected 1 to {}", limits::NODE_ID_END - 1));
     }
 }
 
@@ -86,17 +92,19 @@ fn node(config: &Config, report: &mut Report<'_>) {
     let node = &config.node;
     check_id("node.id", node.id, report);
     if node.data_dir.as_os_str().is_empty() {
-        report.about("node.data_dir", "data_dir is empty; name a directory that belongs to this node alone");
+        report.about("node.data_dir", "data_dir is empty; set it to a directory that only this node uses");
     }
     if node.arbiters > 1_024 {
-        report.about("node.arbiters", "more than 1024 arbiters help nobody; 0 chooses by the number of cores");
+        report.about("node.arbiters", "arbiters must be at most 1024; use 0 to derive it from the number of cores");
     }
+
     let seed = config.cluster.seeds.iter().find(|seed| seed.id == node.id);
     for (name, bind, said, seed) in [
         ("peer", node.peer_bind, &node.peer_advertised, seed.map(|seed| &seed.peer)),
         ("control", node.control_bind, &node.control_advertised, seed.map(|seed| &seed.control)),
     ] {
-        let (bind_path, said_path) = (format!("node.{name}_bind"), format!("node.{name}_advertised"));
+        let bind_path = format!("node.{name}_bind");
+        let said_path = format!("node.{name}_advertised");
         if let (Some(said), Some(seed)) = (said, seed)
             && said != seed
         {
@@ -106,16 +114,18 @@ fn node(config: &Config, report: &mut Report<'_>) {
             );
             report.about(&said_path, &message);
         }
+
         match said.as_ref().or(seed) {
             None if bind.ip().is_unspecified() => {
                 let message = format!(
-                    "{bind} listens everywhere and this node is no seed: say in {name}_advertised where others reach it"
+                    "{bind} listens on all interfaces and this node is not a seed: \
+                     set {name}_advertised to the address that other nodes connect to"
                 );
                 report.about(&bind_path, &message);
             }
             Some(address) if bind.ip().is_loopback() && !address.is_loopback() => {
                 let message = format!(
-                    "{bind} is reachable from this machine only, but others are told {address}; bind 0.0.0.0:{}",
+                    "{bind} is only reachable from this machine, but the node advertises {address}; bind to 0.0.0.0:{}",
                     bind.port()
                 );
                 report.about(&bind_path, &message);
@@ -129,32 +139,35 @@ fn check_listener(path: &str, listener: &Listener, report: &mut Report<'_>) {
     let key = |name: &str| format!("{path}.{name}");
     let bind = listener.bind;
     let open = !bind.ip().is_loopback();
+
     if listener.client_certificates && listener.anonymous {
-        report.about(&key("anonymous"), "anonymous and client_certificates exclude each other; choose one");
+        report.about(&key("anonymous"), "anonymous and client_certificates are mutually exclusive; choose one");
     }
     if listener.client_certificates && listener.kind == ListenerKind::Http {
         report.about(
             &key("client_certificates"),
-            "an http listener has no TLS; bind it to loopback, or allow anonymous = true",
+            "an http listener does not support TLS; bind it to loopback, or set anonymous = true",
         );
     } else if open && !listener.anonymous && !listener.client_certificates {
-        let certificates =
-            if listener.kind == ListenerKind::Http { "" } else { ", ask for client_certificates = true" };
+        let certificates = if listener.kind == ListenerKind::Http { "" } else { ", set client_certificates = true" };
         let message = format!(
-            "{bind} is open to the network: bind 127.0.0.1{certificates}, or let everybody in by anonymous = true"
+            "{bind} is exposed to the network without authentication: \
+             bind to 127.0.0.1{certificates}, or set anonymous = true to allow all clients"
         );
         report.about(&key("bind"), &message);
     }
+
     if listener.client_ca.is_some() && !listener.client_certificates {
-        report.about(&key("client_ca"), "client_ca is asked about client certificates: add client_certificates = true");
+        report.about(&key("client_ca"), "client_ca requires client_certificates = true");
     }
+
     match &listener.advertised {
         None if bind.ip().is_unspecified() && listener.kind != ListenerKind::Http => {
-            let message = format!("{bind} listens everywhere: say in advertised which address clients connect to");
+            let message = format!("{bind} listens on all interfaces: set `advertised` to the address that clients use");
             report.about(&key("bind"), &message);
         }
         Some(address) if !open && !address.is_loopback() => {
-            let message = format!("clients are told {address}, but {bind} is reachable from this machine only");
+            let message = format!("the listener advertises {address}, but {bind} is only reachable from this machine");
             report.about(&key("advertised"), &message);
         }
         _ => {}
@@ -174,10 +187,11 @@ fn ports(config: &Config, report: &mut Report<'_>) {
             ListenerKind::Http | ListenerKind::Kafka => tcp.push(bound),
         }
     }
+
     for (transport, bound) in [("UDP", udp), ("TCP", tcp)] {
         for (i, (path, bind)) in bound.iter().enumerate() {
             if let Some((other, _)) = bound[..i].iter().find(|(_, other)| clash(*bind, *other)) {
-                report.about(path, &format!("{transport} port {} is already taken by {other}", bind.port()));
+                report.about(path, &format!("{transport} port {} is already used by {other}", bind.port()));
             }
         }
     }
@@ -190,31 +204,55 @@ fn clash(a: SocketAddr, b: SocketAddr) -> bool {
 
 fn sizes(config: &Config, report: &mut Report<'_>) {
     let batch = u64::from(limits::BATCH_BYTES_MAX);
-    let (log, pools, topics) = (&config.log, &config.pools, &config.topics);
+    let log = &config.log;
+    let pools = &config.pools;
+    let topics = &config.topics;
     let mut range = |path: &str, value: u64, min: u64, max: u64, why: &str| {
         if !(min..=max).contains(&value) {
-            report.about(path, &format!("{value} is not between {min} and {max}: {why}"));
+            report.about(path, &format!("{path} must be between {min} and {max}, but is {value}: {why}"));
         }
     };
+
     const GIB: u64 = 1 << 30;
-    range("log.wal_file_bytes", log.wal_file_bytes, 4 * batch, 4 * GIB, "a file holds some of the largest batches");
-    range("log.wal_files_max", log.wal_files_max.into(), 2, 1_024, "one file is written while another retires");
-    range("log.segment_bytes", log.segment_bytes, batch, 16 * GIB, "a segment holds the largest batch");
-    range("log.cache_bytes", log.cache_bytes, 4 * batch, u64::MAX, "the newest records are served from it");
-    range("log.tail_bytes", log.tail_bytes, 4 * batch, u64::MAX, "consumers at the end are served from it");
-    let why = "the largest batch must fit several times";
+    range(
+        "log.wal_file_bytes",
+        log.wal_file_bytes,
+        4 * batch,
+        4 * GIB,
+        "a file must hold several maximum-size batches",
+    );
+    range(
+        "log.wal_files_max",
+        log.wal_files_max.into(),
+        2,
+        1_024,
+        "one file is written while another is being recycled",
+    );
+    range("log.segment_bytes", log.segment_bytes, batch, 16 * GIB, "a segment must hold a maximum-size batch");
+    range("log.cache_bytes", log.cache_bytes, 4 * batch, u64::MAX, "this cache serves the newest records");
+    range("log.tail_bytes", log.tail_bytes, 4 * batch, u64::MAX, "this cache serves consumers at the end of the log");
+
+    let why = "the pool must hold several maximum-size batches";
     range("pools.produce_bytes", pools.produce_bytes, 4 * batch, u64::MAX, why);
     range("pools.response_bytes", pools.response_bytes, 4 * batch, u64::MAX, why);
-    range("pools.control_bytes", pools.control_bytes, batch, u64::MAX, "the largest request without records must fit");
-    let why = "an operator must get in beside the programs";
+    range(
+        "pools.control_bytes",
+        pools.control_bytes,
+        batch,
+        u64::MAX,
+        "the pool must hold the largest control request",
+    );
+    let why = "operators need connections in addition to applications";
     range("pools.connections", pools.connections.into(), 20, 1_000_000, why);
-    let why = "each partition is a Raft group of its own";
+
+    let why = "each partition is a separate Raft group";
     range("topics.partitions", topics.partitions.into(), 1, limits::PARTITIONS_PER_TOPIC_MAX.into(), why);
-    let why = "seven replicas survive three failures, more only add latency";
+    let why = "seven replicas tolerate three failures, and more only add latency";
     range("topics.replication_factor", topics.replication_factor.into(), 1, limits::REPLICATION_FACTOR_MAX.into(), why);
+
     let forever = i64::MAX.unsigned_abs();
     let ms = config.retention.ms.0.unwrap_or(forever);
-    range("retention.ms", ms, 1_000, forever, "records live at least a second, or -1: for ever");
+    range("retention.ms", ms, 1_000, forever, "records are retained for at least 1 s (-1 means forever)");
     if let Some(bytes) = config.retention.bytes.0 {
         range(
             "retention.bytes",
@@ -229,7 +267,7 @@ fn sizes(config: &Config, report: &mut Report<'_>) {
         config.retention.check_ms,
         100,
         24 * 3_600_000,
-        "between ten times a second and once a day",
+        "retention is checked at most every 100 ms and at least once a day",
     );
 }
 
@@ -240,42 +278,53 @@ fn timings(config: &Config, report: &mut Report<'_>) {
             report.about(path, &why);
         }
     };
+
     hold(
         (10..=60_000).contains(&raft.heartbeat_ms),
         "raft.heartbeat_ms",
-        "heartbeat_ms is between 10 and 60000".into(),
+        "heartbeat_ms must be between 10 and 60000".into(),
     );
     hold(
         raft.suspicion_ms >= raft.heartbeat_ms.saturating_mul(2),
         "raft.suspicion_ms",
         format!(
-            "suspicion_ms must be at least twice heartbeat_ms ({}), else one lost packet is a death",
+            "suspicion_ms must be at least twice heartbeat_ms ({}), or one lost packet marks a node as dead",
             raft.heartbeat_ms
         ),
     );
+
     hold(
         raft.election_ms_min > raft.heartbeat_ms,
         "raft.election_ms_min",
-        format!("election_ms_min must be above heartbeat_ms ({})", raft.heartbeat_ms),
+        format!("election_ms_min must be greater than heartbeat_ms ({})", raft.heartbeat_ms),
     );
     hold(
         raft.election_ms_max > raft.election_ms_min,
         "raft.election_ms_max",
-        format!("election_ms_max must be above election_ms_min ({})", raft.election_ms_min),
+        format!("election_ms_max must be greater than election_ms_min ({})", raft.election_ms_min),
     );
     hold(
         raft.election_ms_max <= 600_000,
         "raft.election_ms_max",
-        "ten minutes without a leader are the most that is accepted".into(),
+        "election_ms_max must be at most 600000 (10 minutes)".into(),
     );
-    hold((1..=10_000).contains(&raft.rank_step_ms), "raft.rank_step_ms", "rank_step_ms is between 1 and 10000".into());
-    hold((50..=60_000).contains(&raft.transfer_ms), "raft.transfer_ms", "transfer_ms is between 50 and 60000".into());
-    hold(config.node.drain_ms <= 600_000, "node.drain_ms", "a stopping node waits ten minutes at most".into());
+
+    hold(
+        (1..=10_000).contains(&raft.rank_step_ms),
+        "raft.rank_step_ms",
+        "rank_step_ms must be between 1 and 10000".into(),
+    );
+    hold(
+        (50..=60_000).contains(&raft.transfer_ms),
+        "raft.transfer_ms",
+        "transfer_ms must be between 50 and 60000".into(),
+    );
+    hold(config.node.drain_ms <= 600_000, "node.drain_ms", "drain_ms must be at most 600000 (10 minutes)".into());
     hold(
         (limits::SESSION_GRACE_MS_MIN..=limits::SESSION_GRACE_MS_MAX).contains(&config.groups.session_grace_ms),
         "groups.session_grace_ms",
         format!(
-            "session_grace_ms is between {} and {}: partitions stand still meanwhile",
+            "session_grace_ms must be between {} and {}: a disconnected member's partitions stall for this long",
             limits::SESSION_GRACE_MS_MIN,
             limits::SESSION_GRACE_MS_MAX
         ),

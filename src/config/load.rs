@@ -43,7 +43,7 @@ impl std::error::Error for Problems {}
 
 impl Advice for Problems {
     fn advice(&self) -> String {
-        "correct these lines (config/highwater.toml explains every key)".into()
+        "fix these lines (config/highwater.toml documents every key)".into()
     }
 }
 
@@ -55,14 +55,17 @@ impl Config {
         let bytes = std::fs::read(path).map_err(|error| {
             problem(
                 None,
-                format!("cannot be read: {error}; name an existing file, or make one with `highwater config template`"),
+                format!(
+                    "failed to read the file: {error}; specify an existing file, \
+                     or create one with `highwater config template`"
+                ),
             )
         })?;
         let text = text(&bytes).map_err(|(line, message)| problem(line, message))?;
         Self::parse(text, &name)
     }
 
-    /// Validates a config that was built in code: returns the problems for which [`parse`](Self::parse) would refuse
+    /// Validates a config that was built in code: returns the problems for which [`parse`](Self::parse) would reject
     /// it.
     pub fn problems(&self) -> Vec<String> {
         let mut report = Report { text: "", problems: Vec::new(), lines: BTreeMap::new() };
@@ -89,6 +92,7 @@ impl Config {
             report.at(error.span(), error.message());
         }
         note_lines(&mut report.lines, "", table.get_ref());
+
         let mut config = None;
         if errors.is_empty() {
             let mut unknown = Vec::new();
@@ -100,19 +104,21 @@ impl Config {
             let known = KnownKeys::new();
             unknown.iter().for_each(|path| report.about(path, &known.advise(path)));
         }
+
         if let Some(config) = &config {
             check::check(config, &mut report);
         }
         report.finish(name, config)
     }
 
-    /// Makes a config in which every key has a value, even the optional ones. Serialized, it lists all keys that a file
-    /// may have.
+    /// Creates a config in which every key has a value, even the optional ones. Serialized, it lists all keys that a
+    /// file may have.
     pub(super) fn with_every_key() -> Self {
         let mut config = Self::default();
         let address: super::Address = config.node.peer_bind.into();
         config.node.peer_advertised = Some(address.clone());
         config.node.control_advertised = Some(address.clone());
+
         let bind = config.node.peer_bind;
         let listener = Listener {
             advertised: Some(address.clone()),
@@ -120,6 +126,7 @@ impl Config {
             manage: false,
             ..Listener::new(ListenerKind::Native, bind)
         };
+
         config.listeners = Listeners(vec![listener]);
         config.tls.revoked = Some("revoked.pem".into());
         config.cluster.seeds = vec![Seed { id: config.node.id, peer: address.clone(), control: address }];
@@ -134,31 +141,34 @@ fn text(bytes: &[u8]) -> Result<&str, (Option<usize>, String)> {
         Ok(_) => None,
         Err(error) => Some(error.valid_up_to()),
     };
+
     // ASCII in UTF-16 has a zero in every second byte.
     let zeros = bytes.iter().filter(|byte| **byte == 0).count();
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) || zeros > bytes.len() / 4 {
-        return Err((None, "is UTF-16, as some editors and PowerShell write it; save it as UTF-8".into()));
+        return Err((None, "the file is UTF-16 (the default of PowerShell and some editors); save it as UTF-8".into()));
     }
+
     let at = error.or_else(|| bytes.iter().position(|byte| *byte == 0)).unwrap_or(0);
     let line = 1 + bytes[..at].iter().filter(|byte| **byte == b'\n').count();
-    Err((Some(line), format!("the byte 0x{:02x} is no text in UTF-8; save the file as UTF-8", bytes[at])))
+    Err((Some(line), format!("invalid byte 0x{:02x} in UTF-8 text; save the file as UTF-8", bytes[at])))
 }
 
 fn in_words(error: &toml::de::Error) -> String {
     let said = error.message();
     if let Some((kind, _)) = said.strip_prefix("unknown variant `").and_then(|rest| rest.split_once('`')) {
         if kind == "console" {
-            return r#"this release has no console; health and metrics are served by kind = "http""#.into();
+            return r#"kind "console" is not supported in this release; use "http" for health and metrics"#.into();
         }
         let meant = ["native", "kafka", "http"]
             .into_iter()
             .find(|known| strsim::damerau_levenshtein(&kind.to_lowercase(), known) <= 2);
         let meant = meant.map_or(String::new(), |known| format!("; did you mean \"{known}\"?"));
-        return format!("there is no kind {kind:?}, only \"native\", \"kafka\" and \"http\"{meant}");
+        return format!("unknown listener kind {kind:?}, expected \"native\", \"kafka\" or \"http\"{meant}");
     }
+
     match said {
         said if said.contains("socket address") => {
-            format!("{said}; write it as \"127.0.0.1:7420\", with an IP address")
+            format!("{said}; expected an IP address and port, such as \"127.0.0.1:7420\"")
         }
         said => said.to_owned(),
     }
@@ -235,7 +245,7 @@ struct KnownKeys(BTreeMap<String, Vec<String>>);
 
 impl KnownKeys {
     fn new() -> Self {
-        let all = toml::Table::try_from(Config::with_every_key()).expect("a config is a table");
+        let all = toml::Table::try_from(Config::with_every_key()).expect("a config serializes to a TOML table");
         let mut known = BTreeMap::new();
         collect_keys(&mut known, "", &all);
         Self(known)
@@ -249,16 +259,18 @@ impl KnownKeys {
         let (parents, key) = path.rsplit_once('.').unwrap_or(("", path));
         let named = |part: &&str| !part.is_empty() && part.parse::<usize>().is_err() && *part != "?";
         let table = parents.split('.').filter(named).collect::<Vec<_>>().join(".");
-        let place = if table.is_empty() { "at the top".to_owned() } else { format!("in [{table}]") };
+        let place = if table.is_empty() { "at the top level".to_owned() } else { format!("in [{table}]") };
+
         let siblings = self.0.get(&table).map_or(&[][..], |keys| keys);
         let near = |known: &&String| strsim::damerau_levenshtein(key, known) <= (key.len().max(known.len()) / 3).max(1);
         let best = siblings.iter().filter(near).min_by_key(|known| strsim::damerau_levenshtein(key, known));
         let elsewhere = self.0.iter().find(|(other, keys)| !other.is_empty() && keys.iter().any(|k| k == key));
+
         match (best, elsewhere) {
             (Some(best), _) => format!("unknown key `{key}` {place}; did you mean `{best}`?"),
             (None, Some((other, _))) => format!("unknown key `{key}` {place}; it belongs in [{other}]"),
             (None, None) if siblings.is_empty() => format!("unknown key `{key}` {place}"),
-            (None, None) => format!("unknown key `{key}` {place}; known are {}", siblings.join(", ")),
+            (None, None) => format!("unknown key `{key}` {place}; expected one of {}", siblings.join(", ")),
         }
     }
 }

@@ -9,9 +9,9 @@
 //! ```
 //!
 //! **Invariants**
-//! - A [`Config`] that [`Config::parse`] returned has passed the rules in `check`: no port twice, no listener open to
-//!   the network by accident, timings that can work.
-//! - Every key has a default ([`Config::default`], for listeners [`Listeners::of_a_file`]) and stands in
+//! - A [`Config`] that [`Config::parse`] returned has passed the rules in `check`: no port conflicts, no listener
+//!   exposed to the network by accident, and consistent timings.
+//! - Every key has a default ([`Config::default`], for listeners [`Listeners::file_defaults`]) and is listed in
 //!   `config/highwater.toml`; a test compares the two.
 //! - Once syntax and types are right, all problems of a file are found at once, each with its line;
 //!   an unknown key is a problem, never ignored.
@@ -112,13 +112,13 @@ pub struct Node {
     pub rack: String,
 }
 
-/// All `[[listener]]` tables. None by default: a node that a program embeds opens no port unless it is told to. A file
-/// that names none gets [`Listeners::of_a_file`].
+/// All `[[listener]]` tables. None by default: a node that a program embeds opens no port unless it is configured to. A
+/// file without any gets [`Listeners::file_defaults`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Listeners(pub Vec<Listener>);
 
-/// `[[listener]]`: an address at which clients reach the node. It gains fields in later releases: begin with
+/// `[[listener]]`: an address at which clients reach the node. It gains fields in later releases: start from
 /// [`Listener::new`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
@@ -126,31 +126,31 @@ pub struct Listener {
     pub kind: ListenerKind,
     /// Local address that the listener binds.
     pub bind: SocketAddr,
-    /// Address that clients are told to connect to. Default: `bind`.
+    /// Address advertised to clients. Default: `bind`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertised: Option<Address>,
     /// Whether clients are admitted without a certificate. A loopback listener admits them anyway, unless
     /// `client_certificates` is set.
     #[serde(default)]
     pub anonymous: bool,
-    /// Whether clients must show a certificate for this cluster (native and Kafka).
+    /// Whether clients must present a certificate for this cluster (native and Kafka).
     #[serde(default)]
     pub client_certificates: bool,
     /// Certificate of a separate CA that signs only clients' certificates. Default: the cluster's CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_ca: Option<PathBuf>,
-    /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete groups, move
-    /// leaderships.
-    #[serde(default = "yes", skip_serializing_if = "is_yes")]
+    /// Whether administrative requests are allowed: to create, change and delete topics, reset and delete consumer
+    /// groups, move leaderships.
+    #[serde(default = "default_true", skip_serializing_if = "is_true")]
     pub manage: bool,
 }
 
-const fn yes() -> bool {
+const fn default_true() -> bool {
     true
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
-const fn is_yes(value: &bool) -> bool {
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
+const fn is_true(value: &bool) -> bool {
     *value
 }
 
@@ -160,7 +160,7 @@ const fn is_yes(value: &bool) -> bool {
 pub enum ListenerKind {
     /// Highwater's native protocol, over QUIC (UDP).
     Native,
-    /// Health and metrics only, for monitors (TCP, without TLS). It is often open to anybody, so nothing that shows
+    /// Health and metrics only, for monitors (TCP, without TLS). It is often unauthenticated, so nothing that shows
     /// records or changes the cluster is ever served on this kind: the name `console` is reserved for that.
     Http,
     /// Apache Kafka's protocol, over TCP. A connection is encrypted if the client opens it with a TLS handshake.
@@ -177,7 +177,7 @@ pub struct Tls {
     pub certificate: PathBuf,
     /// Private key of this node.
     pub key: PathBuf,
-    /// Revocation lists of the CA: certificates on them are refused.
+    /// Revocation lists of the CA: certificates on them are rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revoked: Option<PathBuf>,
 }
@@ -192,24 +192,24 @@ pub struct Log {
     pub wal_files_max: u32,
     /// Size of a partition's segment file, in bytes; retention by size removes whole segments.
     pub segment_bytes: u64,
-    /// Memory for the newest records, in bytes: for replication, and for consumers a little behind.
+    /// Memory for the newest records, in bytes: for replication, and for consumers that lag slightly.
     pub cache_bytes: u64,
     /// Memory for the newest batches, in bytes: for consumers at the end of their partitions.
     pub tail_bytes: u64,
-    /// Free bytes of the file system below which produce is refused until there is room again.
+    /// Minimum free space of the file system, in bytes. Below it, produce requests are rejected.
     pub free_bytes_min: u64,
 }
 
-/// `[pools]`: limits on the bytes of requests in flight and on connections. Above a byte limit requests are refused as
+/// `[pools]`: limits on the bytes of requests in flight and on connections. Above a byte limit requests are rejected as
 /// overloaded, and clients retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pools {
-    /// Limit on the bytes of produce requests that are not answered yet.
+    /// Limit on the bytes of produce requests in flight.
     pub produce_bytes: u64,
     /// Limit on the bytes of fetch responses that are not sent yet.
     pub response_bytes: u64,
-    /// Limit on the bytes in flight of control requests: offset commits, group joins and heartbeats.
+    /// Limit on the bytes in flight of control requests: offset commits, consumer group joins and heartbeats.
     pub control_bytes: u64,
     /// Maximum number of client connections.
     pub connections: u32,
@@ -222,7 +222,7 @@ pub struct Pools {
 pub struct Raft {
     /// Interval between heartbeats of two nodes, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Silence after which a node is suspected to be dead, in milliseconds.
+    /// Time without heartbeats after which a node is suspected to be dead, in milliseconds.
     pub suspicion_ms: u64,
     /// Shortest election timeout, in milliseconds.
     pub election_ms_min: u64,
@@ -236,7 +236,7 @@ pub struct Raft {
     pub transfer_ms: u64,
 }
 
-/// `[topics]`: defaults of new topics, and how many replicas this node takes.
+/// `[topics]`: defaults of new topics, and how many replicas this node may host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Topics {
@@ -244,9 +244,9 @@ pub struct Topics {
     pub partitions: u32,
     /// Replicas of each partition; fewer when there are fewer nodes.
     pub replication_factor: u32,
-    /// Most replicas that this node hosts; 0: as many as it has memory for.
+    /// Maximum number of replicas that this node hosts; 0: as many as it has memory for.
     pub replicas_max: u32,
-    /// Whether a topic that a Kafka client asks for is created when it does not exist.
+    /// Whether a topic that a Kafka client requests is created when it does not exist.
     pub auto_create: bool,
 }
 
@@ -258,7 +258,7 @@ pub struct Retention {
     pub ms: Keep,
     /// Bytes per partition above which the oldest segments are removed; -1: no limit.
     pub bytes: Keep,
-    /// Interval at which a node looks for records to remove, in milliseconds.
+    /// Interval at which a node checks for records to remove, in milliseconds.
     pub check_ms: u64,
 }
 
@@ -273,7 +273,7 @@ impl TryFrom<i64> for Keep {
         match (n, u64::try_from(n)) {
             (-1, _) => Ok(Self(None)),
             (_, Ok(n)) => Ok(Self(Some(n))),
-            (n, Err(_)) => Err(format!("{n} is neither a number from 0 nor -1 (for no limit)")),
+            (n, Err(_)) => Err(format!("invalid limit {n}: expected a non-negative number, or -1 for no limit")),
         }
     }
 }
@@ -288,9 +288,10 @@ impl From<Keep> for i64 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Groups {
-    /// Time that a group waits for a member that lost its connection, in milliseconds.
+    /// Time that a consumer group waits for a member that lost its connection, in milliseconds.
     pub session_grace_ms: u64,
-    /// Time after which the offsets of a group without members or commits are forgotten, in milliseconds; -1: never.
+    /// Time after which the offsets of a consumer group without members or commits are deleted, in milliseconds; -1:
+    /// never.
     pub retention_ms: Keep,
 }
 
@@ -414,19 +415,20 @@ impl Default for Groups {
 }
 
 impl Config {
-    /// Makes the config of node `id` (from 1) in a cluster of `nodes` nodes on this machine, as in `config/node-N.toml`
-    /// and as `dev` starts them: ports 7420 and up, ten apart.
+    /// Creates the config of node `id` (from 1) in a cluster of `nodes` nodes on this machine, as in
+    /// `config/node-N.toml` and as `dev` starts them: ports 7420 and up, ten apart.
     ///
     /// # Panics
     /// When `id` is not in `1..=nodes`, or there are more nodes than ports for them.
     pub fn local(id: u16, nodes: u16) -> Self {
-        assert!((1..=nodes).contains(&id), "node {id} is not one of {nodes}");
+        assert!((1..=nodes).contains(&id), "node id {id} is not in 1..={nodes}");
         let port = |id: u16, base: u16| base + (id - 1) * limits::PORT_STEP;
         let seed = |id: u16| Seed {
             id: NodeId(id.into()),
             peer: loopback(port(id, limits::PORT_PEER)).into(),
             control: loopback(port(id, limits::PORT_CONTROL)).into(),
         };
+
         let mut config = Self::default();
         config.cluster.seeds = (1..=nodes).map(seed).collect();
         config.listeners = Listeners::of_a_file();
@@ -437,6 +439,7 @@ impl Config {
         for listener in &mut config.listeners.0 {
             listener.bind.set_port(port(id, listener.bind.port()));
         }
+
         config.tls.certificate = format!("highwater-certs/node-{id}.pem").into();
         config.tls.key = format!("highwater-certs/node-{id}.key").into();
         config
@@ -444,7 +447,7 @@ impl Config {
 
     /// Serializes the config as TOML text, which [`Config::parse`] reads back to an equal config.
     pub fn to_toml(&self) -> String {
-        toml::to_string(self).expect("every key is a string, number, list or table")
+        toml::to_string(self).expect("every config value is a string, number, list or table")
     }
 
     /// Addresses at which other nodes reach this one: for replication and for control.
@@ -515,7 +518,7 @@ impl Raft {
 }
 
 impl Listener {
-    /// Makes a listener on `bind` with defaults for everything else.
+    /// Creates a listener on `bind` with defaults for everything else.
     pub const fn new(kind: ListenerKind, bind: SocketAddr) -> Self {
         Self {
             kind,
@@ -528,7 +531,7 @@ impl Listener {
         }
     }
 
-    /// Address that clients are told to connect to.
+    /// Address advertised to clients.
     pub fn advertised(&self) -> Address {
         self.advertised.clone().unwrap_or_else(|| self.bind.into())
     }
@@ -539,16 +542,18 @@ mod digests {
     use super::*;
 
     fn differing(change: impl Fn(&mut Config)) -> Option<&'static str> {
-        let (one, mut other) = (Config::local(1, 3), Config::local(2, 3));
+        let one = Config::local(1, 3);
+        let mut other = Config::local(2, 3);
         change(&mut other);
         Config::sections_that_differ(one.digest(), other.digest())
     }
 
     #[test]
     fn what_must_be_the_same_on_all_nodes_is_compared_by_section() {
-        assert_eq!(differing(|_| ()), None, "nodes differ in what is their own");
+        assert_eq!(differing(|_| ()), None, "per-node settings may differ");
         assert_eq!(differing(|c| c.log.cache_bytes += 1), None);
         assert_eq!(differing(|c| c.cluster.home_groups = 4), Some("[cluster]"));
+
         let raft: [fn(&mut Raft) -> &mut u64; 6] = [
             |raft| &mut raft.heartbeat_ms,
             |raft| &mut raft.suspicion_ms,
@@ -560,6 +565,7 @@ mod digests {
         for timing in raft {
             assert_eq!(differing(|c| *timing(&mut c.raft) += 1), Some("[raft]"));
         }
+
         assert_eq!(
             differing(|c| {
                 c.cluster.name.push('x');
@@ -567,6 +573,7 @@ mod digests {
             }),
             Some("[cluster] and [raft]")
         );
+
         // Nodes of different releases exchange the digest: it may change only with the version number that leads the
         // hashed text.
         assert_eq!(format!("{:016x}", Config::local(1, 3).digest()), "fb289f62ae30d267");

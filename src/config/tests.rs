@@ -45,11 +45,13 @@ fn of_an_empty_file() -> Config {
 
 #[test]
 fn the_commented_file_has_every_key() {
-    let (mut shown, mut known) = Default::default();
+    let mut shown = Default::default();
+    let mut known = Default::default();
     let text = with_optional_keys(&file("highwater.toml"));
     paths(&text.parse().unwrap(), "", &mut shown);
     paths(&toml::Table::try_from(Config::with_every_key()).unwrap(), "", &mut known);
     assert_eq!(shown, known);
+
     let refused = problems(&text);
     assert_eq!(
         refused.lines().filter(|line| line.contains("unknown") || line.contains("invalid")).count(),
@@ -87,18 +89,19 @@ fn what_is_written_reads_back() {
 #[test]
 fn unknown_keys_are_refused() {
     let said = problems(
-        "nodes = 3\n[log]\nwal_fle_bytes = 3\nheartbeat_ms = 7\nzebra = 1\n[rafts]\nx = 1\n[cluster]\nseeds = [\n  { id = 1, peer = \"h:1\", \
-         control = \"h:2\", adress = 1 },\n]\n[[listener]]\nkind = \"http\"\nbind = \"127.0.0.1:1\"\nadvertized = \"h:1\"",
+        "nodes = 3\n[log]\nwal_fle_bytes = 3\nheartbeat_ms = 7\nzebra = 1\n[rafts]\nx = 1\n\
+         [cluster]\nseeds = [\n  { id = 1, peer = \"h:1\", control = \"h:2\", adress = 1 },\n]\n\
+         [[listener]]\nkind = \"http\"\nbind = \"127.0.0.1:1\"\nadvertized = \"h:1\"",
     );
     insta::assert_snapshot!(said, @r"
-    x.toml:1: 127.0.0.1:7421 is reachable from this machine only, but others are told h:1; bind 0.0.0.0:7421
-    x.toml:1: 127.0.0.1:7422 is reachable from this machine only, but others are told h:2; bind 0.0.0.0:7422
-    x.toml:1: unknown key `nodes` at the top; did you mean `node`?
+    x.toml:1: 127.0.0.1:7421 is only reachable from this machine, but the node advertises h:1; bind to 0.0.0.0:7421
+    x.toml:1: 127.0.0.1:7422 is only reachable from this machine, but the node advertises h:2; bind to 0.0.0.0:7422
+    x.toml:1: unknown key `nodes` at the top level; did you mean `node`?
     x.toml:3: unknown key `wal_fle_bytes` in [log]; did you mean `wal_file_bytes`?
     x.toml:4: unknown key `heartbeat_ms` in [log]; it belongs in [raft]
-    x.toml:5: unknown key `zebra` in [log]; known are cache_bytes, free_bytes_min, segment_bytes, tail_bytes, wal_file_bytes, wal_files_max
-    x.toml:6: unknown key `rafts` at the top; did you mean `raft`?
-    x.toml:10: unknown key `adress` in [cluster.seeds]; known are control, id, peer
+    x.toml:5: unknown key `zebra` in [log]; expected one of cache_bytes, free_bytes_min, segment_bytes, tail_bytes, wal_file_bytes, wal_files_max
+    x.toml:6: unknown key `rafts` at the top level; did you mean `raft`?
+    x.toml:10: unknown key `adress` in [cluster.seeds]; expected one of control, id, peer
     x.toml:15: unknown key `advertized` in [listener]; did you mean `advertised`?
     ");
 }
@@ -106,8 +109,8 @@ fn unknown_keys_are_refused() {
 #[test]
 fn an_unknown_key_may_be_a_number() {
     let said = problems("7 = 1\n[node]\n7 = 1\n");
-    assert!(said.contains("x.toml:1: unknown key `7` at the top"), "{said}");
-    assert!(said.contains("x.toml:3: unknown key `7` in [node]; known are"), "{said}");
+    assert!(said.contains("x.toml:1: unknown key `7` at the top level"), "{said}");
+    assert!(said.contains("x.toml:3: unknown key `7` in [node]; expected one of"), "{said}");
 }
 
 #[test]
@@ -147,23 +150,24 @@ heartbeat_ms = 400
 bytes = 1
 "#,
     );
+
     insta::assert_snapshot!(said, @r#"
-    x.toml:3: "Köln" cannot name a cluster; use 1 to 40 of a-z, 0-9 and '-' (not at its ends): certificates carry it
-    x.toml:6: 10.0.0.1:7421 is there twice; each seed has its own two addresses
-    x.toml:6: seed 1 is there twice; each node has its own id
-    x.toml:8: home_groups is between 1 and 16
-    x.toml:10: 70000 cannot be a node's id; ids are from 1 to 65535
-    x.toml:11: 0.0.0.0:7421 listens everywhere and this node is no seed: say in peer_advertised where others reach it
-    x.toml:15: 0.0.0.0:7420 is open to the network: bind 127.0.0.1, ask for client_certificates = true, or let everybody in by anonymous = true
-    x.toml:15: 0.0.0.0:7420 listens everywhere: say in advertised which address clients connect to
-    x.toml:15: UDP port 7420 is already taken by node.control_bind
-    x.toml:18: 192.168.1.1:7423 is open to the network: bind 127.0.0.1, or let everybody in by anonymous = true
-    x.toml:24: TCP port 7423 is already taken by listener.1.bind
-    x.toml:25: anonymous and client_certificates exclude each other; choose one
-    x.toml:26: an http listener has no TLS; bind it to loopback, or allow anonymous = true
-    x.toml:28: 5 is not between 1048576 and 17179869184: a segment holds the largest batch
-    x.toml:29: suspicion_ms must be at least twice heartbeat_ms (400), else one lost packet is a death
-    x.toml:32: 1 is not between 5 and 18446744073709551615: retention removes whole segments (log.segment_bytes)
+    x.toml:3: invalid cluster name "Köln"; use 1 to 40 characters of a-z, 0-9 and '-' (not first or last), because the name is part of certificates
+    x.toml:6: duplicate seed address 10.0.0.1:7421; use unique peer and control addresses for each seed
+    x.toml:6: duplicate seed id 1; use a unique id for each node
+    x.toml:8: home_groups must be between 1 and 16
+    x.toml:10: invalid node id 70000; expected 1 to 65535
+    x.toml:11: 0.0.0.0:7421 listens on all interfaces and this node is not a seed: set peer_advertised to the address that other nodes connect to
+    x.toml:15: 0.0.0.0:7420 is exposed to the network without authentication: bind to 127.0.0.1, set client_certificates = true, or set anonymous = true to allow all clients
+    x.toml:15: 0.0.0.0:7420 listens on all interfaces: set `advertised` to the address that clients use
+    x.toml:15: UDP port 7420 is already used by node.control_bind
+    x.toml:18: 192.168.1.1:7423 is exposed to the network without authentication: bind to 127.0.0.1, or set anonymous = true to allow all clients
+    x.toml:24: TCP port 7423 is already used by listener.1.bind
+    x.toml:25: anonymous and client_certificates are mutually exclusive; choose one
+    x.toml:26: an http listener does not support TLS; bind it to loopback, or set anonymous = true
+    x.toml:28: log.segment_bytes must be between 1048576 and 17179869184, but is 5: a segment must hold a maximum-size batch
+    x.toml:29: suspicion_ms must be at least twice heartbeat_ms (400), or one lost packet marks a node as dead
+    x.toml:32: retention.bytes must be between 5 and 18446744073709551615, but is 1: retention removes whole segments (log.segment_bytes)
     "#);
 }
 
@@ -184,21 +188,22 @@ fn wrong_types_and_syntax_have_their_line() {
         problems("[cluster]\nseeds = [{ id = 1 }]"),
         Config::load("no/such/file.toml".as_ref()).unwrap_err().to_string(),
     ];
+
     insta::assert_snapshot!(said.join("\n"), @r#"
     x.toml:3: invalid type: string "one", expected u32
     x.toml:2: invalid value: integer `-1`, expected u32
-    x.toml:2: invalid socket address syntax; write it as "127.0.0.1:7420", with an IP address
-    x.toml:2: there is no kind "nativ", only "native", "kafka" and "http"; did you mean "native"?
-    x.toml:2: there is no kind "NATIVE", only "native", "kafka" and "http"; did you mean "native"?
-    x.toml:2: there is no kind "amqp", only "native", "kafka" and "http"
+    x.toml:2: invalid socket address syntax; expected an IP address and port, such as "127.0.0.1:7420"
+    x.toml:2: unknown listener kind "nativ", expected "native", "kafka" or "http"; did you mean "native"?
+    x.toml:2: unknown listener kind "NATIVE", expected "native", "kafka" or "http"; did you mean "native"?
+    x.toml:2: unknown listener kind "amqp", expected "native", "kafka" or "http"
     x.toml:1: missing field `bind`
-    x.toml:2: "host" is not an address (it has no port); write it as "host:port"
-    x.toml:2: "host:0" is not an address (nobody can connect to port 0); write it as "host:port"
-    x.toml:2: "a b:1" is not an address (its host has a character that no name or IP address has; IPv6 goes into brackets); write it as "host:port"
+    x.toml:2: invalid address "host" (missing port); expected "host:port"
+    x.toml:2: invalid address "host:0" (the port must not be 0); expected "host:port"
+    x.toml:2: invalid address "a b:1" (invalid character in the host; an IPv6 address must be in brackets); expected "host:port"
     x.toml:3: duplicate key
     x.toml:4: unclosed table, expected `]`
     x.toml:2: missing field `peer`
-    no/such/file.toml: cannot be read: No such file or directory (os error 2); name an existing file, or make one with `highwater config template`
+    no/such/file.toml: failed to read the file: No such file or directory (os error 2); specify an existing file, or create one with `highwater config template`
     "#);
 }
 
@@ -217,7 +222,7 @@ fn open_listeners_say_whom_they_let_in() {
 fn the_kind_of_a_console_is_reserved() {
     let text = "[[listener]]\nkind = \"console\"\nbind = \"127.0.0.1:7424\"";
     let said = Config::parse(text, "x.toml").unwrap_err().to_string();
-    assert!(said.contains("x.toml:2: this release has no console"), "{said}");
+    assert!(said.contains("x.toml:2: kind \"console\" is not supported"), "{said}");
 }
 
 #[test]
@@ -242,9 +247,11 @@ fn the_digest_is_of_the_cluster_alone() {
     let same = digest(|_| ());
     assert_eq!(same, Config::local(3, 3).cluster.digest());
     assert_eq!(same, digest(|c| c.cluster.seeds.reverse()));
+
     // The digest is stored, and exchanged between releases: it may change only with the version number that leads the
     // hashed text.
     assert_eq!(format!("{same:016x}"), "fb289f62f9f94185");
+
     for other in [
         digest(|c| c.cluster.name.push('x')),
         digest(|c| c.cluster.home_groups = 4),
@@ -276,24 +283,27 @@ fn a_file_that_is_no_utf_8_is_told_what_it_is() {
     let utf_16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
     let with_mark = [vec![0xff, 0xfe], utf_16(u16::to_le_bytes)].concat();
     let latin_1 = [text.as_bytes(), b"# K\xf6ln\n"].concat();
+
+    let utf_16_error = "x.toml: the file is UTF-16 (the default of PowerShell and some editors); save it as UTF-8";
     for (bytes, said) in [
-        (with_mark, "x.toml: is UTF-16, as some editors and PowerShell write it; save it as UTF-8"),
-        (utf_16(u16::to_be_bytes), "x.toml: is UTF-16, as some editors and PowerShell write it; save it as UTF-8"),
-        (latin_1, "x.toml:3: the byte 0xf6 is no text in UTF-8; save the file as UTF-8"),
+        (with_mark, utf_16_error),
+        (utf_16(u16::to_be_bytes), utf_16_error),
+        (latin_1, "x.toml:3: invalid byte 0xf6 in UTF-8 text; save the file as UTF-8"),
     ] {
         std::fs::write(&path, bytes).unwrap();
         let found = Config::load(&path).unwrap_err().to_string();
         assert!(found.ends_with(said), "{found}");
     }
+
     std::fs::write(&path, [b"\xef\xbb\xbf", text.as_bytes()].concat()).unwrap();
-    assert_eq!(Config::load(&path).unwrap().node.id, NodeId(2), "a mark of UTF-8 does no harm");
+    assert_eq!(Config::load(&path).unwrap().node.id, NodeId(2), "a UTF-8 byte order mark is accepted");
 }
 
 #[test]
 fn what_is_seldom_meant_is_remarked() {
     let listener = "[[listener]]\nkind = \"native\"\nbind = \"0.0.0.0:7420\"\nanonymous = true\nadvertised = ";
     let remarks = |address: &str| Config::parse(&format!("{listener}\"{address}\""), "x.toml").unwrap().remarks();
-    assert!(remarks("localhost:7420")[0].contains("those of other machines find nothing there"));
+    assert!(remarks("localhost:7420")[0].contains("clients on other machines cannot reach"));
     assert_eq!(remarks("broker-1:7420"), Vec::<String>::new());
     assert!(!Config::names_its_node("") && !Config::names_its_node("[node]\ndata_dir = \"x\""));
     assert!(Config::names_its_node("node = { id = 1 }"));
@@ -304,5 +314,5 @@ fn a_config_made_in_code_is_checked_too() {
     assert_eq!(Config::local(1, 3).problems(), Vec::<String>::new());
     let mut config = Config::local(1, 3);
     config.listeners.0[1].client_certificates = true;
-    assert!(config.problems()[0].contains("an http listener has no TLS"));
+    assert!(config.problems()[0].contains("an http listener does not support TLS"));
 }

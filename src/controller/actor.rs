@@ -14,27 +14,27 @@ use crate::{
     runtime::ReplySlot,
     types::TopicId,
 };
-use highwater_raft::machine::Command as Raw;
+use highwater_raft::machine::Command as RawCommand;
 use std::{collections::VecDeque, sync::Arc};
 use tokio::time::Instant;
 
-/// Maximum number of remembered ids of deleted or refused topics: as many as can accumulate while a delayed request is
-/// in flight.
+/// Maximum number of remembered ids of deleted topics and rejected creations: as many as can accumulate while a delayed
+/// request is in flight.
 const OVER_MAX: usize = 1024;
 
 /// Messages to the controller's replica on this node.
 #[derive(Debug)]
 pub(super) enum Request {
     /// A controller command, which runs only if this replica leads, and the channel for its result.
-    Execute(Raw, ReplySlot<Result<Executed, ExecuteError>>),
+    Execute(RawCommand, ReplySlot<Result<Executed, ExecuteError>>),
 }
 
 pub(super) type Slot = ReplySlot<Result<Executed, ExecuteError>>;
 
 pub(super) struct ControllerLogic {
     shared: Arc<Shared>,
-    /// Ids of deleted topics and of refused creations. A client that gets no answer retries at another node; its
-    /// delayed first request must not create a topic that was deleted meanwhile, or whose creation was refused.
+    /// Ids of deleted topics and of rejected creations. A client that gets no response retries at another node; its
+    /// delayed first request must not create a topic that was deleted meanwhile, or whose creation was rejected.
     over: VecDeque<TopicId>,
 }
 
@@ -43,16 +43,16 @@ impl ControllerLogic {
         Self { shared, over: VecDeque::new() }
     }
 
-    /// Returns the refusal for a delayed creation of a topic that was already deleted or refused.
-    fn came_late(&self, machine: &ControllerMachine, command: &Raw) -> Option<Refusal> {
+    /// Returns the rejection for a delayed creation of a topic that was already deleted or rejected.
+    fn came_late(&self, machine: &ControllerMachine, command: &RawCommand) -> Option<Refusal> {
         let CreateTopic { name, .. } = creation(command).filter(|creation| self.over.contains(&creation.id))?;
         let exists = machine.metadata().topics.contains_key(&name);
         Some(if exists { Refusal::TopicExists { name } } else { Refusal::TopicDeleted { name } })
     }
 
     /// Remembers a topic's id as soon as its deletion is proposed, because a delayed creation of the topic may follow
-    /// right behind.
-    fn note_deletion(&mut self, machine: &ControllerMachine, command: &Raw) {
+    /// immediately.
+    fn note_deletion(&mut self, machine: &ControllerMachine, command: &RawCommand) {
         if let Some(Ok(Command::DeleteTopic(DeleteTopic { name, id }))) = Command::decode(command) {
             let id = id.or_else(|| machine.metadata().topics.get(&name).map(|topic| topic.id));
             self.remember(id);
@@ -66,7 +66,7 @@ impl ControllerLogic {
 }
 
 /// Decodes the command if it creates a topic.
-fn creation(command: &Raw) -> Option<CreateTopic> {
+fn creation(command: &RawCommand) -> Option<CreateTopic> {
     match Command::decode(command)? {
         Ok(Command::CreateTopic(creation)) => Some(creation),
         _ => None,
@@ -84,7 +84,7 @@ impl ReplicaLogic for ControllerLogic {
     }
 
     fn promoted(&mut self, _: &ControllerMachine, status: &Status, _: &mut Outbox<Self>) {
-        tracing::info!(term = status.term, "leads the controller group");
+        tracing::info!(term = status.term, "became controller leader");
     }
 
     fn lead(&mut self, (): &mut (), machine: &ControllerMachine, _: &Status, request: Request, out: &mut Outbox<Self>) {
@@ -94,9 +94,10 @@ impl ReplicaLogic for ControllerLogic {
             if node == self.shared.node { limits::FEATURE_LEVEL } else { replica_health.level_of(node).unwrap_or(0) }
         };
         let objection = || machine.objection(&command, |node| replica_health.room_of(node), level);
+
         match self.came_late(machine, &command).or_else(objection) {
             // A node that has just started has not reported its feature level (the commands that its release knows)
-            // yet, so the refusal is retriable.
+            // yet, so the rejection is retriable.
             Some(refusal @ Refusal::OlderNode { node, .. }) if replica_health.level_of(node).is_none() => {
                 slot.answer(Err(ExecuteError::Refused(Refused { code: Code::NotReady, ..refused(&refusal) })));
             }
@@ -133,10 +134,10 @@ impl ReplicaLogic for ControllerLogic {
     }
 
     fn publish(&mut self, machine: &ControllerMachine, _: &Status) {
-        // The assertion fails a replica of too old a release before its state is used: it would refuse commands that
+        // The assertion fails a replica of too old a release before its state is used: it would reject commands that
         // others apply.
         let level = machine.feature_level();
-        assert!(level <= limits::FEATURE_LEVEL, "the cluster uses feature level {level}: run a release that knows it");
+        assert!(level <= limits::FEATURE_LEVEL, "unsupported cluster feature level {level}: upgrade this node");
         self.shared.publish_level(level);
         self.shared.publish(machine.metadata());
     }

@@ -10,7 +10,7 @@ use crate::{
 use highwater_raft::ReplicaId;
 use serde::{Deserialize, Serialize};
 
-/// Outcome of a command that was not refused.
+/// Outcome of a command that was not rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// The cluster is bootstrapped, by this command or by an earlier one with the same cluster id.
@@ -46,11 +46,11 @@ pub enum Answer {
         /// The deleted topic's id.
         id: TopicId,
     },
-    /// The report (about a replica, a group's voters or the cluster's feature level) was recorded, or was already
+    /// The report (about a replica, a Raft group's voters or the cluster's feature level) was recorded, or was already
     /// known.
     #[serde(rename = "n")]
     Noted,
-    /// A block of producer ids, `first .. first + count`, was reserved for the node that asked.
+    /// A block of producer ids, `first .. first + count`, was reserved for the requesting node.
     #[serde(rename = "p")]
     ProducerBlock {
         /// The first id of the block.
@@ -91,23 +91,23 @@ pub struct Executed {
 /// Failure to execute a controller command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ExecuteError {
-    /// The controller refused the command.
+    /// The controller rejected the command.
     #[error("{}", .0.message)]
     #[serde(rename = "r")]
     Refused(Refused),
     /// Another node leads the controller group, or the group has no leader now.
-    #[error("this node does not lead the controller group")]
+    #[error("this node is not the controller leader")]
     #[serde(rename = "l")]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
     },
     /// Too few replicas of the controller group respond.
-    #[error("no quorum of the controller group answers")]
+    #[error("the controller has no quorum")]
     #[serde(rename = "q")]
     NoQuorum,
     /// The deadline passed; the command may or may not be executed.
-    #[error("the controller group gave no answer in time")]
+    #[error("the controller request timed out")]
     #[serde(rename = "t")]
     TimedOut,
 }
@@ -119,7 +119,7 @@ impl Lost for Result<Executed, ExecuteError> {
 }
 
 impl ExecuteError {
-    /// Converts the error to a refusal of the native protocol.
+    /// Converts the error to an error response of the native protocol.
     pub fn refused(&self) -> Refused {
         match self {
             Self::Refused(refused) => refused.clone(),
@@ -141,11 +141,16 @@ impl Advice for ExecuteError {
 
     fn advice(&self) -> String {
         match self {
-            Self::Refused(_) => "do what the message says".into(),
+            // The message of a rejection has the form "problem; advice".
+            Self::Refused(refused) => match refused.message.split_once("; ") {
+                Some((_, advice)) => advice.into(),
+                None if refused.code.is_retriable() => "retry the request".into(),
+                None => "correct the request, then retry".into(),
+            },
             Self::NotLeader { .. } | Self::NoQuorum => {
-                "try again; if it stays so, start the seed nodes that are down".into()
+                "retry; if the error persists, start the seed nodes that are down".into()
             }
-            Self::TimedOut => "look whether it was done, then try again".into(),
+            Self::TimedOut => "check whether the command took effect, then retry".into(),
         }
     }
 }
@@ -173,6 +178,7 @@ pub(super) fn refused(refusal: &Refusal) -> Refused {
         | Refusal::UnknownCommand { .. } => Code::BadRequest,
         Refusal::NoProducerIds => Code::Internal,
     };
+
     Refused::new(code, format!("{refusal}; {}", refusal.advice()))
 }
 
@@ -198,9 +204,11 @@ mod tests {
             ExecuteError::NoQuorum,
             ExecuteError::TimedOut,
         ];
+
         let all: Vec<Result<Executed, ExecuteError>> = answers.chain(errors.into_iter().map(Err)).collect();
         let bytes: Vec<u8> = all.iter().flat_map(|one| rmp_serde::to_vec_named(one).unwrap()).collect();
         highwater_raft::testing::golden("peers/executed.hex", &bytes);
+
         // The golden file covers every variant that can be decoded.
         let unknown = |read: Result<(), rmp_serde::decode::Error>| read.unwrap_err().to_string();
         let bytes = rmp_serde::to_vec("?").unwrap();
@@ -208,5 +216,13 @@ mod tests {
         assert_eq!(told, "unknown variant `?`, expected one of `b`, `r`, `c`, `a`, `d`, `n`, `p`");
         let told = unknown(rmp_serde::from_slice::<ExecuteError>(&bytes).map(drop));
         assert_eq!(told, "unknown variant `?`, expected one of `r`, `l`, `q`, `t`");
+    }
+
+    #[test]
+    fn rejection_advice_is_taken_from_its_message() {
+        let advice = |code, message: &str| ExecuteError::Refused(Refused::new(code, message)).advice();
+        assert_eq!(advice(Code::TopicExists, "topic a already exists; choose another name"), "choose another name");
+        assert_eq!(advice(Code::NotReady, "not ready"), "retry the request");
+        assert_eq!(advice(Code::BadRequest, "bad request"), "correct the request, then retry");
     }
 }

@@ -18,7 +18,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use highwater_raft::{GroupId, machine::Command as Raw};
+use highwater_raft::{GroupId, machine::Command as RawCommand};
 use std::{
     sync::{
         Arc,
@@ -31,7 +31,7 @@ use tokio::sync::{Mutex, watch};
 /// The Raft group of the controller.
 pub const GROUP: GroupId = GroupId(limits::CONTROLLER_GROUP);
 
-/// Pause between attempts to find the leader.
+/// Delay between attempts to find the leader.
 const RETRY: Duration = Duration::from_millis(50);
 /// Timeout of one request to the leader, after which the leader is looked up again.
 const ATTEMPT: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ impl Shared {
 }
 
 impl Controller {
-    /// Creates the controller handle of `node`. The node's replica is started later, by `Controller::host`.
+    /// Creates the controller handle of `node`. The node's replica is started later, by `Controller::start_replica`.
     pub fn new(node: NodeId, leaders: Leaders, peer_client: Arc<dyn PeerClient>) -> Self {
         Self(Arc::new(Shared {
             node,
@@ -103,24 +103,28 @@ impl Controller {
         self.0.feature_level.load(Relaxed)
     }
 
-    /// Raises the cluster's feature level to `level` if it is lower. A raise is refused unless all nodes have reported
+    /// Raises the cluster's feature level to `level` if it is lower. A raise is rejected unless all nodes have reported
     /// that they know `level`; if no raise is needed, their reports do not matter.
     pub async fn require_level(&self, level: u32, deadline: Duration) -> Result<(), Refused> {
         if self.feature_level() >= level {
             return Ok(());
         }
+
         // The check cannot be left to the leader: a leader that runs Highwater's first release proposes any command
         // unchecked.
         let is_older = |node: &NodeId| *node != self.0.node && self.0.replica_health.level_of(*node) < Some(level);
         if let Some(node) = self.metadata().nodes.keys().copied().find(is_older) {
-            let said =
-                format!("node {node} is of an earlier release, or has not been heard yet: bring all nodes to this one");
+            let said = format!(
+                "node {node} runs an older release or has not reported its version yet: \
+                 upgrade all nodes to this release"
+            );
             let code = self.0.replica_health.level_of(node).map_or(Code::NotReady, |_| Code::Unsupported);
             return Err(Refused::new(code, said));
         }
         if self.metadata().nodes.is_empty() {
-            return Err(Refused::new(Code::NotReady, "this node does not know its cluster yet; try again"));
+            return Err(Refused::new(Code::NotReady, "this node has no cluster metadata yet; retry shortly"));
         }
+
         self.execute(Command::RaiseLevel(RaiseLevel { level }), deadline).await.map_err(|error| error.refused())?;
         self.0.publish_level(level);
         Ok(())
@@ -164,17 +168,19 @@ impl Controller {
                 Some(leader) => self.forward(leader, &raw, left).await,
                 None => Err(ExecuteError::NotLeader { leader: None }),
             };
+
             match attempt {
                 Ok(Executed { answer, version }) => {
                     let mut seen = self.changed();
-                    // If this node's metadata lags past the deadline, the answer still holds: the command's effect is
-                    // just not visible here yet.
+                    // If this node's metadata lags past the deadline, the result is still valid: the command's effect
+                    // is just not visible here yet.
                     let _ = tokio::time::timeout_at(until, seen.wait_for(|seen| *seen >= version)).await;
                     return Ok(answer);
                 }
                 Err(ExecuteError::Refused(refused)) => return Err(ExecuteError::Refused(refused)),
                 Err(ExecuteError::NotLeader { .. } | ExecuteError::NoQuorum | ExecuteError::TimedOut) => {}
             }
+
             if clock::now() + RETRY >= until {
                 return Err(ExecuteError::TimedOut);
             }
@@ -183,13 +189,18 @@ impl Controller {
     }
 
     /// Runs a command if this node leads; also serves commands that other nodes forward.
-    pub async fn execute_here(&self, command: Raw, deadline: Duration) -> Result<Executed, ExecuteError> {
+    pub async fn execute_here(&self, command: RawCommand, deadline: Duration) -> Result<Executed, ExecuteError> {
         let (slot, answer) = ReplySlot::channel();
         self.0.address.send(Request::Execute(command, slot));
         tokio::time::timeout(deadline, answer).await.unwrap_or(Err(ExecuteError::TimedOut))
     }
 
-    async fn forward(&self, leader: NodeId, command: &Raw, deadline: Duration) -> Result<Executed, ExecuteError> {
+    async fn forward(
+        &self,
+        leader: NodeId,
+        command: &RawCommand,
+        deadline: Duration,
+    ) -> Result<Executed, ExecuteError> {
         let mut request = Vec::with_capacity(1 + command.body.len());
         request.push(command.kind);
         request.extend_from_slice(&command.body);
@@ -198,30 +209,33 @@ impl Controller {
         decode(&bytes).unwrap_or(Err(ExecuteError::TimedOut))
     }
 
-    /// Serves [`Service::Execute`], a command that node `from` has forwarded. A node may register, or take producer
-    /// ids, only in its own name.
+    /// Serves [`Service::Execute`], a command that node `from` has forwarded. A node may register, or allocate producer
+    /// ids, only for itself.
     pub async fn serve(&self, from: NodeId, mut request: Bytes) -> Bytes {
-        let speaks_for = |kind| match Command::decode(&Raw { kind, body: request.slice(1..) })?.ok()? {
+        let speaks_for = |kind| match Command::decode(&RawCommand { kind, body: request.slice(1..) })?.ok()? {
             Command::RegisterNode(register) => Some(register.node),
             Command::TakeProducerBlock(take) => Some(take.node),
             _ => None,
         };
         let stranger = request.first().and_then(|kind| speaks_for(*kind)).filter(|node| *node != from);
+
         let result = match (stranger, request.is_empty()) {
             (Some(node), _) => {
-                let said = format!("node {from} speaks for node {node}: nodes register themselves");
+                let said =
+                    format!("node {from} cannot act on behalf of node {node}; send the command from node {node}");
                 Err(ExecuteError::Refused(Refused::new(Code::Denied, said)))
             }
             (None, true) => Err(ExecuteError::NotLeader { leader: None }),
             (None, false) => {
                 let kind = request.split_to(1)[0];
-                self.execute_here(Raw { kind, body: request }, ATTEMPT).await
+                self.execute_here(RawCommand { kind, body: request }, ATTEMPT).await
             }
         };
+
         encode(&result)
     }
 
-    /// Allocates a producer id that was never given out before.
+    /// Allocates a producer id that was never issued before.
     pub async fn take_producer(&self, deadline: Duration) -> Result<ProducerId, ExecuteError> {
         // The lock is held across the request, so that concurrent callers share the new block.
         let mut block =
@@ -233,12 +247,13 @@ impl Controller {
                 _ => return Err(ExecuteError::TimedOut),
             }
         }
+
         let id = ProducerId(block.0);
         *block = (block.0 + 1, block.1 - 1);
         Ok(id)
     }
 
-    /// Waits until this node knows a leader of every partition of a topic. Returns `false` if `deadline` passed first.
+    /// Waits until this node knows a leader of every partition of a topic. Returns `false` if `timeout` elapses first.
     pub async fn led(&self, topic: TopicId, deadline: Duration) -> bool {
         let mut changed = self.0.leaders.changed();
         let all_led = async {

@@ -11,7 +11,7 @@ use std::{
 /// The leaderships and replicas that are placed on a node, by which the nodes for new Raft groups are chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// The number of groups whose preferred leader is this node.
+    /// The number of Raft groups whose preferred leader is this node.
     pub leaders: u32,
     /// The number of replicas that the node hosts.
     pub replicas: u32,
@@ -19,8 +19,8 @@ pub struct Load {
     pub avoid: bool,
 }
 
-/// Chooses the nodes for each of `count` new groups, the preferred leader first. `None` if there are fewer nodes than
-/// replicas.
+/// Chooses the nodes for each of `count` new Raft groups, the preferred leader first. `None` if there are fewer nodes
+/// than replicas.
 ///
 /// The node with the fewest leaderships leads a group, and the nodes with the fewest replicas follow. Equally loaded
 /// nodes stay even as far as possible: within one leadership and two replicas of each other.
@@ -29,6 +29,7 @@ pub fn place(nodes: &BTreeMap<NodeId, Load>, count: u32, replication_factor: u32
     if copies == 0 || copies > nodes.len() {
         return None;
     }
+
     let mut nodes = nodes.clone();
     let placed = (0..count).map(|_| {
         let chosen = choose(&nodes, copies);
@@ -90,12 +91,14 @@ pub fn leader_moves(
     for node in leaders.values() {
         *led.entry(*node).or_default() += 1;
     }
+
     let to_preferred = |(group, from): (&GroupId, &NodeId)| {
         let placement = metadata.groups.get(group)?;
         let to = placement.preferred()?;
         let votes = placement.replicas.iter().any(|r| r.node == to && r.state == ReplicaState::Voter);
         (to != *from && votes && alive.contains(&to)).then_some(LeaderMove { group: *group, from: *from, to })
     };
+
     let mut moves: Vec<_> = leaders.iter().filter_map(to_preferred).collect();
     moves.sort_by_key(|m| (Reverse(led.get(&m.from).copied()), m.group));
     moves.truncate(moves_max);
@@ -115,7 +118,11 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn equal_nodes_carry_equally(nodes in 1u32..9, copies in 1u32..6, topics in prop::collection::vec(1u32..20, 1..6)) {
+        fn equal_nodes_carry_equally(
+            nodes in 1u32..9,
+            copies in 1u32..6,
+            topics in prop::collection::vec(1u32..20, 1..6),
+        ) {
             let mut loads: BTreeMap<_, _> = (1..=nodes).map(|id| (NodeId(id), Load::default())).collect();
             for count in topics {
                 let Some(placed) = place(&loads, count, copies) else {
@@ -123,6 +130,7 @@ mod tests {
                     return Ok(());
                 };
                 prop_assert_eq!(&place(&loads, count, copies), &Some(placed.clone()));
+
                 for group in &placed {
                     prop_assert_eq!(group.len(), copies as usize);
                     prop_assert_eq!(group.iter().collect::<BTreeSet<_>>().len(), copies as usize, "distinct nodes");
@@ -132,6 +140,7 @@ mod tests {
                         load.leaders += u32::from(i == 0);
                     }
                 }
+
                 prop_assert!(spread(loads.values().map(|l| l.leaders)) <= 1, "leaders: {:?}", loads);
                 prop_assert!(spread(loads.values().map(|l| l.replicas)) <= 2, "replicas: {:?}", loads);
             }

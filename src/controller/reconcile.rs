@@ -1,8 +1,8 @@
 //! Reconciliation of a node's replicas with the metadata: a pure comparison that yields steps.
 //!
 //! After a restart, a metadata snapshot may be older than one that this node has already acted on. The caller must skip
-//! such snapshots, or a group with data would look deleted. Even then a snapshot may name an outdated replica of the
-//! controller group, if this node's replica was replaced meanwhile. That is harmless: replica ids only grow, and a
+//! such snapshots, or a Raft group with data would look deleted. Even then a snapshot may name an outdated replica of
+//! the controller group, if this node's replica was replaced meanwhile. That is harmless: replica ids only grow, and a
 //! lower one never replaces a higher one.
 
 use super::machine::{Metadata, Placement, Purpose, Replica, ReplicaState};
@@ -27,7 +27,7 @@ pub enum Step {
         replica: ReplicaId,
         /// The group's purpose.
         purpose: Purpose,
-        /// The group's initial membership, if the replica is a founder: one of the voters that the group begins with.
+        /// The group's initial membership, if the replica is one of the group's initial voters.
         initial: Option<InitialMembership>,
     },
 }
@@ -48,9 +48,11 @@ pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, Replic
         .hosted_by(node)
         .map(|(group, placement, replica)| (group, (placement, replica.id, replica.state)))
         .collect();
+
     let is_wanted =
         |(group, replica): &(&GroupId, &ReplicaId)| wanted.get(group).is_some_and(|(_, id, _)| id <= *replica);
     let removals = hosted.iter().filter(|entry| !is_wanted(entry)).map(|(group, _)| Step::Remove { group: *group });
+
     let additions = wanted
         .iter()
         .filter(|(group, (_, id, state))| {
@@ -62,11 +64,12 @@ pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, Replic
             purpose: placement.purpose,
             initial: initial(placement, *id),
         });
+
     removals.chain(additions).collect()
 }
 
-/// Returns the group's initial membership if `replica` is a founder (one of the group's first voters) and still votes.
-/// The first such founder in placement order is to lead.
+/// Returns the group's initial membership if `replica` is one of its initial voters and still votes. The first such
+/// voter in placement order starts the election.
 fn initial(placement: &Placement, replica: ReplicaId) -> Option<InitialMembership> {
     let may = |r: &&Replica| r.state == ReplicaState::Voter && placement.founders.contains_key(&r.id);
     let turn = placement.replicas.iter().filter(may).position(|r| r.id == replica)?;
@@ -118,11 +121,13 @@ mod tests {
         group.replicas[0].state = ReplicaState::Dying;
         group.replicas.insert(1, Replica::new(ReplicaId(90), NodeId(1), ReplicaState::Learner));
         let hosted = BTreeMap::from([(GroupId(1024), ReplicaId(70)), (GroupId(1025), ReplicaId(73))]);
+
         let steps = plan(&metadata, NodeId(1), &hosted);
         assert!(
             matches!(&steps[..], [Step::Remove { .. }, Step::Host { replica: ReplicaId(90), initial: None, .. }]),
             "{steps:?}"
         );
+
         let steps = plan(&metadata, NodeId(2), &BTreeMap::from([(GroupId(1025), ReplicaId(72))]));
         let [Step::Host { replica: ReplicaId(71), initial: Some(initial), .. }] = &steps[..] else {
             panic!("{steps:?}")
@@ -131,7 +136,7 @@ mod tests {
         assert_eq!(
             *initial,
             InitialMembership { voters, is_first: true },
-            "the dead one leads nothing, and is a member all the same"
+            "the faulty replica does not start the election, but is still an initial voter"
         );
     }
 }

@@ -96,7 +96,7 @@ impl ReplicaHealth {
         self.said().kafka.get(&node).cloned().unwrap_or_default()
     }
 
-    /// Notes the rack that a node's config names.
+    /// Records the rack that a node's config names.
     pub fn note_rack(&self, node: NodeId, rack: Option<String>) {
         self.said().racks.insert(node, rack);
     }
@@ -117,13 +117,13 @@ impl ReplicaHealth {
         self.said().ending.contains(&node)
     }
 
-    /// Records whether a node refuses records for lack of free space.
+    /// Records whether a node rejects records for lack of free space.
     pub fn note_full(&self, node: NodeId, full: bool) {
         let all = &mut self.said().full;
         let _ = if full { all.insert(node) } else { all.remove(&node) };
     }
 
-    /// Whether a node has too little free space to take records.
+    /// Whether a node has too little free space to accept records.
     pub fn is_full(&self, node: NodeId) -> bool {
         self.said().full.contains(&node)
     }

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The request's timeout; a slower answer says little about the time.
+/// The request's timeout; a slower response says little about the time.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub(crate) struct Told {
     pub(crate) now_ms: u64,
 }
 
-/// Serves [`Service::Clock`]: encodes this node's wall clock, `now_ms` (milliseconds since 1970), as the answer.
+/// Serves [`Service::Clock`]: encodes this node's wall clock, `now_ms` (milliseconds since 1970), as the response.
 pub fn tell(now_ms: u64) -> Bytes {
     encode(&Told { now_ms })
 }
@@ -28,9 +28,9 @@ pub fn tell(now_ms: u64) -> Bytes {
 /// The other nodes' clock readings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Others {
-    /// The milliseconds by which each answering node's clock is ahead of this node's; negative if it is behind.
+    /// The milliseconds by which each responding node's clock is ahead of this node's; negative if it is behind.
     pub ahead: Vec<(NodeId, i64)>,
-    /// Whether the cluster has other nodes and none of them answered.
+    /// Whether the cluster has other nodes and none of them responded.
     pub silent: bool,
 }
 
@@ -45,6 +45,7 @@ pub async fn ask(peer_client: &dyn PeerClient, env: &Env, nodes: usize) -> Other
         let ahead = |told: Told| told.now_ms.saturating_add(way).wrapping_sub(env.now_ms()).cast_signed();
         Ok::<_, PeerClientError>(decode(&told).ok().map(|told| (node, ahead(told))))
     });
+
     let answers = join_all(asked).await;
     let silent = nodes > 1 && answers.iter().all(Result::is_err);
     Others { ahead: answers.into_iter().filter_map(|answer| answer.ok().flatten()).collect(), silent }

@@ -1,5 +1,5 @@
 //! Gossip of leaderships, replica health and shutdowns. When its own state changes, a node sends that state to all
-//! others, and each answers with its own.
+//! others, and each responds with its own.
 
 use crate::{
     controller::{Controller, ReplicaTrouble, machine::Placement},
@@ -24,13 +24,13 @@ pub(crate) struct Led {
     /// The Raft groups that the sender leads, as pairs of group id and leader epoch.
     #[serde(rename = "g", default)]
     pub(crate) groups: Vec<(u64, u64)>,
-    /// The groups whose replica at the sender has a fault, as pairs of group id and `ReplicaTrouble` number.
+    /// The Raft groups whose replica at the sender has a fault, as pairs of group id and `ReplicaProblem` number.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) replica_health: Vec<(u64, u8)>,
     /// Whether the sender is shutting down, and must not be handed leaderships.
     #[serde(rename = "e", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) ending: bool,
-    /// Whether the sender refuses new records because it has too little free disk space.
+    /// Whether the sender rejects new records because it has too little free disk space.
     #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) full: bool,
     /// The number of replicas that the sender has memory for; 0 if not reported.
@@ -56,16 +56,20 @@ fn led(controller: &Controller) -> Bytes {
         .into_iter()
         .map(|(group, how)| (group.0, how as u8))
         .collect();
+
     let ending = controller.replica_health().is_ending(controller.node());
     let full = controller.replica_health().is_full(controller.node());
     let room = controller.replica_health().room_of(controller.node()).unwrap_or(0);
     let kafka = controller.replica_health().kafka_of(controller.node());
-    let (level, rack) = (limits::FEATURE_LEVEL, controller.replica_health().rack_of(controller.node()));
+    let level = limits::FEATURE_LEVEL;
+    let rack = controller.replica_health().rack_of(controller.node());
+
     encode(&Led { groups, replica_health, ending, full, room, level, kafka, rack })
 }
 
 fn note(controller: &Controller, from: NodeId, told: &Bytes) {
     let Ok(Led { groups, replica_health, ending, full, room, level, kafka, rack }) = decode(told) else { return };
+
     let known = |(group, how): (u64, u8)| Some((GroupId(group), ReplicaTrouble::from_u8(how)?));
     controller.replica_health().note(from, replica_health.into_iter().filter_map(known).collect());
     controller.replica_health().note_ending(from, ending);
@@ -74,6 +78,7 @@ fn note(controller: &Controller, from: NodeId, told: &Bytes) {
     controller.replica_health().note_level(from, level);
     controller.replica_health().note_kafka(from, kafka);
     controller.replica_health().note_rack(from, rack);
+
     let metadata = controller.metadata();
     for (group, epoch) in groups {
         if can_lead(from, epoch, metadata.groups.get(&GroupId(group))) {
@@ -82,37 +87,43 @@ fn note(controller: &Controller, from: NodeId, told: &Bytes) {
     }
 }
 
-/// Checks a claim to lead a group. A wrong claim would be believed for as long as this node lives, and send clients to
+/// Checks a claim to lead a Raft group. A wrong claim would be trusted until this node restarts, and send clients to
 /// the wrong leader.
 fn can_lead(node: NodeId, epoch: u64, placement: Option<&Placement>) -> bool {
     epoch <= limits::TERM_MAX && placement.is_none_or(|placement| placement.hosted_by(node).is_some())
 }
 
-/// Serves [`Service::Leaders`]: notes the groups that `from` leads, and returns those that this node leads.
+/// Serves [`Service::Gossip`]: records the Raft groups that `from` leads, and returns those that this node leads.
 pub fn exchange(controller: &Controller, from: NodeId, told: &Bytes) -> Bytes {
     note(controller, from, told);
     led(controller)
 }
 
-/// Gossips with all other nodes, for as long as this one lives.
+/// Gossips with all other nodes, until this node stops.
 pub async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, env: Env) {
     let mut changed = controller.leaders().changed();
     let mut told = Bytes::new();
     let mut told_to = Vec::new();
+
     loop {
         let others = peer_client.others();
         let mine = led(&controller);
         if mine != told || others != told_to {
             for to in &others {
-                let (controller, peer_client, mine, to) = (controller.clone(), peer_client.clone(), mine.clone(), *to);
+                let controller = controller.clone();
+                let peer_client = peer_client.clone();
+                let mine = mine.clone();
+                let to = *to;
                 env.spawn(async move {
                     if let Ok(answer) = peer_client.ask(to, Service::Leaders, mine, DEADLINE).await {
                         note(&controller, to, &answer);
                     }
                 });
             }
-            (told, told_to) = (mine, others);
+            told = mine;
+            told_to = others;
         }
+
         tokio::time::sleep(GATHER).await;
         tokio::select! {
             biased;
@@ -161,7 +172,7 @@ mod tests {
         let purpose = crate::controller::machine::Purpose::Controller;
         let placement = Placement { purpose, founders: [].into(), replicas: Vec::new() };
         assert!(!can_lead(NodeId(2), 7, Some(&placement)));
-        assert!(can_lead(NodeId(2), 7, None), "the group may be newer than this node's metadata");
+        assert!(can_lead(NodeId(2), 7, None), "the Raft group may be newer than this node's metadata");
     }
 
     #[tokio::test]
@@ -171,8 +182,9 @@ mod tests {
         let take = machine::Command::TakeProducerBlock(machine::TakeProducerBlock { node: NodeId(3) }).encode();
         let request = Bytes::from([&[take.kind], &take.body[..]].concat());
         let ask = async |from| decode::<Result<Executed, ExecuteError>>(&controller.serve(from, request.clone()).await);
+
         let refused = ask(NodeId(2)).await.unwrap().unwrap_err();
-        assert_eq!(refused.to_string(), "node 2 speaks for node 3: nodes register themselves");
+        assert_eq!(refused.to_string(), "node 2 cannot act on behalf of node 3; send the command from node 3");
         assert!(matches!(ask(NodeId(3)).await.unwrap(), Err(ExecuteError::NotLeader { .. })));
     }
 
@@ -181,8 +193,9 @@ mod tests {
         let replica_health = vec![(1_026, ReplicaTrouble::Repairing as u8)];
         let told = Led { groups: vec![(1_024, 7), (1_025, 3)], replica_health, ..Led::default() };
         highwater_raft::testing::golden("peers/gossip.hex", &rmp_serde::to_vec_named(&told).unwrap());
+
         let troubles = (0..=u8::MAX).filter_map(|n| Some((n, ReplicaTrouble::from_u8(n)?)));
-        let told = [(1, ReplicaTrouble::Failed), (2, ReplicaTrouble::Repairing), (3, ReplicaTrouble::Damaged)];
-        assert_eq!(troubles.collect::<Vec<_>>(), told);
+        let expected = [(1, ReplicaTrouble::Failed), (2, ReplicaTrouble::Repairing), (3, ReplicaTrouble::Damaged)];
+        assert_eq!(troubles.collect::<Vec<_>>(), expected);
     }
 }

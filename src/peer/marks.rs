@@ -1,5 +1,5 @@
-//! Look-up of partitions' log starts and high watermarks (*marks*) on this node or others. No quorum confirms them:
-//! they are for metrics.
+//! Lookup of partitions' log start offsets and high watermarks on this node or others. No quorum confirms them: they
+//! are for metrics.
 
 use crate::{
     controller::Controller,
@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
 
-/// The timeout of a request for marks to another node.
+/// The timeout of a request for watermarks to another node.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 /// Offsets between which a partition has records.
@@ -26,15 +26,15 @@ pub struct Span {
     pub high_watermark: u64,
 }
 
-/// Serves [`Service::Marks`]: answers a list of partitions with a `Span` for each, or `None` if no replica here is
+/// Serves [`Service::Watermarks`]: returns an `OffsetRange` for each listed partition, or `None` if no local replica is
 /// ready to serve it.
 pub fn tell(partitions: &Partitions, request: &[u8]) -> Bytes {
     let asked: Vec<TopicPartition> = decode(request).unwrap_or_default();
     encode(&asked.into_iter().map(|at| local(partitions, at)).collect::<Vec<_>>())
 }
 
-/// Returns the `Span` of each wanted partition, from its replica on this node or else from its leader, with one request
-/// per node. Partitions without an answer are left out.
+/// Returns the `OffsetRange` of each requested partition, from its replica on this node or else from its leader, with
+/// one request per node. Partitions without a response are left out.
 pub async fn find(
     wanted: impl IntoIterator<Item = TopicPartition>,
     partitions: &Partitions,
@@ -43,7 +43,9 @@ pub async fn find(
 ) -> BTreeMap<TopicPartition, Span> {
     let metadata = controller.metadata();
     let leader = |at| controller.leaders().of(metadata.group_of(at)?)?.node.filter(|node| *node != controller.node());
-    let (mut found, mut elsewhere) = (BTreeMap::new(), BTreeMap::<NodeId, Vec<_>>::new());
+
+    let mut found = BTreeMap::new();
+    let mut elsewhere = BTreeMap::<NodeId, Vec<_>>::new();
     for at in wanted {
         if let Some(span) = local(partitions, at) {
             found.insert(at, span);
@@ -51,9 +53,10 @@ pub async fn find(
             elsewhere.entry(node).or_default().push(at);
         }
     }
+
     let asked = elsewhere.iter().map(|(node, list)| peer_client.ask(*node, Service::Marks, encode(list), DEADLINE));
     for (answer, list) in join_all(asked).await.into_iter().zip(elsewhere.values()) {
-        // A node whose release lacks this service sends an empty answer.
+        // A node whose release lacks this service sends an empty response.
         let spans: Vec<Option<Span>> = answer.ok().and_then(|answer| decode(&answer).ok()).unwrap_or_default();
         found.extend(list.iter().zip(spans).filter_map(|(at, span)| Some((*at, span?))));
     }

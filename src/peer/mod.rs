@@ -1,9 +1,9 @@
 //! Broker-to-broker requests, over the raft crate's authenticated connections between nodes.
 //!
 //! ```text
-//!  service u8 │ body (rmp-serde map)          an answer is its body alone
+//!  service u8 │ body (rmp-serde map)          a response has only the body
 //! ```
-//! [`Peers`] is this node's [`PeerClient`], and `PeerServer` answers other nodes. [`gossip`] spreads the leaders of
+//! [`Peers`] is this node's [`PeerClient`], and `PeerServer` serves other nodes. [`gossip`] spreads the leaders of Raft
 //! groups, and [`clocks`] compares wall clocks.
 
 pub mod clocks;
@@ -66,7 +66,7 @@ impl PeerClient for Peers {
     }
 }
 
-/// A function from request bytes to answer bytes, for a service that is implemented above this module, in `node`.
+/// A function from request bytes to response bytes, for a service that is implemented above this module, in `node`.
 pub type ServiceHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + Send + Sync>;
 
 /// The server side of broker-to-broker requests.
@@ -86,6 +86,7 @@ impl Server for PeerServer {
     fn request(&self, from: highwater_raft::NodeId, body: Payload) -> Pin<Box<dyn Future<Output = Payload> + Send>> {
         let mut request = body.contiguous();
         let service = if request.is_empty() { None } else { Service::from_u8(request.split_to(1)[0]) };
+
         let answer = match service {
             Some(Service::Execute) => {
                 let controller = self.controller.clone();
@@ -103,9 +104,10 @@ impl Server for PeerServer {
                 let answer = (self.append)(request);
                 return Box::pin(async move { answer.await.into() });
             }
-            // An unknown service, requested by a newer node, gets an empty answer, which no known service gives.
+            // An unknown service, requested by a newer node, gets an empty response, which no known service returns.
             None => Bytes::new(),
         };
+
         Box::pin(std::future::ready(answer.into()))
     }
 }

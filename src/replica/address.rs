@@ -4,7 +4,7 @@ use actix::{Message, Recipient};
 use arc_swap::ArcSwapOption;
 use std::sync::Arc;
 
-/// A request on its way to a replica's actor. If the actor is gone, the request is dropped, and its reply slot answers
+/// A request on its way to a replica's actor. If the actor is gone, the request is dropped, and its reply slot responds
 /// with an error.
 pub struct Envelope<R>(pub R);
 
@@ -29,7 +29,7 @@ impl<R: Send + 'static> Default for ActorAddress<R> {
 }
 
 impl<R: Send + 'static> ActorAddress<R> {
-    /// Sends a request to the current actor. Without an actor the request is dropped, and its reply slot answers with
+    /// Sends a request to the current actor. Without an actor the request is dropped, and its reply slot responds with
     /// an error.
     pub fn send(&self, request: R) {
         if let Some(to) = &*self.0.load() {
@@ -37,7 +37,7 @@ impl<R: Send + 'static> ActorAddress<R> {
         }
     }
 
-    /// Directs future requests to the actor `to`; with `None` they are dropped.
+    /// Directs future requests to `recipient`; with `None` they are dropped.
     pub fn readdress(&self, to: Option<Recipient<Envelope<R>>>) {
         self.0.store(to.map(Arc::new));
     }

@@ -1,10 +1,10 @@
 //! The queue of a replica's events. Any thread may push to it, and it outlives changes of the replica's role.
 //!
-//! A *turn* is one pass of the replica's actor over its pending events and requests. An event is *calm* if it only
-//! reports that the log has taken a proposal, or has flushed entries to disk.
+//! A *turn* is one pass of the replica's actor over its pending events and requests. An event is *passive* if it only
+//! reports that the log has accepted a proposal, or has flushed entries to disk.
 //!
-//! **Invariant:** a calm event triggers no turn unless something waits for it. It is handled by the next turn, whatever
-//! causes that turn.
+//! **Invariant:** a passive event triggers no turn unless something waits for it. It is handled by the next turn,
+//! whatever causes that turn.
 
 use crate::runtime::Wake;
 use highwater_raft::group::{BarrierError, Event, Owner};
@@ -22,7 +22,7 @@ struct Notes {
     events: VecDeque<Note>,
     /// The highest log index flushed to this replica's disk; `None` once a turn has taken the value.
     flushed: Option<u64>,
-    /// Whether calm events trigger a turn.
+    /// Whether passive events trigger a turn.
     eager: bool,
 }
 
@@ -44,7 +44,7 @@ impl EventQueue {
     }
 
     pub(super) fn push(&self, note: Note) {
-        // A note for a replica that is gone is dropped outside of the lock, because the reply slots in it answer from
+        // An event for a stopped replica is dropped outside of the lock, because the reply slots in it respond from
         // their `Drop`.
         let (refused, wanted) = match (&mut *self.lock(), note) {
             (Some(notes), Note::Raft(Event::Flushed { index })) => {
@@ -58,13 +58,14 @@ impl EventQueue {
             }
             (None, note) => (Some(note), false),
         };
+
         drop(refused);
         if wanted {
             self.wake.arm();
         }
     }
 
-    /// Sets whether calm events trigger a turn, including those already queued.
+    /// Sets whether passive events trigger a turn, including those already queued.
     pub(super) fn be_eager(&self, eager: bool) {
         let missed = match &mut *self.lock() {
             Some(notes) => {
@@ -96,7 +97,7 @@ impl EventQueue {
         self.push(Note::Close);
     }
 
-    /// Drops the queued events and refuses further ones.
+    /// Drops the queued events and discards further ones.
     pub(super) fn end(&self) {
         let rest = self.lock().take();
         drop(rest);

@@ -79,6 +79,7 @@ pub(super) fn run_turn<D: ReplicaLogic, A: Actor<Context = Context<A>> + Handler
         Ok(After { then, .. }) => then,
         Err(panic) => Then::Failed(panicked(&*panic)),
     };
+
     context.stop();
     replica.go_on(then);
     None
@@ -103,5 +104,5 @@ where
 
 /// Formats the payload of a panic in a turn as the reason for the replica's failure.
 pub(super) fn panicked(panic: &(dyn Any + Send)) -> String {
-    format!("its turn panicked: {}", runtime::words(panic))
+    format!("replica actor panicked: {}", runtime::words(panic))
 }

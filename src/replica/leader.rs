@@ -1,4 +1,4 @@
-//! The actor of a replica that leads, for one term: it accepts requests, proposes commands, and answers once they are
+//! The actor of a replica that leads, for one term: it accepts requests, proposes commands, and responds once they are
 //! applied.
 
 use super::{
@@ -62,8 +62,8 @@ impl<D: ReplicaLogic> Handler<Turn> for LeaderActor<D> {
 }
 
 impl<D: ReplicaLogic> Replica<D> {
-    /// Hands the replica to a new leader or follower actor, according to its role, or ends the replica if `then` says
-    /// so.
+    /// Hands the replica to a new leader or follower actor, according to its role, or stops the replica if `transition`
+    /// says so.
     pub(super) fn go_on(self, then: Then) {
         match then {
             Then::Stay | Then::HandOver if self.status.leading => LeaderActor::start(self),
@@ -73,8 +73,8 @@ impl<D: ReplicaLogic> Replica<D> {
         }
     }
 
-    /// Ends the replica, and reports `failed` to the node if it is set. Queued requests and events are dropped, which
-    /// answers them.
+    /// Stops the replica, and reports `failure` to the node if it is set. Queued requests and events are dropped, which
+    /// responds to them.
     pub(super) fn end(mut self, failed: Option<String>) {
         self.ended = true;
         self.let_go();
@@ -96,7 +96,7 @@ impl<D: ReplicaLogic> Drop for Replica<D> {
         // A simulated crash of the node drops the replica too, but without a panic: no failure is reported then.
         if !self.ended && std::thread::panicking() {
             self.let_go();
-            (self.identity.on_failed)("its actor panicked".into());
+            (self.identity.on_failed)("replica actor panicked".into());
         }
     }
 }

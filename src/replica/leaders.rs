@@ -1,7 +1,7 @@
 //! The leader of each Raft group, as this node knows it from its own replicas and from other nodes' reports.
 //!
-//! A leader is *doubted* while it runs on this node and hears no majority of its group's voters: it may have been
-//! replaced.
+//! A leader is *isolated* while it runs on this node and cannot reach a majority of its group's voters: it may have
+//! been replaced.
 
 use crate::types::NodeId;
 use highwater_raft::GroupId;
@@ -31,12 +31,12 @@ struct Table {
 #[derive(Default)]
 struct Known {
     groups: BTreeMap<GroupId, Leader>,
-    /// The groups that this node leads without hearing a majority, with their epochs.
+    /// The Raft groups that this node leads without reaching a majority, with their epochs.
     doubted: BTreeMap<GroupId, u64>,
 }
 
 impl Known {
-    /// Iterates over the leaders as reported to others: a doubted leader counts as none.
+    /// Iterates over the leaders as reported to others: an isolated leader counts as none.
     fn told(&self) -> impl Iterator<Item = (GroupId, Leader)> {
         self.groups.iter().map(|(group, leader)| (*group, self.doubt(*group, *leader)))
     }
@@ -75,13 +75,13 @@ impl Leaders {
         }
     }
 
-    /// The leader of a group, if one is known.
+    /// The leader of a Raft group, if one is known.
     pub fn of(&self, group: GroupId) -> Option<Leader> {
         let known = self.known();
         known.groups.get(&group).map(|leader| known.doubt(group, *leader))
     }
 
-    /// Returns the groups that `node` leads, each with its epoch.
+    /// Returns the Raft groups that `node` leads, each with its epoch.
     pub fn led_by(&self, node: NodeId) -> Vec<(GroupId, u64)> {
         let led = |(group, leader): (GroupId, Leader)| (leader.node == Some(node)).then_some((group, leader.epoch));
         self.known().told().filter_map(led).collect()
@@ -92,8 +92,8 @@ impl Leaders {
         self.known().told().collect()
     }
 
-    /// Sets the groups, each with its epoch, that this node leads without hearing a majority. Clients are not directed
-    /// here for them.
+    /// Sets the Raft groups, each with its epoch, that this node leads without reaching a majority. Clients are not
+    /// directed here for them.
     pub fn doubt(&self, groups: &BTreeMap<GroupId, u64>) {
         let changes = {
             let mut known = self.known();
@@ -106,7 +106,7 @@ impl Leaders {
         }
     }
 
-    /// Returns the groups last passed to [`Leaders::doubt`].
+    /// Returns the groups last passed to [`Leaders::set_isolated`].
     pub fn doubted(&self) -> BTreeMap<GroupId, u64> {
         self.known().doubted.clone()
     }
@@ -117,12 +117,12 @@ impl Leaders {
         self.0.changed.send_modify(|count| *count += 1);
     }
 
-    /// Forgets a group that was removed.
+    /// Removes a deleted Raft group.
     pub fn forget(&self, group: GroupId) {
         self.known().groups.remove(&group);
     }
 
-    /// Subscribes to a counter that rises when a leader changes or `stir` is called.
+    /// Subscribes to a counter that rises when a leader changes or `notify_subscribers` is called.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.changed.subscribe()
     }

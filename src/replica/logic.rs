@@ -4,17 +4,17 @@
 //! read-index round, in which a quorum confirms that this replica still leads. A *slot* is a request that waits for the
 //! outcome of a command or a barrier.
 //!
-//! A turn calls [`ReplicaLogic`] in this order. `promoted` comes before a leader's first turn, `gone` when the replica
-//! ends.
+//! A turn calls [`ReplicaLogic`] in this order. `start_term` comes before a leader's first turn, `on_stopped` when the
+//! replica stops.
 //!
 //! ```text
-//!  1 Raft's events ──▶ flushed · applied · restored     the machine moves
-//!  2 requests ───────▶ lead │ follow ──┐
-//!  3                   publish         │                readers see the new state …
-//!  4                   answer          │                … before any writer hears of it
-//!  5 leader only       effects ────────┤
-//!  6                   settle ─────────┤                wake-ups and timers
-//!  7 leader only                       └──▶ Outbox ──▶  one proposal, one barrier
+//!  1 Raft's events ──▶ on_flushed · on_applied · on_restored        the machine advances
+//!  2 requests ───────▶ handle_as_leader │ _follower ──┐
+//!  3                   publish                        │             readers see the new state …
+//!  4                   on_outcome                     │             … before any writer gets a response
+//!  5 leader only       run_effects ───────────────────┤
+//!  6                   finish_turn ───────────────────┤             wake-ups and timers
+//!  7 leader only                                      └─▶ Outbox ─▶ one proposal, one barrier
 //! ```
 
 use crate::types::NodeId;
@@ -65,14 +65,14 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
     /// Reacts to the machine being replaced by a checkpoint.
     fn restored(&mut self, machine: &Self::Machine);
 
-    /// Publishes this turn's changes to readers, before any request is answered.
+    /// Publishes this turn's changes to readers, before any response is sent.
     fn publish(&mut self, machine: &Self::Machine, status: &Status);
 
     /// Reports the outcome of a command or barrier to its slot.
     fn answer(&mut self, slot: Self::Slot, outcome: Outcome<Self>, machine: &Self::Machine, status: &Status);
 
     /// Whether the slot waits for its command to be flushed to the local disk. If so, a flush triggers a turn, and with
-    /// it [`ReplicaLogic::flushed`], at once.
+    /// it [`ReplicaLogic::on_flushed`], at once.
     fn wants_flush(slot: &Self::Slot) -> bool {
         let _ = slot;
         false
@@ -94,7 +94,7 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
         let _ = (term, machine, effects, out);
     }
 
-    /// Wakes waiting readers and handles timers, in each turn after requests are answered. `term` is present while
+    /// Wakes waiting readers and handles timers, in each turn after responses are sent. `term` is present while
     /// leading. Returns the time at which the next turn is due even if no message arrives.
     fn settle(
         &mut self,
@@ -105,7 +105,7 @@ pub trait ReplicaLogic: Sized + Unpin + 'static {
         out: &mut Outbox<Self>,
     ) -> Option<Instant>;
 
-    /// Tells readers and waiters that the replica is ending.
+    /// Notifies readers and waiters that the replica is stopping.
     fn gone(&mut self);
 }
 
@@ -120,7 +120,7 @@ pub struct Status {
     pub leader: Option<NodeId>,
     /// Whether this replica leads.
     pub leading: bool,
-    /// Whether this replica leads, has applied the first entry of its term, and hears a majority of the voters.
+    /// Whether this replica leads, has applied the first entry of its term, and can reach a majority of the voters.
     pub ready: bool,
     /// The group's members by replica id: each one's node, and whether it is a voter.
     pub members: BTreeMap<u64, (NodeId, bool)>,
@@ -139,7 +139,7 @@ impl Status {
 
     /// Returns the number of voters.
     pub fn voters(&self) -> u32 {
-        u32::try_from(self.members.values().filter(|(_, votes)| *votes).count()).expect("a handful")
+        u32::try_from(self.members.values().filter(|(_, votes)| *votes).count()).expect("a Raft group has few voters")
     }
 
     /// Returns the number of voters that make a majority.
@@ -167,7 +167,7 @@ pub struct Entry<'a, D: ReplicaLogic> {
 pub struct Noted {
     /// The highest timestamp of the entry's records, in milliseconds since 1970; `None` for an entry without records.
     pub max_timestamp: Option<i64>,
-    /// Bytes of the logic's own, which the log returns with the entry when the entry is read. A partition lists its
+    /// Logic-specific bytes, which the log returns with the entry when the entry is read. A partition lists its
     /// batches here.
     pub note: Bytes,
 }
@@ -181,7 +181,7 @@ pub enum Outcome<D: ReplicaLogic> {
     Shown,
     /// The command was certainly not applied: another replica leads, or the term is over.
     NotLeader,
-    /// The command was certainly not applied: no quorum answers.
+    /// The command was certainly not applied: no quorum responds.
     NoQuorum,
     /// The command may or may not be applied: its proposal was in flight when the term ended.
     Unknown,
@@ -193,11 +193,11 @@ impl<D: ReplicaLogic> std::fmt::Debug for Outcome<D> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Applied(at, reply) => write!(f, "Applied({}, {reply:?})", at.index),
-            Self::Shown => f.write_str("Shown"),
+            Self::Shown => f.write_str("BarrierPassed"),
             Self::NotLeader => f.write_str("NotLeader"),
             Self::NoQuorum => f.write_str("NoQuorum"),
             Self::Unknown => f.write_str("Unknown"),
-            Self::Gone => f.write_str("Gone"),
+            Self::Gone => f.write_str("Stopped"),
         }
     }
 }
@@ -226,7 +226,7 @@ impl<D: ReplicaLogic> Outbox<D> {
         self.commands.iter().map(|(command, _)| command)
     }
 
-    /// Answers `slot` after a read-index round that begins after this call; all barriers of a turn share the round.
+    /// Completes `slot` after a read-index round that begins after this call; all barriers of a turn share the round.
     pub fn barrier(&mut self, slot: D::Slot) {
         self.barriers.push(slot);
     }

@@ -2,25 +2,25 @@
 //! hold the replica, and the proposal queue in front of Raft.
 //!
 //! ```text
-//!  requests ─▶ mailbox ─────────┐                         ┌─▶ marks ─▶ acks ─▶ wake-ups ─▶ done
+//!  requests ─▶ mailbox ─────────┐                         ┌─▶ watermarks ─▶ acks ─▶ wake-ups ─▶ done
 //!  Raft's events ─▶ EventQueue ─┴▶ Turn: apply, decide ───┤
 //!                                                         └─▶ one proposal (term, n), if none waits for the log
 //! ```
 //! A [`ReplicaLogic`] (partition, coordinator, controller) supplies the machine and its specific behaviour.
 //!
 //! A *turn* is one pass of the actor over its pending events and requests. A *barrier* is a read-index round, in which
-//! a quorum confirms that this replica still leads. *Marks* are the positions published to readers, such as the high
-//! watermark. An *arbiter* is a thread that runs actors.
+//! a quorum confirms that this replica still leads. *Watermarks* are the positions published to readers, such as the
+//! high watermark. An *arbiter* is a thread that runs actors.
 //!
 //! **Invariants**
 //! - A replica is held by exactly one actor: `LeaderActor` for one term, or the follower. A change of role
 //!   hands it over on the same arbiter; the state of a term is dropped with its leader actor.
 //! - Everything is decided in apply: an entry takes effect only if its proposal number `n` is the next of its term
-//!   ([`ProposalSequence`]). Skipped or refused proposals are proposed again in order, after the outcomes of all others
-//!   are known.
-//! - At most one proposal per group is not yet handed to the log.
+//!   ([`ProposalSequence`]). Skipped or rejected proposals are proposed again in order, after the outcomes of all
+//!   others are known.
+//! - At most one proposal per Raft group is not yet handed to the log.
 //! - Raft's events survive a change of actor: their queue belongs to the replica.
-//! - The node is told of every failure of the actor: a replica without an actor would silently hold up Raft.
+//! - The node is notified of every failure of the actor: a replica without an actor would silently stall Raft.
 
 mod address;
 mod events;
@@ -87,7 +87,7 @@ pub struct Replica<D: ReplicaLogic> {
     status: Status,
     /// Whether Raft considers this replica a ready leader: the first entry of the term is applied.
     is_sure: bool,
-    /// The term in which this replica, as leader, hears no majority of the voters; `None` while it hears one.
+    /// The term in which this replica, as leader, cannot reach a majority of the voters; `None` while it can.
     deaf: Option<u64>,
     proposals: u64,
     /// The number of barrier rounds started, over all terms.
@@ -129,16 +129,17 @@ impl ReplicaHandle {
 
     /// Gives the replica its Raft group, once `RaftHost::open` has returned.
     pub fn opened(&self, consensus: Arc<dyn Consensus>) {
-        assert!(self.consensus.set(consensus).is_ok(), "a replica is opened once");
+        assert!(self.consensus.set(consensus).is_ok(), "a replica must be opened only once");
         self.events.push(events::Note::Opened);
     }
 
-    /// Tells the leader of `term` that the node has lost (`deaf`) or regained contact with a majority of the voters.
+    /// Notifies the leader of `term` that the node has lost (`isolated`) or regained contact with a majority of the
+    /// voters.
     pub fn deaf(&self, term: u64, deaf: bool) {
         self.events.push(events::Note::Deaf { term, deaf });
     }
 
-    /// Ends the replica's actor after its current turn; waiting requests are answered.
+    /// Stops the replica's actor after its current turn; pending requests get a response.
     pub fn close(&self) {
         self.events.close();
     }
@@ -156,6 +157,7 @@ pub fn start<D: ReplicaLogic>(
     let events = Arc::new(EventQueue::new(wake.clone()));
     let consensus = Arc::default();
     let replica_handle = ReplicaHandle { events: events.clone(), consensus: Arc::clone(&consensus) };
+
     let replica = Replica {
         logic,
         machine: D::Machine::default(),
@@ -173,6 +175,7 @@ pub fn start<D: ReplicaLogic>(
         env: env.clone(),
         identity,
     };
+
     FollowerActor::start(replica);
     replica_handle
 }

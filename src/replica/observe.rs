@@ -9,9 +9,12 @@ pub(super) use highwater_raft::observe::reached;
 #[inline]
 pub(super) fn applied(identity: &ReplicaIdentity, entry: &Committed) {
     if highwater_raft::observe::is_on() {
-        let (group, replica) = (identity.group.0, identity.replica.0);
+        let group = identity.group.0;
+        let replica = identity.replica.0;
         let digest = highwater_raft::observe::digest(entry.payload.parts().iter().map(|part| &part[..]));
-        tracing::trace!(target: TARGET, fact = "applied", group, replica, index = entry.index, term = entry.term, digest);
+        tracing::trace!(
+            target: TARGET, fact = "applied", group, replica, index = entry.index, term = entry.term, digest
+        );
     }
 }
 
@@ -19,7 +22,8 @@ pub(super) fn applied(identity: &ReplicaIdentity, entry: &Committed) {
 #[inline]
 pub(super) fn boundary(identity: &ReplicaIdentity, index: u64, state: &[u8]) {
     if highwater_raft::observe::is_on() {
-        let (group, replica) = (identity.group.0, identity.replica.0);
+        let group = identity.group.0;
+        let replica = identity.replica.0;
         let digest = highwater_raft::observe::digest([state]);
         tracing::trace!(target: TARGET, fact = "boundary", group, replica, index, digest);
     }

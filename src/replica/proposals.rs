@@ -1,17 +1,17 @@
 //! The proposal queue in front of Raft, for one term. At most one proposal is not yet handed to the log; commands that
-//! arrive meanwhile join the next entry. Proposals that were refused or skipped are proposed again in order.
+//! arrive meanwhile join the next entry. Proposals that were rejected or skipped are proposed again in order.
 //!
 //! Each entry carries a number `n` that counts the term's proposals; apply skips an entry whose `n` is not the next. A
 //! *slot* is the request that waits for a command's outcome. A *barrier* is a read-index round, in which a quorum
 //! confirms that this replica still leads.
 //!
 //! ```text
-//!  waiting ──▶ flying (n, n+1, …) ──applied──▶ slots answered
-//!     ▲            │ refused, or skipped because one before it was refused
-//!     └── mend ◀───┘ once every flying one has its outcome, and a barrier showed that this replica still leads
+//!  waiting ──▶ in flight (n, n+1, …) ──applied──▶ slots completed
+//!     ▲               │ rejected, or skipped because an earlier one was rejected
+//!     └── requeue ◀───┘ once all outcomes are known, and a barrier has confirmed that this replica still leads
 //! ```
-//! **Invariant:** `flying` holds consecutive numbers `n` in order, beginning after the last one that apply accepted.
-//! **Invariant:** nothing is proposed again while the outcome of any proposal is open.
+//! **Invariant:** `in_flight` holds consecutive numbers `n` in order, beginning after the last one that apply accepted.
+//! **Invariant:** nothing is proposed again while the outcome of any proposal is pending.
 
 use super::logic::ReplicaLogic;
 use highwater_raft::machine::Command;
@@ -60,16 +60,20 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.waiting.push_back((command, slot));
     }
 
-    /// Builds the next entry from the waiting commands; `None` if none waits or proposing is held up. `proposal` is the
-    /// id under which Raft will report on the entry, and `last` is the last `n` that apply accepted in this term.
+    /// Builds the next entry from the waiting commands; `None` if none waits or proposing is paused. `proposal` is the
+    /// id under which Raft will report on the entry, and `last_accepted` is the last `n` that apply accepted in this
+    /// term.
     pub(super) fn next(&mut self, proposal: u64, last: u64) -> Option<Proposal> {
         let mending = self.mending && !Bug::Unfenced.is_injected();
         let open = !mending && !self.over && self.flying.back().is_none_or(|flying| flying.handed_over);
         if !open || self.waiting.is_empty() {
             return None;
         }
+
         let n = self.flying.back().map_or(last, |flying| flying.n) + 1;
-        let (mut commands, mut slots, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut commands = Vec::new();
+        let mut slots = Vec::new();
+        let mut bytes = 0;
         while let Some((command, _)) = self.waiting.front()
             && (commands.is_empty()
                 || (bytes + command.body.len() <= ENTRY_BYTES_MAX && commands.len() < ENTRY_COMMANDS_MAX))
@@ -79,6 +83,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
             commands.push(command);
             slots.push(slot);
         }
+
         let kept = commands.clone();
         self.flying.push_back(Flying {
             proposal,
@@ -122,13 +127,10 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
 
     /// Takes the slots of this term's entry `n`, which apply accepted, in the order of its commands.
     pub(super) fn counted(&mut self, n: u64) -> Vec<D::Slot> {
-        if Bug::Unfenced.is_injected() {
-            let place = self.flying.iter().position(|flying| flying.n == n && !flying.failed);
-            return place.and_then(|place| self.flying.remove(place)).map(|flying| flying.slots).unwrap_or_default();
-        }
-        let first = self.flying.pop_front().expect("what counts in this leader's term was proposed by it");
-        assert_eq!(first.n, n, "entries count in order");
-        first.slots
+        let may_match = |flying: &Flying<D>| !(flying.failed && Bug::Unfenced.is_injected());
+        let position = self.flying.iter().position(|flying| flying.n == n && may_match(flying));
+        assert!(position == Some(0) || Bug::Unfenced.is_injected(), "accepted entry {n} is not the oldest in flight");
+        position.and_then(|position| self.flying.remove(position)).map(|flying| flying.slots).unwrap_or_default()
     }
 
     /// Records that apply skipped entry `n` of this term.
@@ -145,7 +147,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         self.flying.len() > 1 && self.flying.iter().any(|flying| flying.proposal == proposal)
     }
 
-    /// Records that Raft refused the proposal, which is therefore in no log.
+    /// Records that Raft rejected the proposal, which is therefore in no log.
     pub(super) fn refused(&mut self, proposal: u64) {
         if let Some(flying) = self.flying.iter_mut().find(|flying| flying.proposal == proposal) {
             flying.failed = true;
@@ -171,6 +173,7 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
         if !self.wants_barrier() {
             return;
         }
+
         self.mending = false;
         let (failed, open): (VecDeque<_>, VecDeque<_>) =
             std::mem::take(&mut self.flying).into_iter().partition(|flying| flying.failed);

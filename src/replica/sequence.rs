@@ -3,9 +3,9 @@
 //! checkpoint.
 //!
 //! ```text
-//!  proposed in term 7:  1  2  3  4  5      Raft may refuse 3 and take 4 and 5
+//!  proposed in term 7:  1  2  3  4  5      Raft may reject 3 and accept 4 and 5
 //!  in the log:          1  2     4  5  3'  4'  5'
-//!  counts:              ✓  ✓     –  –  ✓   ✓   ✓
+//!  accepted:            ✓  ✓     –  –  ✓   ✓   ✓
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -29,7 +29,7 @@ pub struct ProposalSequence {
 }
 
 impl ProposalSequence {
-    /// Whether apply accepts the entry with this Raft `term` and header (`head`); if so, records it as the last
+    /// Whether apply accepts the entry with this Raft `term` and `header`; if so, records it as the last
     /// accepted entry.
     pub fn admit(&mut self, term: u64, head: &Head) -> bool {
         let next = if term > self.term { 1 } else { self.n + 1 };
@@ -61,11 +61,11 @@ impl ProposalSequence {
     pub fn unwrap(mut bytes: Bytes) -> Result<(Self, Bytes), Damaged> {
         let damaged = |why: String| Damaged { what: "replica checkpoint", why };
         if bytes.len() < LEN {
-            return Err(damaged(format!("{} bytes, at least {LEN} expected", bytes.len())));
+            return Err(damaged(format!("too short: {} bytes, expected at least {LEN}", bytes.len())));
         }
         let version = bytes.get_u8();
         if version != VERSION {
-            return Err(damaged(format!("version {version}, expected {VERSION}")));
+            return Err(damaged(format!("unsupported format version {version}, expected {VERSION}")));
         }
         let sequence = Self { term: bytes.get_u64(), n: bytes.get_u64(), stamp_ms: bytes.get_u64() };
         Ok((sequence, bytes))
@@ -96,6 +96,7 @@ mod tests {
         assert!(!admit(8, 7, 4), "proposed in another term");
         assert!(admit(8, 8, 1));
         assert!(!admit(7, 7, 5), "an older term");
+
         let (back, machine) = ProposalSequence::unwrap(sequence.wrap(&Bytes::from_static(b"m"))).unwrap();
         assert_eq!((back, &machine[..]), (sequence, &b"m"[..]));
         assert!(ProposalSequence::unwrap(Bytes::from_static(b"short")).is_err());

@@ -1,8 +1,8 @@
 //! A turn, which is one pass of a replica's actor: it takes the pending events and requests, applies committed entries,
 //! then acts once.
 //!
-//! Order within a turn: events and requests → publish the new state → answer requests → wake readers → one proposal →
-//! answer Raft.
+//! Order within a turn: events and requests → publish the new state → respond to requests → wake readers → one proposal
+//! → respond to Raft.
 //!
 //! A *barrier* is a read-index round, in which a quorum confirms that this replica still leads. A *slot* is a request
 //! that waits for the outcome of a command or a barrier.
@@ -24,8 +24,8 @@ use highwater_raft::{
 use std::{collections::VecDeque, time::Duration};
 use tokio::{sync::oneshot, time::Instant};
 
-/// Pause between a failed barrier and the next one. Without a majority, Raft refuses proposals and barriers at once, so
-/// a caller that retries every refused proposal would spin.
+/// Delay between a failed barrier and the next one. Without a majority, Raft rejects proposals and barriers at once, so
+/// a caller that retries every rejected proposal would spin.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
 /// A leader's state for one term.
@@ -33,7 +33,7 @@ pub(super) struct Leading<D: ReplicaLogic> {
     pub(super) term: u64,
     pub(super) state: D::Term,
     pub(super) proposals: ProposalQueue<D>,
-    /// Whether any request in this term asked to be answered at the local flush. Stays set, since more such requests
+    /// Whether any request in this term wanted a response at the local flush. Stays set, since more such requests
     /// are likely.
     flush_wanted: bool,
     /// The last index flushed locally in this term; entries flushed in another term may have been truncated since.
@@ -44,12 +44,12 @@ pub(super) struct Leading<D: ReplicaLogic> {
 struct Barriers<D: ReplicaLogic> {
     round: u64,
     running: bool,
-    /// The end of the [`REFUSED_PAUSE`]. Set when a barrier fails that refused proposals were waiting for; those fail
-    /// with it.
+    /// The end of the [`BARRIER_RETRY_DELAY`]. Set when a barrier fails that rejected proposals were waiting for; those
+    /// fail with it.
     not_before: Option<Instant>,
-    /// The slots that the running barrier will answer.
+    /// The slots that the running barrier will complete.
     asked: Vec<D::Slot>,
-    /// The slots that asked for a barrier after the running one began; the next barrier answers them.
+    /// The slots that requested a barrier after the running one started; the next barrier completes them.
     waiting: Vec<D::Slot>,
 }
 
@@ -73,7 +73,7 @@ pub(super) enum Then {
 type Answers<D> = Vec<(<D as ReplicaLogic>::Slot, Outcome<D>)>;
 type Dones = Vec<(oneshot::Sender<AppliedAnswer>, AppliedAnswer)>;
 
-/// The answers, side effects and proposals that a turn collects before it carries them out.
+/// The outcomes, side effects and proposals that a turn collects before it carries them out.
 struct Work<D: ReplicaLogic> {
     answers: Answers<D>,
     effects: Vec<<D::Machine as Machine>::Effect>,
@@ -94,6 +94,7 @@ impl<D: ReplicaLogic> Leading<D> {
         let mut out = Outbox::default();
         let _ = replica.events.flushed();
         let state = replica.logic.promoted(&replica.machine, &replica.status, &mut out);
+
         let barriers = Barriers { round: 0, running: false, not_before: None, asked: Vec::new(), waiting: Vec::new() };
         let proposals = ProposalQueue::default();
         let mut leading =
@@ -110,8 +111,8 @@ impl<D: ReplicaLogic> Leading<D> {
         self.barriers.waiting.extend(out.barriers);
     }
 
-    /// Takes all waiting slots at the end of the term. Slots of commands that may be applied get the outcome `maybe`,
-    /// all others `not`.
+    /// Takes all waiting slots at the end of the term. Slots of commands that may be applied get the outcome
+    /// `maybe_applied`, all others `not_applied`.
     fn drain(&mut self, not: impl Fn() -> Outcome<D>, maybe: impl Fn() -> Outcome<D>) -> Answers<D> {
         let (surely_not, open) = self.proposals.drain();
         let barriers = self.barriers.asked.drain(..).chain(self.barriers.waiting.drain(..));
@@ -134,18 +135,21 @@ impl<D: ReplicaLogic> Replica<D> {
             out: Outbox::default(),
             then: Then::Stay,
         };
+
         if let Some(index) = self.events.flushed()
             && let Some(leading) = leading.as_deref_mut()
         {
             leading.flushed = leading.flushed.max(Some(index));
             self.flushed_up_to(leading);
         }
+
         while let Some(note) = self.events.pop() {
             self.note(note, leading.as_deref_mut(), &mut work);
             if is_long() || work.then != Then::Stay {
                 break;
             }
         }
+
         while !(is_long() || work.then != Then::Stay)
             && let Some(request) = requests.pop_front()
         {
@@ -156,14 +160,17 @@ impl<D: ReplicaLogic> Replica<D> {
                 None => self.logic.follow(&self.machine, &self.status, request),
             }
         }
+
         if !self.events.is_empty() || !requests.is_empty() {
             self.wake.arm();
         }
+
         let leads_on =
             leading.as_deref().is_some_and(|leading| self.status.leading && self.status.term == leading.term);
         if work.then == Then::Stay && (leads_on != leading.is_some() || (leading.is_none() && self.status.leading)) {
             work.then = Then::HandOver;
         }
+
         let next = self.act(leading, &mut work);
         After { next, then: work.then }
     }
@@ -177,10 +184,12 @@ impl<D: ReplicaLogic> Replica<D> {
             leading.take(std::mem::take(&mut work.out));
             work.answers.extend(leading.drain(not, || Outcome::Unknown));
         }
+
         self.logic.publish(&self.machine, &self.status);
         for (slot, outcome) in work.answers.drain(..) {
             self.logic.answer(slot, outcome, &self.machine, &self.status);
         }
+
         let stays = work.then == Then::Stay;
         if let Some(leading) = leading.as_deref_mut().filter(|_| stays) {
             let effects = std::mem::take(&mut work.effects);
@@ -188,6 +197,7 @@ impl<D: ReplicaLogic> Replica<D> {
         }
         let state = leading.as_deref_mut().filter(|_| stays).map(|leading| &mut leading.state);
         let next = self.logic.settle(state, &self.machine, &self.status, clock::now(), &mut work.out);
+
         let eager = leading.filter(|_| stays).is_some_and(|leading| {
             leading.take(std::mem::take(&mut work.out));
             self.propose(leading);
@@ -195,8 +205,9 @@ impl<D: ReplicaLogic> Replica<D> {
             leading.flush_wanted || leading.proposals.waits()
         });
         self.events.be_eager(eager);
+
         for (done, answer) in work.dones.drain(..) {
-            // Raft may have closed the group meanwhile: then nobody wants the answer.
+            // Raft may have closed the group meanwhile: then the response is not needed.
             let _ = done.send(answer);
         }
         next
@@ -235,7 +246,7 @@ impl<D: ReplicaLogic> Replica<D> {
                     self.flushed_up_to(leading);
                 }
             }
-            // Flushes are not queued as notes: the event queue keeps only the highest flushed index.
+            // Flushes are not queued as events: the event queue keeps only the highest flushed index.
             Note::Raft(Event::Flushed { .. }) => {}
             Note::Raft(Event::Refused { proposal, why }) => {
                 if let Some(leading) = leading {
@@ -260,8 +271,8 @@ impl<D: ReplicaLogic> Replica<D> {
         }
     }
 
-    /// Whether this leader may serve: its term's first entry is applied, and it hears a majority. Otherwise it may have
-    /// been replaced.
+    /// Whether this leader may serve: its term's first entry is applied, and it can reach a majority. Otherwise it may
+    /// have been replaced.
     fn is_ready(&self) -> bool {
         self.is_sure && self.deaf != Some(self.status.term)
     }
@@ -280,6 +291,7 @@ impl<D: ReplicaLogic> Replica<D> {
         let offset_end = D::offset(&self.machine);
         observe::applied(&self.identity, entry);
         assert!(offset <= offset_end, "the next offset went back from {offset} to {offset_end}");
+
         let leading = leading.filter(|leading| leading.term == entry.term);
         match (verdict, leading) {
             (Verdict::Counted { at, n, replies }, Some(leading)) => {
@@ -290,6 +302,7 @@ impl<D: ReplicaLogic> Replica<D> {
             (Verdict::Skipped { term, n }, Some(leading)) if term == leading.term => leading.proposals.skipped(n),
             (Verdict::Blank | Verdict::Skipped { .. } | Verdict::Counted { .. }, _) => {}
         }
+
         Stamp {
             index: entry.index,
             offset,
@@ -306,23 +319,27 @@ impl<D: ReplicaLogic> Replica<D> {
         let (head, commands) = match machine::decode(&entry.payload) {
             Ok(decoded) => decoded,
             Err(damaged) => {
-                tracing::error!(index = entry.index, %damaged, "an entry that no version of this broker wrote is skipped");
+                tracing::error!(index = entry.index, error = %damaged, "skipping log entry that cannot be decoded");
                 return (Verdict::Blank, Noted::default());
             }
         };
+
         if !self.sequence.admit(entry.term, &head) {
             return (Verdict::Skipped { term: head.term, n: head.n }, Noted::default());
         }
+
         let at = At { index: entry.index, term: entry.term, stamp_ms: self.sequence.stamp_ms };
         let replies: Vec<_> =
             commands.iter().map(|command| self.machine.apply(at, command, &mut work.effects)).collect();
-        let mut position = u32::try_from(entry.payload.len()).expect("entries are bounded");
+
+        let mut position = u32::try_from(entry.payload.len()).expect("entry size is bounded");
         position -= head.commands.iter().map(|(_, len)| len).sum::<u32>();
         let begin = |(_, len): &(u8, u32)| {
             position += len;
             position - len
         };
         let positions: Vec<u32> = head.commands.iter().map(begin).collect();
+
         let noted = self.logic.applied(
             &self.machine,
             &Entry { at, payload: &entry.payload, positions: &positions, commands: &commands, replies: &replies },
@@ -345,7 +362,7 @@ impl<D: ReplicaLogic> Replica<D> {
             if found != offset {
                 return Err(Damaged {
                     what: "replica checkpoint",
-                    why: format!("next offset {found}, expected {offset}"),
+                    why: format!("next offset is {found}, expected {offset}"),
                 });
             }
         }
@@ -371,11 +388,15 @@ impl<D: ReplicaLogic> Replica<D> {
         let barriers = &mut leading.barriers;
         let wanted = !barriers.waiting.is_empty() || leading.proposals.wants_barrier();
         let Some(consensus) = self.consensus.get().filter(|_| wanted && !barriers.running) else { return };
+
         barriers.running = true;
         self.rounds += 1;
         barriers.round = self.rounds;
         barriers.asked = std::mem::take(&mut barriers.waiting);
-        let (round, events, shown) = (barriers.round, self.events.clone(), consensus.barrier());
+
+        let round = barriers.round;
+        let events = self.events.clone();
+        let shown = consensus.barrier();
         let not_before = barriers.not_before.take().filter(|at| clock::now() < *at);
         self.env.spawn_local(async move {
             if let Some(at) = not_before {
@@ -390,6 +411,7 @@ impl<D: ReplicaLogic> Replica<D> {
         let barriers = &mut leading.barriers;
         barriers.running = false;
         let asked = std::mem::take(&mut barriers.asked);
+
         let outcome = || match result {
             Ok(_) => Outcome::Shown,
             Err(BarrierError::NotLeader { .. }) => Outcome::NotLeader,
@@ -397,9 +419,10 @@ impl<D: ReplicaLogic> Replica<D> {
             Err(BarrierError::Gone { .. }) => Outcome::Gone,
         };
         work.answers.extend(asked.into_iter().map(|slot| (slot, outcome())));
+
         match result {
             Ok(_) => leading.proposals.mend(),
-            // The failed proposals are certainly in no log. Commands queued behind them fail too, so that none
+            // The failed proposals are certainly in no log. Commands queued after them fail too, so that none
             // overtakes them.
             Err(_) if leading.proposals.wants_barrier() => {
                 barriers.not_before = Some(clock::now() + REFUSED_PAUSE);

@@ -32,7 +32,7 @@ enum Kind {
     Own { arbiters: Vec<Arbiter>, beats: Beats, ended: Ended },
 }
 
-/// The callback for an arbiter that ends unexpectedly.
+/// The callback for an arbiter that exits unexpectedly.
 type Ended = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
 
 /// A thread that runs actors, held as the queue through which it gets work; `None` once it is stopped.
@@ -57,7 +57,7 @@ impl Beats {
         u64::try_from(self.0.0.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Records a heartbeat for arbiter `n` every `BEAT`. Runs on that arbiter until its thread ends.
+    /// Records a heartbeat for arbiter `n` every `HEARTBEAT_INTERVAL`. Runs on that arbiter until its thread exits.
     async fn run(self, n: usize) {
         loop {
             self.0.1[n].store(self.now(), Relaxed);
@@ -74,7 +74,7 @@ impl Beats {
 /// The failure of an arbiter to run work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ArbitersError {
-    /// The arbiter's thread has ended.
+    /// The arbiter's thread has exited.
     #[error("arbiter {arbiter} has stopped")]
     Stopped {
         /// The arbiter's index.
@@ -90,7 +90,7 @@ impl Advice for ArbitersError {
     fn advice(&self) -> String {
         match self {
             Self::Stopped { .. } => {
-                "restart the node; if it was not stopping, report the lines of its log before this".into()
+                "restart the node; if it was not shutting down, file a bug report with the preceding log lines".into()
             }
         }
     }
@@ -109,6 +109,7 @@ impl Arbiters {
         let ended = Ended::default();
         let start = |n| Arbiter::start(&format!("{name}-{n}"), n, ended.clone());
         let arbiters = (0..count).map(start).collect::<io::Result<Vec<_>>>()?;
+
         let beats = Beats::new(count);
         for (n, arbiter) in arbiters.iter().enumerate() {
             let beats = beats.clone();
@@ -117,7 +118,7 @@ impl Arbiters {
         Ok(Self(Arc::new(Kind::Own { arbiters, beats, ended })))
     }
 
-    /// Sets the callback for an arbiter that ends unexpectedly, taking all its tasks with it. The callback may run on
+    /// Sets the callback for an arbiter that exits unexpectedly, taking all its tasks with it. The callback may run on
     /// any thread.
     pub fn on_end(&self, tell: impl Fn(ArbitersError) + Send + Sync + 'static) {
         if let Kind::Own { ended, .. } = &*self.0 {
@@ -126,7 +127,7 @@ impl Arbiters {
     }
 
     /// Returns the number of arbiters.
-    #[expect(clippy::len_without_is_empty, reason = "there is always one")]
+    #[expect(clippy::len_without_is_empty, reason = "there is always at least one arbiter")]
     pub fn len(&self) -> usize {
         match &*self.0 {
             Kind::Here => 1,
@@ -146,9 +147,10 @@ impl Arbiters {
     /// Returns the index of the arbiter to which `key`, such as a Raft group's id, is assigned; the mapping never
     /// changes.
     pub fn of(&self, key: u64) -> usize {
-        let len = u64::try_from(self.len()).expect("a count of threads");
-        // Fibonacci hashing: neighbouring groups of a topic land on different arbiters whatever their stride.
-        usize::try_from((key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % len).expect("below len")
+        let len = u64::try_from(self.len()).expect("the thread count fits in u64");
+        // Fibonacci hashing: neighbouring Raft groups of a topic land on different arbiters whatever their stride.
+        usize::try_from((key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % len)
+            .expect("the index is below the thread count")
     }
 
     /// Calls `start` on the given arbiter, runs the resulting future on that thread, and returns the future's output.
@@ -165,6 +167,7 @@ impl Arbiters {
                 let _ = answer.send(start().await);
             });
         };
+
         match &*self.0 {
             Kind::Here => begin(),
             Kind::Own { arbiters, .. } => {
@@ -184,7 +187,7 @@ impl Arbiters {
     }
 }
 
-/// A guard on an arbiter's thread that reports an unexpected end when dropped.
+/// A guard on an arbiter's thread that reports an unexpected exit when dropped.
 struct Living {
     arbiter: usize,
     ended: Ended,
@@ -219,8 +222,8 @@ impl Arbiter {
     }
 
     /// Queues a closure for the thread. Returns `false` if the thread has stopped.
-    fn begin(&self, begin: impl FnOnce() + Send + 'static) -> bool {
-        self.queue().as_ref().is_some_and(|queue| queue.send(Box::new(begin)).is_ok())
+    fn begin(&self, task: impl FnOnce() + Send + 'static) -> bool {
+        self.queue().as_ref().is_some_and(|queue| queue.send(Box::new(task)).is_ok())
     }
 
     fn stop(&self) {
@@ -236,7 +239,7 @@ pub fn start<A: Actor<Context = Context<A>>>(env: &Env, create: impl FnOnce(&mut
     let address = context.address();
     env.spawn_local(async move {
         if let Err(why) = guard(std::any::type_name::<A>(), context.into_future(actor)).await {
-            tracing::error!(why, "an actor has failed: report this");
+            tracing::error!(error = why, "actor panicked; please report this bug");
         }
     });
     address
@@ -254,6 +257,7 @@ mod tests {
             counts[arbiters.of(group)] += 1;
         }
         assert!(counts.iter().all(|n| (70..=130).contains(n)), "{counts:?}");
+
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let ids: Vec<_> = (0..3)
             .map(|i| runtime.block_on(arbiters.run(&Env::real(), i, || async { std::thread::current().id() })).unwrap())
@@ -266,10 +270,11 @@ mod tests {
     fn an_arbiter_that_is_stuck_is_not_vouched_for() {
         let arbiters = Arbiters::own("test-stuck", 2).unwrap();
         let (release, held) = std::sync::mpsc::channel::<()>();
-        let Kind::Own { arbiters: threads, .. } = &*arbiters.0 else { unreachable!("made above") };
+        let Kind::Own { arbiters: threads, .. } = &*arbiters.0 else { unreachable!("created with dedicated threads") };
         threads[1].begin(move || {
             let _ = held.recv();
         });
+
         // Waits until the stuck arbiter's age exceeds any that a running one reaches; the other arbiter keeps running.
         let stuck = loop {
             let ages = arbiters.ages();
@@ -279,6 +284,7 @@ mod tests {
             std::thread::yield_now();
         };
         assert!(stuck[0] < stuck[1], "{stuck:?}");
+
         drop(release);
         while arbiters.ages()[1] > 2 * BEAT {
             std::thread::yield_now();
@@ -291,11 +297,11 @@ mod tests {
         let arbiters = Arbiters::own("test-ends", 2).unwrap();
         let (tell, told) = std::sync::mpsc::channel();
         arbiters.on_end(move |why| tell.send(why).unwrap());
-        let Kind::Own { arbiters: threads, .. } = &*arbiters.0 else { unreachable!("made above") };
-        threads[1].begin(|| panic!("told to"));
+        let Kind::Own { arbiters: threads, .. } = &*arbiters.0 else { unreachable!("created with dedicated threads") };
+        threads[1].begin(|| panic!("injected panic"));
         assert_eq!(told.recv().unwrap(), ArbitersError::Stopped { arbiter: 1 });
         arbiters.stop();
         drop(arbiters);
-        assert!(told.recv().is_err(), "the other one was stopped");
+        assert!(told.recv().is_err(), "a stopped arbiter reports no exit");
     }
 }

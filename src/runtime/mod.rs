@@ -3,10 +3,10 @@
 //! phases, and the trait for requests to other nodes.
 //!
 //! **Invariants**
-//! - A request that carries a [`ReplySlot`] is always answered: by its handler, or by the slot's `Drop`.
+//! - A request that carries a [`ReplySlot`] always gets a response: from its handler, or from the slot's `Drop`.
 //! - Memory of requests is bounded by [`BytePool`]s, never by the length of a mailbox.
 //! - At most one [`Turn`] per actor is pending ([`Wake`]), and between two of them the thread's other actors run.
-//! - A node's essential tasks never end unreported (`guard`, [`keep`], [`vital`], [`Arbiters::on_end`]).
+//! - A node's essential tasks never end unreported (`guard`, [`keep`], [`vital`], [`Arbiters::on_unexpected_exit`]).
 //!
 //! Out of scope: the work done in a turn (`replica/`), and the listeners (`gateway/`).
 

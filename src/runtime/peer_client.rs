@@ -17,7 +17,7 @@ pub enum Service {
     /// Exchange gossip: the Raft groups that each of the two nodes leads, and their health.
     Leaders = 2,
     /// Ask a seed (a founding node listed in the config) whether it belongs to a cluster yet, and whether its config
-    /// matches the asker's.
+    /// matches the requester's.
     Seed = 3,
     /// Fetch applied log entries of a Raft group, to repair a damaged segment.
     Entries = 4,
@@ -39,7 +39,7 @@ impl Service {
 
 /// A client that sends broker-to-broker requests and knows which nodes are alive.
 pub trait PeerClient: Send + Sync + 'static {
-    /// Sends a request to node `to` and returns its answer, waiting at most `deadline`. A request to this node itself
+    /// Sends a request to node `to` and returns its response, waiting at most `timeout`. A request to this node itself
     /// is served locally.
     fn ask(
         &self,
@@ -48,6 +48,7 @@ pub trait PeerClient: Send + Sync + 'static {
         request: Bytes,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Bytes, PeerClientError>>;
+
     /// Returns the ids of the other nodes that this node considers alive, in ascending order.
     fn others(&self) -> Vec<NodeId>;
 }
@@ -56,17 +57,17 @@ pub trait PeerClient: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerClientError {
     /// The request was not sent.
-    #[error("node {node} cannot be reached")]
+    #[error("node {node} is unreachable")]
     Unreachable {
         /// The node's id.
         node: NodeId,
     },
-    /// No answer came; the request may have been served.
-    #[error("node {node} gave no answer: {why}")]
+    /// No response arrived; the request may have been served.
+    #[error("no response from node {node}: {why}")]
     NoAnswer {
         /// The node's id.
         node: NodeId,
-        /// A description of why no answer came.
+        /// A description of why no response arrived.
         why: String,
     },
 }
@@ -79,9 +80,9 @@ impl Advice for PeerClientError {
     fn advice(&self) -> String {
         match self {
             Self::Unreachable { node } => {
-                format!("check that node {node} runs and that its peer ports are open to this node")
+                format!("check that node {node} is running and that its peer ports are open to this node")
             }
-            Self::NoAnswer { node, .. } => format!("try again; if it stays so, read the log of node {node}"),
+            Self::NoAnswer { node, .. } => format!("retry; if the error persists, check the log of node {node}"),
         }
     }
 }
@@ -104,7 +105,8 @@ mod tests {
             Service::Marks => (n, "marks"),
         });
         let files: Vec<_> = files.collect();
-        let known = [
+
+        let expected = [
             (1, "executed"),
             (2, "gossip"),
             (3, "seeding"),
@@ -113,7 +115,8 @@ mod tests {
             (6, "append"),
             (7, "marks"),
         ];
-        assert_eq!(files, known);
+        assert_eq!(files, expected);
+
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/peers");
         assert!(files.iter().all(|(_, name)| folder.join(format!("{name}.hex")).exists()));
     }

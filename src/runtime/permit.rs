@@ -1,4 +1,4 @@
-//! Back-pressure in bytes: a request takes one permit at admission and holds it until it is answered.
+//! Back-pressure in bytes: a request takes one permit at admission and holds it until it completes.
 
 use crate::{
     advice::{Advice, Reaction},
@@ -35,13 +35,13 @@ struct Share {
 
 /// The error for a request that needs more bytes than the pool has left.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{wanted} bytes wanted of the {pool} pool, {taken} of {limit} are taken")]
+#[error("the {pool} pool is full: {wanted} bytes requested, {taken} of {limit} in use")]
 pub struct PoolFull {
     /// The pool's name.
     pub pool: &'static str,
-    /// The number of bytes that the request asked for.
+    /// The number of bytes requested.
     pub wanted: u64,
-    /// The number of bytes that were already taken from the pool or share.
+    /// The number of bytes that were already in use in the pool or share.
     pub taken: u64,
     /// The limit of the pool or share, in bytes.
     pub limit: u64,
@@ -53,7 +53,7 @@ impl Advice for PoolFull {
     }
 
     fn advice(&self) -> String {
-        format!("have fewer bytes in flight, or raise the size of the {} pool in the config", self.pool)
+        format!("reduce the bytes in flight, or increase the size of the {} pool in the config", self.pool)
     }
 }
 
@@ -61,22 +61,23 @@ impl BytePool {
     /// Creates a pool of `limit` bytes; `name` is for messages and metrics.
     pub fn new(name: &'static str, limit: u64) -> Self {
         let limit = limit.min(Semaphore::MAX_PERMITS as u64);
-        let free = Semaphore::new(usize::try_from(limit).expect("bounded above"));
+        let free = Semaphore::new(usize::try_from(limit).expect("the limit is at most MAX_PERMITS"));
         Self { pool: Arc::new(Pool { name, limit, free }), share: None }
     }
 
     /// Creates a user's share of this pool. The share's `limit` is enforced only while more than half of the pool is
-    /// taken.
+    /// in use.
     pub fn share(&self, name: &'static str, limit: u64) -> Self {
         let share = Share { name, limit, taken: AtomicU64::new(0) };
         Self { pool: self.pool.clone(), share: Some(Arc::new(share)) }
     }
 
-    /// Takes `bytes` (at least [`limits::REQUEST_BYTES_MIN`]) or refuses at once.
+    /// Acquires `bytes` (at least [`limits::REQUEST_BYTES_MIN`]), or fails without waiting.
     pub fn take(&self, bytes: u64) -> Result<BytePermit, PoolFull> {
         let bytes = bytes.max(u64::from(limits::REQUEST_BYTES_MIN));
         let pool = &*self.pool;
         let taken = pool.limit - pool.free.available_permits() as u64;
+
         let full = match &self.share {
             Some(share) if taken > pool.limit / 2 && share.taken.load(Relaxed).saturating_add(bytes) > share.limit => {
                 PoolFull { pool: share.name, wanted: bytes, taken: share.taken.load(Relaxed), limit: share.limit }
@@ -92,12 +93,12 @@ impl BytePool {
         Err(full)
     }
 
-    /// Waits for `bytes`, behind all earlier waiters. A request above the pool's size is reduced to that size. The
+    /// Waits for `bytes`, after all earlier waiters. A request above the pool's size is reduced to that size. The
     /// caller must apply its own deadline.
     pub async fn wait(&self, bytes: u64) -> BytePermit {
         let bytes = bytes.max(limits::REQUEST_BYTES_MIN.into()).min(self.pool.limit);
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        self.pool.free.acquire_many(permits).await.expect("nobody closes it").forget();
+        self.pool.free.acquire_many(permits).await.expect("the semaphore is never closed").forget();
         self.permit(permits.into())
     }
 
@@ -108,7 +109,7 @@ impl BytePool {
         BytePermit { pool: Some(self.clone()), bytes }
     }
 
-    /// Returns the bytes currently taken; for a share, only its own.
+    /// Returns the bytes currently in use; for a share, only its own.
     pub fn taken(&self) -> u64 {
         match &self.share {
             Some(share) => share.taken.load(Relaxed),
@@ -122,7 +123,7 @@ impl BytePool {
     }
 }
 
-/// A reservation of bytes from a pool, which are given back when the permit is dropped.
+/// A reservation of bytes from a pool, which are released when the permit is dropped.
 pub struct BytePermit {
     pool: Option<BytePool>,
     bytes: u64,
@@ -140,7 +141,7 @@ impl BytePermit {
         self.bytes
     }
 
-    /// Shrinks the permit to at most `bytes`, and gives the rest back to the pool.
+    /// Shrinks the permit to at most `bytes`, and returns the rest to the pool.
     pub fn shrink(&mut self, bytes: u64) {
         let back = self.bytes.saturating_sub(bytes);
         self.bytes -= back;
@@ -167,7 +168,7 @@ impl BytePermit {
         if let Some(share) = share {
             share.taken.fetch_sub(bytes, Relaxed);
         }
-        pool.free.add_permits(usize::try_from(bytes).expect("it was taken"));
+        pool.free.add_permits(usize::try_from(bytes).expect("acquired bytes fit in usize"));
     }
 }
 
@@ -193,10 +194,12 @@ mod tests {
         let mut a = pool.take(6_000).unwrap();
         let refused = pool.take(6_000).unwrap_err();
         assert_eq!(refused.taken, 6_000);
+
         a.shrink(2_000);
         let b = pool.take(6_000).unwrap();
         a.merge(b);
         assert_eq!((a.bytes(), pool.taken()), (8_000, 8_000));
+
         let part = a.split(3_000);
         drop(a);
         assert_eq!((part.bytes(), pool.taken()), (3_000, 3_000));
@@ -208,12 +211,15 @@ mod tests {
     #[test]
     fn a_share_is_kept_to_once_half_of_the_pool_is_taken() {
         let pool = BytePool::new("whole", 100_000);
-        let (greedy, modest) = (pool.share("share", 20_000), pool.share("share", 20_000));
+        let greedy = pool.share("share", 20_000);
+        let modest = pool.share("share", 20_000);
+
         let held = [greedy.take(30_000).unwrap(), greedy.take(30_000).unwrap()];
-        assert_eq!(pool.taken(), 60_000, "while there is room it takes what it needs");
+        assert_eq!(pool.taken(), 60_000, "a share is unlimited until the pool is half full");
         assert_eq!(greedy.take(2_000).unwrap_err().pool, "share");
         let other = modest.take(20_000).unwrap();
         assert_eq!(modest.take(2_000).unwrap_err().limit, 20_000);
+
         drop((held, other));
         assert_eq!((pool.taken(), greedy.taken(), modest.taken()), (0, 0, 0));
         let all = pool.take(99_000).unwrap();
@@ -229,9 +235,10 @@ mod tests {
         let large = pool.wait(8_192);
         tokio::pin!(large);
         assert!(futures_util::poll!(large.as_mut()).is_pending());
+
         for held in held.into_iter().take(8) {
             drop(held);
-            assert!(pool.take(1_024).is_err(), "what is free is kept for it");
+            assert!(pool.take(1_024).is_err(), "freed bytes are reserved for the waiter");
         }
         assert_eq!(large.await.bytes(), 8_192);
         assert!(pool.take(1_024).is_ok());

@@ -10,10 +10,10 @@ pub enum Phase {
     Starting,
     /// The node serves clients.
     Serving,
-    /// The node accepts no new connection, moves its leaderships and their clients to other nodes, and answers requests
-    /// in flight.
+    /// The node accepts no new connection, moves its leaderships and their clients to other nodes, and completes
+    /// requests in flight.
     Draining,
-    /// Waiting clients are told to go elsewhere; sessions close; the log is flushed and sealed.
+    /// Waiting clients are redirected to other nodes; sessions close; the log is flushed and sealed.
     Closing,
     /// Shutdown is complete.
     Stopped,

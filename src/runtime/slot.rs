@@ -1,38 +1,38 @@
-//! Reply slots: one-shot reply channels that answer their request even when they are dropped.
+//! Reply slots: one-shot reply channels that send a response even when they are dropped.
 
 use tokio::sync::oneshot;
 
-/// An answer type with a value for a request that was lost: in the mailbox of a stopped actor, or in a panic.
+/// A response type with a value for a request that was lost: in the mailbox of a stopped actor, or in a panic.
 pub trait Lost {
-    /// Returns the answer to a lost request.
+    /// Returns the response to a lost request.
     fn lost() -> Self;
 }
 
-/// The reply channel that every request carries. It answers once, in `Drop` at the latest.
+/// The reply channel that every request carries. It responds once, in `Drop` at the latest.
 pub struct ReplySlot<T: Lost>(Option<Box<dyn FnOnce(T) + Send>>);
 
 impl<T: Lost> ReplySlot<T> {
-    /// Creates a slot that calls `deliver` with the answer. `deliver` runs on the answering thread and must only pass
-    /// the answer on.
+    /// Creates a slot that calls `deliver` with the response. `deliver` runs on the responding thread and must only
+    /// forward the response.
     pub fn new(deliver: impl FnOnce(T) + Send + 'static) -> Self {
         Self(Some(Box::new(deliver)))
     }
 
-    /// Creates a slot that discards its answer.
+    /// Creates a slot that discards its response.
     pub fn ignored() -> Self {
         Self(None)
     }
 
-    /// Delivers the answer.
-    pub fn answer(mut self, answer: T) {
+    /// Delivers the response.
+    pub fn answer(mut self, response: T) {
         if let Some(deliver) = self.0.take() {
-            deliver(answer);
+            deliver(response);
         }
     }
 }
 
 impl<T: Lost + Send + 'static> ReplySlot<T> {
-    /// Creates a slot, and a future that resolves to the slot's answer.
+    /// Creates a slot, and a future that resolves to the slot's response.
     pub fn channel() -> (Self, impl Future<Output = T> + Send + 'static) {
         let (sender, receiver) = oneshot::channel();
         let slot = Self::new(move |answer| {

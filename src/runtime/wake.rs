@@ -21,10 +21,10 @@ impl Message for Turn {
 /// armed for the old actor is armed again for the new one. Clones share the same state.
 ///
 /// ```text
-///  resting ──arm──▶ armed ──taken──▶ turning ──arm──▶ turning, and again after it
-///     ▲               ▲                 │                     │
-///     └─── over ──────┼─────────────────┘                     │
-///                     └── over: behind others of the thread ──┘
+///  idle ──arm──▶ armed ──start_turn──▶ running ──arm──▶ running and rearmed
+///   ▲              ▲                      │                     │
+///   └─ end_turn ───┼──────────────────────┘                     │
+///                  └─ end_turn: after the thread's other tasks ─┘
 /// ```
 /// An actor's mailbox is emptied before any other task of its thread runs. So a turn armed during a turn is sent by a
 /// separate task.
@@ -124,15 +124,17 @@ mod tests {
     #[tokio::test]
     async fn between_two_turns_others_have_theirs() {
         let said = Rc::<RefCell<Vec<_>>>::default();
-        let (actor, beside) = (said.clone(), said.clone());
+        let actor_log = said.clone();
+        let task_log = said.clone();
         let test = async {
-            runtime::start(&Env::real(), |_| Busy(Wake::default(), actor));
-            tokio::task::spawn_local(async move { beside.borrow_mut().push("another") });
+            runtime::start(&Env::real(), |_| Busy(Wake::default(), actor_log));
+            tokio::task::spawn_local(async move { task_log.borrow_mut().push("another") });
             while said.borrow().len() < 20 {
                 tokio::task::yield_now().await;
             }
         };
         tokio::task::LocalSet::new().run_until(test).await;
+
         let place = said.borrow().iter().position(|word| *word == "another");
         assert!(place.is_some_and(|place| place < 3), "{:?}", said.borrow());
     }

@@ -10,7 +10,7 @@ use std::{borrow::Cow, sync::Arc};
 
 /// Version of the checkpoint format; changes with its layout.
 pub const CHECKPOINT_VERSION: u8 = 1;
-/// Format version of a checkpoint that has a `feature_level`. Highwater's first release refuses this version; it would
+/// Format version of a checkpoint that has a `feature_level`. Highwater's first release rejects this version; it would
 /// ignore the field.
 const VERSION_WITH_LEVEL: u8 = 2;
 
@@ -39,37 +39,44 @@ pub(super) fn write(machine: &ControllerMachine) -> Bytes {
         feature_level: Some(machine.feature_level).filter(|level| *level > 0),
     };
     let mut out = vec![if machine.feature_level > 0 { VERSION_WITH_LEVEL } else { CHECKPOINT_VERSION }];
-    rmp_serde::encode::write_named(&mut out, &stored).expect("plain values in memory always encode");
+    rmp_serde::encode::write_named(&mut out, &stored).expect("encoding into a Vec cannot fail");
     out.into()
 }
 
 pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
     let damaged = |why: String| Damaged { what: "controller checkpoint", why };
-    let (version, body) = bytes.split_first().ok_or_else(|| damaged("it is empty".into()))?;
+    let (version, body) = bytes.split_first().ok_or_else(|| damaged("the checkpoint is empty".into()))?;
     if ![CHECKPOINT_VERSION, VERSION_WITH_LEVEL].contains(version) {
         return Err(damaged(format!(
-            "format {version} is of another release, this one reads up to {VERSION_WITH_LEVEL}: run the release that wrote it"
+            "unsupported format version {version} (this release reads up to {VERSION_WITH_LEVEL}): \
+             run the release that wrote it"
         )));
     }
+
     let stored: Stored<'_> = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
     let Stored { metadata, next_group, next_replica, next_producer_block, feature_level } = stored;
     let feature_level = feature_level.unwrap_or(0);
     let mut metadata = metadata.into_owned();
+
     if [next_group, next_replica, next_producer_block, metadata.version].iter().any(|n| *n >= limits::COUNTER_END) {
-        return Err(damaged("a counter is beyond all that can have been counted".into()));
+        return Err(damaged("a counter is out of range".into()));
     }
+
     metadata.names = metadata.topics.iter().map(|(name, topic)| (topic.id, name.clone())).collect();
     if metadata.names.len() != metadata.topics.len() {
         return Err(damaged("two topics have the same id".into()));
     }
+
     for (name, topic) in &metadata.topics {
         if let Some(group) = topic.partitions.iter().find(|group| !metadata.groups.contains_key(group)) {
-            return Err(damaged(format!("topic {name} names group {group}, which is not there")));
+            return Err(damaged(format!("topic {name} refers to unknown Raft group {group}")));
         }
     }
+
     let used = metadata.groups.values().flat_map(|group| group.replicas.iter().map(|r| r.id.0)).max();
     if metadata.groups.keys().any(|group| group.0 >= next_group) || used >= Some(next_replica) {
-        return Err(damaged("an id is used that was never given out".into()));
+        return Err(damaged("a Raft group or replica id is in use but was never allocated".into()));
     }
+
     Ok(ControllerMachine { metadata: Arc::new(metadata), next_group, next_replica, next_producer_block, feature_level })
 }

@@ -1,12 +1,12 @@
 //! Commands of the controller. In the log a command is a number (`kind`) and a body: an rmp-serde map with one-letter
 //! field names.
 //!
-//! A *seed* is a node that the config lists as a founder of the cluster; the seeds are the voters of the controller's
+//! A *seed* is a node that the config lists as an initial member of the cluster; the seeds are the voters of the controller's
 //! Raft group.
 
 use super::metadata::Addresses;
 use crate::types::{NodeId, TopicId, TopicName, decode, encode};
-use highwater_raft::{DirectoryId, GroupId, ReplicaId, machine::Command as Raw};
+use highwater_raft::{DirectoryId, GroupId, ReplicaId, machine::Command as RawCommand};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -24,11 +24,11 @@ pub const DELETE_TOPIC: u8 = 5;
 pub const REPLICA_FAULTY: u8 = 6;
 /// Number of the [`ReplicaCaughtUp`] command in the log.
 pub const REPLICA_CAUGHT_UP: u8 = 7;
-/// Number of the [`Swapped`] command in the log.
+/// Number of the [`VotersChanged`] command in the log.
 pub const SWAPPED: u8 = 8;
-/// Number of the [`TakeProducerBlock`] command in the log.
+/// Number of the [`AllocateProducerIds`] command in the log.
 pub const TAKE_PRODUCER_BLOCK: u8 = 9;
-/// Number of the [`RaiseLevel`] command in the log.
+/// Number of the [`RaiseFeatureLevel`] command in the log.
 pub const RAISE_LEVEL: u8 = 10;
 
 /// A seed: a founding node of the cluster, as listed in the config.
@@ -147,7 +147,7 @@ pub struct ReplicaFaulty {
     pub replica: ReplicaId,
 }
 
-/// A report from a group's leader that a learner has caught up with the log.
+/// A report from a Raft group's leader that a learner has caught up with the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaCaughtUp {
     /// The Raft group.
@@ -158,8 +158,8 @@ pub struct ReplicaCaughtUp {
     pub replica: ReplicaId,
 }
 
-/// A report from a group's leader of the voters that Raft has committed, sent once a replacement has been swapped in
-/// for a lost replica.
+/// A report from a Raft group's leader of the voters that Raft has committed, sent once a replacement has been swapped
+/// in for a lost replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Swapped {
     /// The Raft group.
@@ -170,7 +170,7 @@ pub struct Swapped {
     pub voters: BTreeSet<ReplicaId>,
 }
 
-/// A node's request for a block of producer ids, which the node then gives out to producers.
+/// A node's request for a block of producer ids, which the node then assigns to producers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeProducerBlock {
     /// The node's id.
@@ -195,17 +195,17 @@ pub enum Command {
     ReplicaFaulty(ReplicaFaulty),
     /// See [`ReplicaCaughtUp`].
     ReplicaCaughtUp(ReplicaCaughtUp),
-    /// See [`Swapped`].
+    /// See [`VotersChanged`].
     Swapped(Swapped),
-    /// See [`TakeProducerBlock`].
+    /// See [`AllocateProducerIds`].
     TakeProducerBlock(TakeProducerBlock),
-    /// See [`RaiseLevel`].
+    /// See [`RaiseFeatureLevel`].
     RaiseLevel(RaiseLevel),
 }
 
 impl Command {
     /// Encodes the command for the log.
-    pub fn encode(&self) -> Raw {
+    pub fn encode(&self) -> RawCommand {
         let (kind, body) = match self {
             Self::Bootstrap(command) => (BOOTSTRAP, encode(command)),
             Self::RegisterNode(command) => (REGISTER_NODE, encode(command)),
@@ -218,11 +218,11 @@ impl Command {
             Self::TakeProducerBlock(command) => (TAKE_PRODUCER_BLOCK, encode(command)),
             Self::RaiseLevel(command) => (RAISE_LEVEL, encode(command)),
         };
-        Raw { kind, body }
+        RawCommand { kind, body }
     }
 
     /// Decodes a command; returns `None` if this release does not know the command's number (`kind`).
-    pub fn decode(raw: &Raw) -> Option<Result<Self, String>> {
+    pub fn decode(raw: &RawCommand) -> Option<Result<Self, String>> {
         let decoded = match raw.kind {
             BOOTSTRAP => decode(&raw.body).map(Self::Bootstrap),
             REGISTER_NODE => decode(&raw.body).map(Self::RegisterNode),

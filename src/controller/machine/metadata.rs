@@ -1,8 +1,7 @@
 //! Cluster metadata: a snapshot of the controller's state, which each node compares with the replicas it hosts.
 //!
-//! A *group* is a Raft group, and its *founders* are the replicas that it began with. A replica whose data is lost or
-//! damaged is *dying*. Its *successor* is a new replica on the same node, which copies the log as a learner and then
-//! replaces the dying one among the voters.
+//! A *group* is a Raft group here. A replica whose data is lost or damaged is *faulty*. Its *replacement* is a new
+//! replica on the same node, which copies the log as a learner and then takes the faulty one's place among the voters.
 
 use super::settings::Settings;
 use crate::types::{NodeId, TopicId, TopicName, TopicPartition};
@@ -42,10 +41,11 @@ pub struct Node {
 /// The life-cycle state of a replica.
 ///
 /// ```text
-///  founder ───────────────────────────────▶ Voter ──┐ directory changed, or damaged
-///  successor: Learner ─ caught up ▶ Ready ─ swapped ▶ Voter      └▶ Dying ─ swapped ▶ (gone; its id is never used again)
-///                                             ▲                       │
-///                                             └───────────────────────┘ its directory is back, and nothing took its place
+///  initial voter: Voter
+///  replacement:   Learner ─ caught up ▶ CaughtUp ─ swapped in ▶ Voter
+///  Voter ─ directory changed, or damaged ▶ Faulty ─ swapped out ▶ (removed; its id is never reused)
+///    ▲                                       │
+///    └───────────────────────────────────────┘ its directory returned before it was replaced
 ///  Observer: stays a learner (controller group on nodes that do not vote)
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub enum ReplicaState {
     /// The replica votes.
     #[serde(rename = "v")]
     Voter,
-    /// The replica is copying the log in order to replace a dying one.
+    /// The replica is copying the log in order to replace a faulty one.
     #[serde(rename = "l")]
     Learner,
     /// The replica is a learner that has caught up with the log, and may be made a voter.
@@ -62,7 +62,8 @@ pub enum ReplicaState {
     /// The replica's data is lost or damaged, and it is to be removed from the voters.
     #[serde(rename = "d")]
     Dying,
-    /// The replica is a permanent learner: a copy of the controller group on a node that does not vote in that group.
+    /// The replica is a permanent learner: a replica of the controller group on a node that does not vote in that
+    /// group.
     #[serde(rename = "o")]
     Observer,
 }
@@ -79,7 +80,7 @@ pub struct Replica {
     /// The replica's life-cycle state.
     #[serde(rename = "s")]
     pub state: ReplicaState,
-    /// The former data directory of a dying replica whose node restarted with a different directory. If the node comes
+    /// The former data directory of a faulty replica whose node restarted with a different directory. If the node comes
     /// back with the former one, the replica is intact.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub left_in: Option<DirectoryId>,
@@ -115,7 +116,7 @@ pub struct Placement {
     /// changes here.
     #[serde(rename = "f", default)]
     pub founders: BTreeMap<ReplicaId, NodeId>,
-    /// The group's replicas, the preferred leader first. A successor directly follows the replica that it replaces.
+    /// The group's replicas, the preferred leader first. A replacement directly follows the replica that it replaces.
     #[serde(rename = "r", default)]
     pub replicas: Vec<Replica>,
 }
@@ -165,7 +166,7 @@ impl Placement {
     }
 
     /// Returns the replica that a node should host. The node opens it, or creates it if none with this id is on disk. A
-    /// dying replica is returned only while it has no successor, and is never created: its remaining data is left
+    /// faulty replica is returned only while it has no replacement, and is never created: its remaining data is left
     /// untouched.
     pub fn hosted_by(&self, node: NodeId) -> Option<&Replica> {
         let mut here = self.replicas.iter().filter(|r| r.node == node);
@@ -173,7 +174,8 @@ impl Placement {
     }
 
     /// Returns the voters that the group's leader should set, given Raft's `actual` ones; one membership change always
-    /// suffices. A lost voter stays among the voters until a successor is ready, so that the quorum never shrinks.
+    /// suffices. A lost voter stays among the voters until its replacement has caught up, so that the quorum never
+    /// shrinks.
     pub fn voters_wanted(&self, actual: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
         let in_state = |state| self.replicas.iter().filter(move |r| r.state == state).map(|r| r.id);
         let mut wanted: BTreeSet<_> = in_state(ReplicaState::Voter).chain(in_state(ReplicaState::Ready)).collect();

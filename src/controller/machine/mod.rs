@@ -2,13 +2,13 @@
 //! replicas, and ids.
 //!
 //! **Invariants**
-//! * An id is given out once. Ids of partitions' Raft groups count from 1,024, those of replicas from 2^16; producer
-//!   ids come in blocks.
-//! * The replicas of a group live on different nodes, except for a dying one (lost or damaged) and its successor (its
-//!   replacement).
-//! * A replica whose data is gone is never asked to vote again: its successor has another id, catches up as a learner,
-//!   and is swapped in by one membership change ([`Placement::voters_wanted`]).
-//! * A group that lost a majority is offline: none of its replicas is replaced.
+//! * An id is allocated only once. Ids of partitions' Raft groups count from 1,024, those of replicas from 2^16;
+//!   producer ids come in blocks.
+//! * The replicas of a Raft group are on different nodes, except for a faulty one (lost or damaged) and its
+//!   replacement.
+//! * A replica whose data is lost never votes again: its replacement has another id, catches up as a learner, and is
+//!   swapped in by one membership change ([`Placement::desired_voters`]).
+//! * A Raft group that lost a majority is offline: none of its replicas is replaced.
 //! * Snapshots with equal versions hold equal metadata.
 //!
 //! Out of scope: leadership and liveness (nodes observe those themselves), and the start of replicas (each node
@@ -40,12 +40,12 @@ use crate::limits;
 use bytes::Bytes;
 use highwater_raft::{
     GroupId, ReplicaId,
-    machine::{At, Command as Raw, Damaged, Machine},
+    machine::{At, Command as RawCommand, Damaged, Machine},
 };
 use std::sync::Arc;
 
-/// The type of side effects that an applied entry asks of the leader. The controller has none. Every node acts on the
-/// metadata that it has applied.
+/// The type of side effects that an applied entry requests from the leader. The controller has none. Every node acts on
+/// the metadata that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {}
 
@@ -106,7 +106,7 @@ impl ControllerMachine {
         replica
     }
 
-    fn step(&mut self, raw: &Raw) -> Result<Reply, Refusal> {
+    fn step(&mut self, raw: &RawCommand) -> Result<Reply, Refusal> {
         let command = Command::decode(raw).ok_or(Refusal::UnknownCommand { kind: raw.kind })?;
         match command.map_err(|why| Refusal::Malformed { kind: raw.kind, why })? {
             Command::Bootstrap(command) => self.bootstrap(command),
@@ -130,7 +130,7 @@ impl Machine for ControllerMachine {
     type Reply = Reply;
     type Effect = Effect;
 
-    fn apply(&mut self, _at: At, command: &Raw, _effects: &mut Vec<Effect>) -> Reply {
+    fn apply(&mut self, _at: At, command: &RawCommand, _effects: &mut Vec<Effect>) -> Reply {
         self.step(command).unwrap_or_else(Reply::Refused)
     }
 

@@ -25,13 +25,14 @@ impl ControllerMachine {
             Some(known) => return Err(Refusal::Bootstrapped { cluster_id: known }),
             None => {}
         }
+
         let seeds: BTreeMap<NodeId, Seed> = seeds.into_iter().map(|seed| (seed.node, seed)).collect();
         let bad = |why| Err(Refusal::BadBootstrap { why });
         if seeds.is_empty() || seeds.len() > limits::SEEDS_MAX {
-            return bad("there are 1 to 7 seeds");
+            return bad("expected 1 to 7 seeds");
         }
         if coordinators == 0 || coordinators > limits::COORDINATORS_MAX {
-            return bad("there are 1 to 16 coordinators of consumer groups");
+            return bad("expected 1 to 16 consumer group coordinators");
         }
         seeds.keys().try_for_each(|node| check_node(*node))?;
 
@@ -39,7 +40,7 @@ impl ControllerMachine {
         let nodes: BTreeMap<_, _> = seeds.keys().map(|node| (*node, Load::default())).collect();
         let copies = u32::try_from(seeds.len()).map_or(1, |seeds| seeds.min(limits::REPLICATION_FACTOR_DEFAULT));
         let count = u32::try_from(coordinators).map_or(0, |coordinators| coordinators);
-        let placed = place(&nodes, count, copies).expect("as many copies as seeds at most");
+        let placed = place(&nodes, count, copies).expect("the replication factor is at most the number of seeds");
         let coordinators_placed: Vec<_> = placed.iter().map(|nodes| self.found(Purpose::Coordinator, nodes)).collect();
 
         let metadata = self.change();
@@ -52,7 +53,7 @@ impl ControllerMachine {
         Ok(Reply::Bootstrapped { cluster_id })
     }
 
-    /// Creates the placement of a new group on `nodes`, the preferred leader first.
+    /// Creates the placement of a new Raft group on `nodes`, the preferred leader first.
     pub(super) fn found(&mut self, purpose: Purpose, nodes: &[NodeId]) -> Placement {
         founded(purpose, nodes.iter().map(|node| (self.new_replica(), *node)).collect())
     }
@@ -61,6 +62,7 @@ impl ControllerMachine {
         let RegisterNode { node, directory, addresses } = command;
         let cluster_id = self.bootstrapped()?;
         check_node(node)?;
+
         let known = self.metadata.nodes.get(&node);
         let left = known.and_then(|known| known.directory).filter(|left| *left != directory);
         let lost = match left {
@@ -71,6 +73,7 @@ impl ControllerMachine {
             }
             _ => 0,
         };
+
         let record = Node { directory: Some(directory), addresses };
         if self.metadata.nodes.get(&node) != Some(&record) {
             self.change().nodes.insert(node, record);
@@ -97,11 +100,13 @@ impl ControllerMachine {
         if !self.metadata.nodes.contains_key(&command.node) {
             return Err(Refusal::UnknownNode { node: command.node });
         }
+
         let count = limits::PRODUCER_ID_BLOCK;
         let end = self.next_producer_block.checked_add(1).and_then(|next| next.checked_mul(count));
         if end.is_none_or(|end| end > 1 << limits::PRODUCER_COUNTER_BITS) {
             return Err(Refusal::NoProducerIds);
         }
+
         let counter = self.next_producer_block * count;
         self.next_producer_block += 1;
         let id = ((cluster_id & CLUSTER_BITS) << limits::PRODUCER_COUNTER_BITS) | counter;

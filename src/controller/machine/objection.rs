@@ -6,18 +6,18 @@
 
 use super::{Command, ControllerMachine, Metadata, RaiseLevel, Refusal, RegisterNode, settings::later};
 use crate::{controller::placement::loads, types::NodeId};
-use highwater_raft::machine::Command as Raw;
+use highwater_raft::machine::Command as RawCommand;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl ControllerMachine {
-    /// Returns the command that raises the feature level for `raw`, if `raw` needs one. A leader that has no
-    /// [`objection`](Self::objection) to `raw` proposes the returned command first.
-    pub fn raise_for(raw: &Raw) -> Option<Raw> {
+    /// Returns the command that raises the feature level for `raw`, if `raw` needs one. If `raw` passes
+    /// [`precheck`](Self::precheck), the leader proposes the returned command first.
+    pub fn raise_for(raw: &RawCommand) -> Option<RawCommand> {
         let (_, level) = needs(&Command::decode(raw)?.ok()?)?;
         Some(Command::RaiseLevel(RaiseLevel { level }).encode())
     }
 
-    /// Refuses a command with a setting that some node's release does not know: that node would reject the command
+    /// Rejects a command with a setting that some node's release does not know: that node would reject the command
     /// while the others apply it.
     fn older_node(&self, command: &Command, level: impl Fn(NodeId) -> u32) -> Option<Refusal> {
         let (setting, since) = needs(command).filter(|(_, since)| *since > self.feature_level)?;
@@ -25,11 +25,11 @@ impl ControllerMachine {
         Some(Refusal::OlderNode { node, setting })
     }
 
-    /// Returns the reason not to propose a command, if any. `room` gives the number of replicas a node has memory for,
-    /// if known; `level` gives the feature level of a node's release.
+    /// Returns the reason not to propose a command, if any. `capacity_of` gives the number of replicas that a node has
+    /// memory for, if known; `level_of` gives the feature level of a node's release.
     pub fn objection(
         &self,
-        raw: &Raw,
+        raw: &RawCommand,
         room: impl Fn(NodeId) -> Option<u32>,
         level: impl Fn(NodeId) -> u32,
     ) -> Option<Refusal> {
@@ -37,6 +37,7 @@ impl ControllerMachine {
         if let Some(refusal) = self.older_node(&command, level) {
             return Some(refusal);
         }
+
         match command {
             Command::RegisterNode(RegisterNode { node, directory, .. }) => {
                 let mut nodes = self.metadata.nodes.iter();
@@ -45,12 +46,14 @@ impl ControllerMachine {
             }
             Command::CreateTopic(_) | Command::AlterTopic(_) => {
                 let mut tried = Self { feature_level: u32::MAX, ..self.clone() };
-                // A command that the machine refuses needs no objection: the machine's own error is more precise.
+                // A command that the machine rejects passes this check: the machine's own error is more precise.
                 tried.step(raw).ok()?;
-                let (before, after) = (hosted(&self.metadata), hosted(&tried.metadata));
+                let before = hosted(&self.metadata);
+                let after = hosted(&tried.metadata);
                 let too_many = |(node, replicas): (NodeId, u32)| {
-                    let room = room(node).filter(|room| replicas > *room && before.get(&node) != Some(&replicas))?;
-                    Some(Refusal::NoMemory { node, room })
+                    let capacity =
+                        room(node).filter(|limit| replicas > *limit && before.get(&node) != Some(&replicas))?;
+                    Some(Refusal::NoMemory { node, room: capacity })
                 };
                 after.into_iter().find_map(too_many)
             }
@@ -101,25 +104,29 @@ mod tests {
         limits::FEATURE_LEVEL
     }
 
-    fn register(node: u32, directory: u64) -> Raw {
-        let (node, directory) = (NodeId(node), DirectoryId(directory));
+    fn register(node: u32, directory: u64) -> RawCommand {
+        let node = NodeId(node);
+        let directory = DirectoryId(directory);
         Command::RegisterNode(RegisterNode { node, directory, addresses: Addresses::default() }).encode()
     }
 
     #[test]
     fn a_node_with_memory_for_ten_replicas_takes_no_eleventh() {
         let create = |partitions, replication_factor| {
-            let (name, id) = ("clicks".parse().unwrap(), TopicId([9; 16]));
-            let (settings, avoid) = (Vec::new(), BTreeSet::new());
+            let name = "clicks".parse().unwrap();
+            let id = TopicId([9; 16]);
+            let settings = Vec::new();
+            let avoid = BTreeSet::new();
             Command::CreateTopic(CreateTopic { name, id, partitions, replication_factor, settings, avoid }).encode()
         };
         let room = |node| (node == NodeId(2)).then_some(10);
         let machine = machine();
+
         // Each node already hosts two replicas, those of the two consumer group coordinators.
         assert_eq!(machine.objection(&create(8, 3), room, new), None);
         assert_eq!(machine.objection(&create(9, 3), room, new), Some(Refusal::NoMemory { node: NodeId(2), room: 10 }));
         assert_eq!(machine.objection(&create(9, 3), |_| None, new), None);
-        assert_eq!(machine.objection(&create(9, 1), room, new), None, "its share is three");
+        assert_eq!(machine.objection(&create(9, 1), room, new), None, "node 2 gets only three new replicas");
     }
 
     #[test]
@@ -131,22 +138,26 @@ mod tests {
         assert_eq!(machine.objection(&register(2, 2), |_| None, new), None);
     }
 
-    /// Replicas that run Highwater's first release refuse a command with a setting that they do not know, whoever
-    /// proposes it.
+    /// Replicas that run Highwater's first release reject a command with a setting that they do not know, whichever
+    /// leader proposes it.
     #[test]
     fn a_setting_that_is_new_waits_until_all_nodes_know_it() {
         let setting = "message.timestamp.after.max.ms";
         let create = |settings: &[(&str, &str)]| {
             let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-            let (name, id, avoid) = ("clicks".parse().unwrap(), TopicId([9; 16]), BTreeSet::new());
+            let name = "clicks".parse().unwrap();
+            let id = TopicId([9; 16]);
+            let avoid = BTreeSet::new();
             Command::CreateTopic(CreateTopic { name, id, partitions: 1, replication_factor: 3, settings, avoid })
                 .encode()
         };
         let alter = |value: Option<&str>| {
             let settings = vec![(setting.to_owned(), value.map(str::to_owned))];
-            let (name, avoid) = ("clicks".parse().unwrap(), BTreeSet::new());
+            let name = "clicks".parse().unwrap();
+            let avoid = BTreeSet::new();
             Command::AlterTopic(AlterTopic { name, settings, partitions: 0, avoid }).encode()
         };
+
         let mut machine = machine();
         let at = At { index: 9, term: 1, stamp_ms: 0 };
         let with = create(&[(setting, "5")]);
@@ -156,13 +167,16 @@ mod tests {
         assert_eq!(machine.objection(&alter(None), |_| None, older), refused);
         assert_eq!(machine.objection(&create(&[("retention.ms", "5")]), |_| None, older), None);
         assert_eq!(machine.objection(&with, |_| None, new), None);
-        // A leader of the first release proposes the command without raising the level: all replicas refuse it.
+
+        // A leader of the first release proposes the command without raising the level: all replicas reject it.
         assert!(matches!(machine.apply(at, &with, &mut Vec::new()), Reply::Refused(Refusal::BadSetting(_))));
         assert!(machine.metadata().topics.is_empty());
+
         machine.apply(at, &ControllerMachine::raise_for(&with).unwrap(), &mut Vec::new());
         machine.restore(&machine.checkpoint()).unwrap();
         assert_eq!(machine.feature_level(), 1);
-        assert_eq!(machine.objection(&with, |_| None, older), None, "a node that is away holds up nothing any more");
+        assert_eq!(machine.objection(&with, |_| None, older), None, "once raised, node levels no longer matter");
+
         machine.apply(at, &with, &mut Vec::new());
         let ahead = |machine: &ControllerMachine| {
             machine.metadata().topics.values().next().unwrap().settings.timestamp_after_max_ms()

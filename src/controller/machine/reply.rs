@@ -42,63 +42,63 @@ pub enum Reply {
         /// The deleted topic's id.
         id: TopicId,
     },
-    /// The report about a replica or group was recorded, or was already known.
+    /// The report about a replica or Raft group was recorded, or was already known.
     Noted,
-    /// A block of producer ids, `first .. first + count`, was reserved for the node that asked.
+    /// A block of producer ids, `first .. first + count`, was reserved for the requesting node.
     ProducerBlock {
         /// The first id of the block.
         first: ProducerId,
         /// The number of ids.
         count: u64,
     },
-    /// The command was refused, and changed nothing.
+    /// The command was rejected, and changed nothing.
     Refused(Refusal),
 }
 
-/// The reason why a command was refused. A refused command changes nothing.
+/// The reason why a command was rejected. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// The cluster is not bootstrapped yet, so only the bootstrap command is accepted.
     #[error("the cluster is not bootstrapped yet")]
     NotBootstrapped,
     /// The cluster was already bootstrapped with a different cluster id.
-    #[error("the cluster is bootstrapped with id {cluster_id:016x}")]
+    #[error("the cluster is already bootstrapped with id {cluster_id:016x}")]
     Bootstrapped {
         /// The existing cluster's id.
         cluster_id: u64,
     },
     /// The bootstrap's parameters are invalid.
-    #[error("the bootstrap makes no sense: {why}")]
+    #[error("invalid bootstrap parameters: {why}")]
     BadBootstrap {
         /// A description of the problem.
         why: &'static str,
     },
     /// The node id is outside `1..2^16`.
-    #[error("{node} is not a node id: they are 1 to {}", limits::NODE_ID_END - 1)]
+    #[error("invalid node id {node}: expected 1 to {}", limits::NODE_ID_END - 1)]
     BadNode {
         /// The node's id.
         node: NodeId,
     },
     /// The command names a node that never registered.
-    #[error("node {node} is not known")]
+    #[error("node {node} is not registered")]
     UnknownNode {
         /// The node's id.
         node: NodeId,
     },
     /// A topic with this name already exists.
-    #[error("topic {name} exists")]
+    #[error("topic {name} already exists")]
     TopicExists {
         /// The topic's name.
         name: TopicName,
     },
     /// A topic with this id already exists.
-    #[error("a topic with id {id} exists")]
+    #[error("a topic with id {id} already exists")]
     TopicIdExists {
         /// The topic's id.
         id: TopicId,
     },
     /// The creation arrived late: another request created the topic, which has been deleted since.
-    #[error("topic {name} was created and deleted while this request was on its way")]
+    #[error("topic {name} was created and deleted while this request was in flight")]
     TopicDeleted {
         /// The topic's name.
         name: TopicName,
@@ -110,7 +110,7 @@ pub enum Refusal {
         name: TopicName,
     },
     /// The replication factor exceeds the number of nodes: a node holds at most one replica of a partition.
-    #[error("replication factor {replication_factor} needs as many nodes, there are {nodes}")]
+    #[error("replication factor {replication_factor} exceeds the number of nodes ({nodes})")]
     TooFewNodes {
         /// The requested replication factor.
         replication_factor: u32,
@@ -118,19 +118,19 @@ pub enum Refusal {
         nodes: usize,
     },
     /// The replication factor is above the limit.
-    #[error("replication factor {replication_factor} is above the limit of {}", limits::REPLICATION_FACTOR_MAX)]
+    #[error("replication factor {replication_factor} exceeds the limit of {}", limits::REPLICATION_FACTOR_MAX)]
     TooManyCopies {
         /// The requested replication factor.
         replication_factor: u32,
     },
     /// The topic would have more partitions than the limit per topic.
-    #[error("{partitions} partitions are above the limit of {} per topic", limits::PARTITIONS_PER_TOPIC_MAX)]
+    #[error("{partitions} partitions exceed the limit of {} per topic", limits::PARTITIONS_PER_TOPIC_MAX)]
     TooManyPartitions {
         /// The number of partitions that the topic would have.
         partitions: u32,
     },
     /// The number of a topic's partitions cannot be reduced.
-    #[error("topic {name} has {partitions} partitions and cannot have {wanted}")]
+    #[error("cannot reduce the partitions of topic {name} from {partitions} to {wanted}")]
     FewerPartitions {
         /// The topic's name.
         name: TopicName,
@@ -146,7 +146,7 @@ pub enum Refusal {
         node: NodeId,
     },
     /// A node has reported too little memory for the replicas of the topic that it would host.
-    #[error("node {node} has memory for {room} replicas and would host more")]
+    #[error("node {node} would exceed its capacity of {room} replicas")]
     NoMemory {
         /// The first node that lacks the memory.
         node: NodeId,
@@ -154,7 +154,7 @@ pub enum Refusal {
         room: u32,
     },
     /// A node's release does not know a setting, or the node has not reported its release yet.
-    #[error("node {node} has not said that it knows the setting {setting}")]
+    #[error("node {node} has not reported support for the setting {setting}")]
     OlderNode {
         /// The first node that is not known to support the setting.
         node: NodeId,
@@ -162,7 +162,7 @@ pub enum Refusal {
         setting: &'static str,
     },
     /// The data directory belongs to another node.
-    #[error("the data directory belongs to node {owner}, and the config says node {node}")]
+    #[error("the data directory belongs to node {owner}, but the config has node id {node}")]
     OtherNodesDirectory {
         /// The node that owns the directory.
         owner: NodeId,
@@ -173,24 +173,24 @@ pub enum Refusal {
     #[error(transparent)]
     BadSetting(#[from] SettingError),
     /// The Raft group does not exist, or no longer does.
-    #[error("group {group} does not exist (any more)")]
+    #[error("Raft group {group} does not exist or was deleted")]
     UnknownGroup {
         /// The Raft group.
         group: GroupId,
     },
     /// The Raft group has no replica with this id, or no longer has.
-    #[error("group {group} has no replica {replica} (any more)")]
+    #[error("replica {replica} of Raft group {group} does not exist or was removed")]
     UnknownReplica {
         /// The Raft group.
         group: GroupId,
         /// The replica's id.
         replica: ReplicaId,
     },
-    /// All producer ids of the cluster are given out.
-    #[error("no producer ids are left")]
+    /// All producer ids of the cluster have been allocated.
+    #[error("the cluster's producer ids are exhausted")]
     NoProducerIds,
     /// The bytes of a command do not decode.
-    #[error("command {kind} does not decode: {why}")]
+    #[error("failed to decode controller command of type {kind}: {why}")]
     Malformed {
         /// The number that identifies the command's type in the log.
         kind: u8,
@@ -198,7 +198,7 @@ pub enum Refusal {
         why: String,
     },
     /// The command is of a type that this release does not know.
-    #[error("command {kind} is not known to this version")]
+    #[error("controller command type {kind} is not supported by this release")]
     UnknownCommand {
         /// The number that identifies the command's type in the log.
         kind: u8,
@@ -215,41 +215,39 @@ impl Advice for Refusal {
 
     fn advice(&self) -> String {
         match self {
-            Self::NotBootstrapped => "wait until all seeds of the config are up".into(),
+            Self::NotBootstrapped => "wait until all configured seed nodes are running".into(),
             Self::Bootstrapped { .. } => "start the node with an empty data directory to join this cluster".into(),
             Self::BadBootstrap { .. } => "correct the [cluster] section of the config".into(),
             Self::BadNode { .. } => "correct the id in the [node] section of the config".into(),
             Self::UnknownNode { .. } => "start the node: it registers itself".into(),
             Self::TopicExists { .. } => "choose another name, or alter the topic".into(),
-            Self::TopicIdExists { .. } => "draw another id".into(),
-            Self::TopicDeleted { .. } => "create it again, if it is to be there".into(),
+            Self::TopicIdExists { .. } => "generate a new topic id".into(),
+            Self::TopicDeleted { .. } => "create the topic again if you still need it".into(),
             Self::UnknownTopic { .. } => "check the name, or create the topic".into(),
             Self::TooFewNodes { nodes, .. } => {
-                format!("ask for a replication factor of {nodes} or less, or start more nodes")
+                format!("use a replication factor of {nodes} or less, or start more nodes")
             }
             Self::TooManyCopies { .. } => {
-                format!("ask for a replication factor of {} or less", limits::REPLICATION_FACTOR_MAX)
+                format!("use a replication factor of {} or less", limits::REPLICATION_FACTOR_MAX)
             }
             Self::TooManyPartitions { .. } => {
-                format!("ask for {} partitions or fewer", limits::PARTITIONS_PER_TOPIC_MAX)
+                format!("use {} partitions or fewer", limits::PARTITIONS_PER_TOPIC_MAX)
             }
-            Self::FewerPartitions { .. } => "make another topic with fewer partitions and copy the records".into(),
-            Self::NodesFull { .. } => "add nodes, or delete topics that nobody uses".into(),
-            Self::NoMemory { .. } => {
-                "ask for fewer partitions, delete topics that nobody uses, add nodes or memory, or raise topics.replicas_max in the \
-                 node's config"
-                    .into()
-            }
+            Self::FewerPartitions { .. } => "create a new topic with fewer partitions and copy the records".into(),
+            Self::NodesFull { .. } => "add nodes, or delete unused topics".into(),
+            Self::NoMemory { .. } => "use fewer partitions, delete unused topics, add nodes or memory, \
+                 or raise topics.replicas_max in the node's config"
+                .into(),
             Self::OlderNode { node, .. } => {
-                format!("start node {node}, with this release if it has an older one, and try again")
+                format!("make sure that node {node} is running and upgraded to this release, then retry")
             }
             Self::OtherNodesDirectory { .. } => {
-                "give node.data_dir the directory of this node, or correct node.id in its config".into()
+                "set node.data_dir to this node's own directory, or correct node.id in the config".into()
             }
             Self::BadSetting(error) => error.advice(),
-            Self::UnknownGroup { .. } | Self::UnknownReplica { .. } => "read the metadata again: it has changed".into(),
-            Self::NoProducerIds => "make a new cluster: ids are never used twice".into(),
-            Self::Malformed { .. } | Self::UnknownCommand { .. } => "bring all nodes to the same version".into(),
+            Self::UnknownGroup { .. } | Self::UnknownReplica { .. } => "refresh the metadata: it has changed".into(),
+            Self::NoProducerIds => "create a new cluster: producer ids are never reused".into(),
+            Self::Malformed { .. } | Self::UnknownCommand { .. } => "upgrade all nodes to the same release".into(),
         }
     }
 }

@@ -55,7 +55,7 @@ pub const NAMES: &[&str] = &[
     RETENTION_MS,
 ];
 
-/// Settings that replicas of an older release refuse, each with the lowest [`limits::FEATURE_LEVEL`] that knows it.
+/// Settings that replicas of an older release reject, each with the lowest [`limits::FEATURE_LEVEL`] that knows it.
 const LATER: &[(&str, u32)] =
     &[(TIMESTAMP_AFTER_MAX_MS, 1), (TIMESTAMP_TYPE, 2), (RETENTION_HOLD, 2), (RETENTION_HOLD_BYTES, 2)];
 /// The name pattern of the settings that define queues; a topic has one such setting for each group of workers.
@@ -63,7 +63,7 @@ const QUEUE: &str = "queue.GROUP";
 
 const UNLIMITED: &str = "unlimited";
 
-/// Returns a setting's name and required feature level if older releases refuse it.
+/// Returns a setting's name and required feature level if older releases reject it.
 pub(super) fn later(name: &str) -> Option<(&'static str, u32)> {
     if name.starts_with(QUEUE_SETTING) {
         return Some((QUEUE, 2));
@@ -78,7 +78,7 @@ pub(super) fn later(name: &str) -> Option<(&'static str, u32)> {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SettingError {
     /// No setting has this name.
-    #[error("there is no setting {name:?}{}", nearest.map(|n| format!(": did you mean {n:?}?")).unwrap_or_default())]
+    #[error("unknown setting {name:?}{}", nearest.map(|n| format!(": did you mean {n:?}?")).unwrap_or_default())]
     Unknown {
         /// The name.
         name: String,
@@ -86,7 +86,7 @@ pub enum SettingError {
         nearest: Option<&'static str>,
     },
     /// The setting cannot have this value.
-    #[error("{name} cannot be {value:?}")]
+    #[error("invalid value {value:?} for {name}")]
     Value {
         /// The setting's name.
         name: &'static str,
@@ -101,7 +101,7 @@ impl Advice for SettingError {
     fn advice(&self) -> String {
         match self {
             Self::Unknown { .. } => format!("use one of {}", NAMES.join(", ")),
-            Self::Value { wanted, .. } => format!("give it {wanted}"),
+            Self::Value { wanted, .. } => format!("use {wanted}"),
         }
     }
 }
@@ -117,7 +117,7 @@ impl Settings {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// Returns how long records are kept, in milliseconds; `None` is for ever. `default`, from the node's config,
+    /// Returns how long records are kept, in milliseconds; `None` is forever. `default`, from the node's config,
     /// applies if the topic has no such setting.
     pub fn retention_ms(&self, default: Option<u64>) -> Option<u64> {
         self.limit(RETENTION_MS, default)
@@ -189,14 +189,17 @@ impl Settings {
             self.0.remove(name);
             return Ok(());
         };
+
         let group = name.strip_prefix(QUEUE_SETTING).unwrap_or_default();
         match group.parse::<GroupName>() {
             Ok(group) if !group.as_str().starts_with(limits::RESERVED_PREFIX) => {}
-            _ => return Err(refused(value, format!("a group's name in place of {group:?}"))),
+            _ => return Err(refused(value, format!("a valid, unreserved consumer group name instead of {group:?}"))),
         }
+
         let spec = value.parse::<QueueSpec>().map_err(|wanted| refused(value, wanted))?;
         if !self.0.contains_key(name) && self.queues().count() >= limits::QUEUES_PER_TOPIC_MAX {
-            return Err(refused(value, format!("another topic: this one has {} queues", limits::QUEUES_PER_TOPIC_MAX)));
+            let wanted = format!("another topic: this one already has {} queues", limits::QUEUES_PER_TOPIC_MAX);
+            return Err(refused(value, wanted));
         }
         self.0.insert(name.into(), spec.to_string());
         Ok(())
@@ -207,10 +210,12 @@ impl Settings {
             self.0.remove(name);
             return Ok(());
         };
+
         let others = self.0.keys().filter(|other| other.starts_with(KAFKA_PREFIX) && *other != name).count();
         if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > KAFKA_SETTING_BYTES_MAX {
             let wanted = format!(
-                "at most {KAFKA_SETTING_BYTES_MAX} bytes with its name; a topic keeps {KAFKA_SETTINGS_MAX} such settings"
+                "at most {KAFKA_SETTING_BYTES_MAX} bytes for name and value together, \
+                 and at most {KAFKA_SETTINGS_MAX} such settings per topic"
             );
             return Err(SettingError::Value { name: KAFKA, value: value.into(), wanted });
         }
@@ -226,6 +231,7 @@ impl Settings {
         if name.starts_with(KAFKA_PREFIX) {
             return self.set_for_kafka(name, value);
         }
+
         let name = *NAMES.iter().find(|known| **known == name).ok_or_else(|| unknown(name))?;
         match value {
             Some(value) => self.0.insert(name.into(), checked(name, value)?),
@@ -234,8 +240,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Sets a setting as the cluster's feature `level` allows. A setting that needs a higher level is refused as
-    /// unknown, just as replicas of an older release refuse it.
+    /// Sets a setting as the cluster's feature `level` allows. A setting that needs a higher level is rejected as
+    /// unknown, just as replicas of an older release reject it.
     pub(super) fn apply(&mut self, name: &str, value: Option<&str>, level: u32) -> Result<(), SettingError> {
         match later(name) {
             Some((_, since)) if since > level => Err(unknown(name)),
@@ -252,6 +258,7 @@ impl Settings {
 fn checked(name: &'static str, value: &str) -> Result<String, SettingError> {
     let refused = |wanted: String| SettingError::Value { name, value: value.into(), wanted };
     let number = value.parse::<u64>().ok();
+
     match name {
         COMPRESSION => match value.parse::<Compression>() {
             Ok(codec) => Ok(codec.to_string()),
@@ -274,7 +281,7 @@ fn checked(name: &'static str, value: &str) -> Result<String, SettingError> {
             Some(n) => Ok(n.to_string()),
             None => {
                 let unit = if name.ends_with(".bytes") { "bytes" } else { "milliseconds" };
-                Err(refused(format!("a number of {unit} above 0, or {UNLIMITED}")))
+                Err(refused(format!("a positive number of {unit}, or {UNLIMITED}")))
             }
         },
     }

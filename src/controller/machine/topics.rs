@@ -21,6 +21,7 @@ impl ControllerMachine {
             None if self.metadata.names.contains_key(&id) => return Err(Refusal::TopicIdExists { id }),
             None => {}
         }
+
         let partitions = if partitions == 0 { limits::PARTITIONS_DEFAULT } else { partitions };
         let replication_factor = self.copies(replication_factor)?;
         let mut checked = Settings::default();
@@ -30,6 +31,7 @@ impl ControllerMachine {
         let groups = self.place(id, 0..partitions, replication_factor, &avoid)?;
         let topic = Topic { id, replication_factor, settings: checked, partitions: groups.keys().copied().collect() };
         let reply = created(&topic);
+
         let metadata = self.change();
         metadata.names.insert(id, name.clone());
         metadata.topics.insert(name, topic);
@@ -40,16 +42,19 @@ impl ControllerMachine {
     pub(super) fn alter_topic(&mut self, command: AlterTopic) -> Result<Reply, Refusal> {
         let AlterTopic { name, settings, partitions, avoid } = command;
         let topic = self.metadata.topics.get(&name).ok_or_else(|| Refusal::UnknownTopic { name: name.clone() })?;
+
         let mut altered = topic.clone();
         settings
             .iter()
             .try_for_each(|(name, value)| altered.settings.apply(name, value.as_deref(), self.feature_level))?;
         altered.settings.identify_queues(&topic.settings, self.metadata.version + 1);
+
         let has = u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX);
         let wanted = if partitions == 0 { has } else { partitions };
         if wanted < has {
             return Err(Refusal::FewerPartitions { name, partitions: has, wanted });
         }
+
         let groups = self.place(altered.id, has..wanted, altered.replication_factor, &avoid)?;
         altered.partitions.extend(groups.keys());
         if self.metadata.topics.get(&name) != Some(&altered) {
@@ -65,6 +70,7 @@ impl ControllerMachine {
         if !self.metadata.topics.get(&command.name).is_some_and(meant) {
             return Err(Refusal::UnknownTopic { name: command.name.clone() });
         }
+
         // The topic's schedule (the topic of its delayed records) is deleted with it, or a new topic of this name would
         // receive the scheduled records.
         let is_schedule = |topic: &Topic| {
@@ -81,7 +87,7 @@ impl ControllerMachine {
 
     fn remove_topic(&mut self, name: &TopicName) -> TopicId {
         let metadata = self.change();
-        let topic = metadata.topics.remove(name).expect("the caller looked it up");
+        let topic = metadata.topics.remove(name).expect("the caller checked that the topic exists");
         metadata.names.remove(&topic.id);
         for group in &topic.partitions {
             metadata.groups.remove(group);
@@ -102,8 +108,8 @@ impl ControllerMachine {
         Ok(replication_factor)
     }
 
-    /// Places new Raft groups for these partitions of a topic. Ids are allocated only if the nodes have room for all
-    /// the groups.
+    /// Places new Raft groups for these partitions of a topic. Ids are allocated only if the nodes have capacity for
+    /// all the groups.
     fn place(
         &mut self,
         topic: TopicId,
@@ -114,10 +120,12 @@ impl ControllerMachine {
         if partitions.end > limits::PARTITIONS_PER_TOPIC_MAX {
             return Err(Refusal::TooManyPartitions { partitions: partitions.end });
         }
+
         let loads = loads(&self.metadata, avoid);
         let count = partitions.end - partitions.start;
         let too_few = Refusal::TooFewNodes { replication_factor, nodes: loads.len() };
         let placed = place(&loads, count, replication_factor).ok_or(too_few)?;
+
         let mut hosted: BTreeMap<NodeId, u32> = loads.iter().map(|(node, load)| (*node, load.replicas)).collect();
         for node in placed.iter().flatten() {
             let replicas = hosted.entry(*node).or_default();
@@ -126,6 +134,7 @@ impl ControllerMachine {
                 return Err(Refusal::NodesFull { node: *node });
             }
         }
+
         let found = |(partition, nodes): (u32, Vec<NodeId>)| {
             let group = self.new_group();
             (group, self.found(Purpose::Partition(TopicPartition { topic, partition }), &nodes))

@@ -1,5 +1,5 @@
 //! Property tests over any order of lost replicas, late reports and topic changes: ids are unique, quorums never
-//! shrink, and every group with a quorum heals.
+//! shrink, and every Raft group with a quorum recovers.
 
 use super::*;
 use proptest::prelude::*;
@@ -31,7 +31,7 @@ enum Step {
         group: usize,
         replica: usize,
     },
-    /// The group's leader sets the wanted voters, and reports them to the controller only if `told`.
+    /// The group's leader sets the desired voters, and reports them to the controller only if `reported`.
     Swap {
         group: usize,
         told: bool,
@@ -48,10 +48,12 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (group, replica) = (0usize..40, 0usize..5);
+    let group = 0usize..40;
+    let replica = 0usize..5;
     prop_oneof![
         2 => (1u32..6, 0u64..3).prop_map(|(node, directory)| Step::Register { node, directory }),
-        3 => (0u8..4, 0u32..4, 0u32..5).prop_map(|(name, partitions, copies)| Step::Create { name, partitions, copies }),
+        3 => (0u8..4, 0u32..4, 0u32..5)
+            .prop_map(|(name, partitions, copies)| Step::Create { name, partitions, copies }),
         1 => (0u8..4, 0u32..6).prop_map(|(name, partitions)| Step::Alter { name, partitions }),
         1 => (0u8..4).prop_map(|name| Step::Delete { name }),
         2 => (group.clone(), replica.clone()).prop_map(|(group, replica)| Step::Faulty { group, replica }),
@@ -59,14 +61,15 @@ fn step() -> impl Strategy<Value = Step> {
         8 => (group, prop::bool::weighted(0.7)).prop_map(|(group, told)| Step::Swap { group, told }),
         1 => (0usize..9).prop_map(|which| Step::OldReport { which }),
         1 => Just(Step::Block),
-        1 => (any::<u8>(), prop::collection::vec(any::<u8>(), 0..40)).prop_map(|(kind, body)| Step::Garbage { kind, body }),
+        1 => (any::<u8>(), prop::collection::vec(any::<u8>(), 0..40))
+            .prop_map(|(kind, body)| Step::Garbage { kind, body }),
     ]
 }
 
 #[derive(Default)]
 struct World {
     machine: ControllerMachine,
-    log: Vec<Raw>,
+    log: Vec<RawCommand>,
     /// Each group's voters according to Raft.
     voters: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
     reports: Vec<Swapped>,
@@ -82,25 +85,27 @@ impl World {
         self.apply_raw(command.encode())
     }
 
-    fn apply_raw(&mut self, raw: Raw) -> Reply {
+    fn apply_raw(&mut self, raw: RawCommand) -> Reply {
         let before = self.machine.metadata();
         let reply = self.machine.apply(AT, &raw, &mut Vec::new());
         let after = self.machine.metadata();
-        assert_eq!(before.version == after.version, before == after, "equal versions are equal metadata");
+        assert_eq!(before.version == after.version, before == after, "version and metadata change together");
         assert!(before.version <= after.version);
         self.log.push(raw);
+
         for (group, placement) in &after.groups {
             self.voters.entry(*group).or_insert_with(|| placement.founders.keys().copied().collect());
             let mut alive = BTreeSet::new();
             for replica in &placement.replicas {
                 let first = *self.seen.entry(replica.id).or_insert((*group, replica.node));
-                assert_eq!(first, (*group, replica.node), "a replica id is one replica of one group");
+                assert_eq!(first, (*group, replica.node), "replica ids are never reused");
                 let new = before.groups.get(group).is_none_or(|g| g.replica(replica.id).is_none());
                 assert!(!new || self.seen.keys().next_back() >= Some(&replica.id));
                 if replica.state != ReplicaState::Dying {
                     assert!(alive.insert(replica.node), "two replicas of {group} on node {}", replica.node);
                 }
             }
+
             for replica in before.groups.get(group).into_iter().flat_map(|g| &g.replicas) {
                 let now = placement.replica(replica.id).map(|r| r.state);
                 let dead = replica.state == ReplicaState::Dying;
@@ -109,9 +114,10 @@ impl World {
                     now == Some(ReplicaState::Voter) && replica.left_in.is_some() && replica.left_in == directory
                 };
                 let stays = matches!(now, None | Some(ReplicaState::Dying));
-                assert!(!dead || stays || is_back(), "the dead stay dead, but for those in a directory that is back");
+                assert!(!dead || stays || is_back(), "a faulty replica stays faulty unless its directory returns");
             }
         }
+
         reply
     }
 
@@ -121,8 +127,8 @@ impl World {
         metadata.groups.iter().nth(of).map(|(id, placement)| (*id, placement.clone()))
     }
 
-    /// Sets a group's wanted voters as its leader would, and reports them if `told`. Returns `false` if the group has
-    /// no quorum.
+    /// Sets a group's desired voters as its leader would, and reports them if `reported`. Returns `false` if the group
+    /// has no quorum.
     fn swap(&mut self, group: GroupId, placement: &Placement, told: bool) -> bool {
         let actual = self.voters[&group].clone();
         let votes = |id: &&ReplicaId| {
@@ -132,12 +138,11 @@ impl World {
         if sound * 2 <= actual.len() {
             return false;
         }
+
         let wanted = placement.voters_wanted(&actual);
-        assert_eq!(wanted.len(), placement.founders.len(), "as many voters as ever");
-        assert!(
-            wanted.iter().filter(votes).count() * 2 > wanted.len(),
-            "a change never leads to the loss of the quorum"
-        );
+        assert_eq!(wanted.len(), placement.founders.len(), "the number of voters never changes");
+        assert!(wanted.iter().filter(votes).count() * 2 > wanted.len(), "a membership change never loses the quorum");
+
         self.voters.insert(group, wanted.clone());
         self.reports.push(Swapped { group, voters: wanted.clone() });
         if told {
@@ -150,37 +155,39 @@ impl World {
         let name = |name: &u8| -> TopicName { format!("topic-{name}").parse().unwrap() };
         match step {
             Step::Register { node, directory } => {
-                let (node, directory) = (NodeId(*node), DirectoryId(*directory));
+                let node = NodeId(*node);
+                let directory = DirectoryId(*directory);
                 let reply = self.apply(Command::RegisterNode(RegisterNode {
                     node,
                     directory,
                     addresses: Addresses::default(),
                 }));
+
                 let Reply::Registered { controller, .. } = reply else { panic!("{reply:?}") };
                 assert_eq!(self.seen[&controller], (GroupId(0), node));
                 let placement = &self.machine.metadata().groups[&GroupId(0)];
                 assert_ne!(
                     placement.replica(controller).unwrap().state,
                     ReplicaState::Dying,
-                    "nobody gets what is lost"
+                    "a node is never assigned a faulty replica"
                 );
             }
             Step::Create { name: which, partitions, copies } => {
                 self.topics += 1;
                 let id = TopicId([self.topics; 16]);
-                let (partitions, replication_factor) = (*partitions, *copies);
-                let (settings, avoid) = (Vec::new(), BTreeSet::from([NodeId(1)]));
                 self.apply(Command::CreateTopic(CreateTopic {
                     name: name(which),
                     id,
-                    partitions,
-                    replication_factor,
-                    settings,
-                    avoid,
+                    partitions: *partitions,
+                    replication_factor: *copies,
+                    settings: Vec::new(),
+                    avoid: BTreeSet::from([NodeId(1)]),
                 }));
             }
             Step::Alter { name: which, partitions } => {
-                let (partitions, settings, avoid) = (*partitions, Vec::new(), BTreeSet::new());
+                let partitions = *partitions;
+                let settings = Vec::new();
+                let avoid = BTreeSet::new();
                 self.apply(Command::AlterTopic(AlterTopic { name: name(which), settings, partitions, avoid }));
             }
             Step::Delete { name: which } => {
@@ -213,13 +220,13 @@ impl World {
                 other => panic!("{other:?}"),
             },
             Step::Garbage { kind, body } => {
-                self.apply_raw(Raw { kind: *kind, body: body.clone().into() });
+                self.apply_raw(RawCommand { kind: *kind, body: body.clone().into() });
             }
         }
     }
 
-    /// Plays each group's leader: reports learners as caught up and makes them voters. Asserts that this restores every
-    /// group with a quorum.
+    /// Acts as each Raft group's leader: reports learners as caught up and makes them voters. Asserts that this
+    /// restores every group with a quorum.
     fn heal(&mut self) {
         let groups: Vec<_> = self.machine.metadata().groups.keys().copied().collect();
         for group in groups {
@@ -234,6 +241,7 @@ impl World {
                 let placement = self.machine.metadata().groups[&group].clone();
                 quorum &= self.swap(group, &placement, true);
             }
+
             let healed = self.machine.metadata().groups[&group].clone();
             let whole = healed.replicas.iter().all(|r| matches!(r.state, ReplicaState::Voter | ReplicaState::Observer));
             assert!(whole || !quorum, "{healed:?}");
@@ -248,13 +256,17 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn what_is_lost_is_replaced_and_quorums_stay(steps in prop::collection::vec(step(), 1..80), cut in 0usize..80) {
+    fn what_is_lost_is_replaced_and_quorums_stay(
+        steps in prop::collection::vec(step(), 1..80),
+        cut in 0usize..80,
+    ) {
         let mut world = World::default();
         world.apply(bootstrap(&[1, 2, 3], 2));
         for step in &steps {
             world.step(step);
         }
         world.heal();
+
         let mut late = ControllerMachine::default();
         for (i, raw) in world.log.iter().enumerate() {
             late.apply(AT, raw, &mut Vec::new());
@@ -262,6 +274,7 @@ proptest! {
                 late = restored(&late);
             }
         }
+
         prop_assert_eq!(late.checkpoint(), world.machine.checkpoint());
         restored(&world.machine);
     }

@@ -50,6 +50,7 @@ fn command(line: &str) -> Command {
         0 => BTreeSet::new(),
         node => BTreeSet::from([NodeId(node)]),
     };
+
     match words[0] {
         "bootstrap" => {
             let nodes: Vec<_> = words[1].split(',').map(|n| n.parse().unwrap()).collect();
@@ -84,12 +85,12 @@ fn command(line: &str) -> Command {
             Command::Swapped(Swapped { group: GroupId(id(1)), voters })
         }
         "block" => Command::TakeProducerBlock(TakeProducerBlock { node: node(1) }),
-        other => panic!("no such command: {other}"),
+        other => panic!("unknown command: {other}"),
     }
 }
 
-/// Runs a script and returns its transcript. A line is a command in the syntax of `command`; `quiet COMMAND` prints
-/// nothing; `version`, `nodes`, `topics`, `group N` and `hosted NODE` show state.
+/// Runs a script and returns its transcript. A line is a command in the syntax of `parse_command`; `quiet COMMAND`
+/// prints nothing; `version`, `nodes`, `topics`, `group N` and `hosted NODE` show state.
 fn run(script: &str) -> String {
     let mut machine = ControllerMachine::default();
     let mut out = String::new();
@@ -98,6 +99,7 @@ fn run(script: &str) -> String {
             out.push_str(&shown);
             continue;
         }
+
         let quiet = line.strip_prefix("quiet ");
         let reply = machine.apply(AT, &command(quiet.unwrap_or(line)).encode(), &mut Vec::new());
         if quiet.is_none() {
@@ -110,7 +112,7 @@ fn run(script: &str) -> String {
 
 fn told(reply: Reply) -> String {
     match reply {
-        Reply::Refused(refusal) => format!("refused: {refusal}"),
+        Reply::Refused(refusal) => format!("rejected: {refusal}"),
         Reply::TopicCreated { partitions, replication_factor, .. } => {
             format!("{partitions} partitions of {replication_factor}")
         }
@@ -122,6 +124,7 @@ fn show(machine: &ControllerMachine, line: &str) -> Option<String> {
     let metadata = machine.metadata();
     let (what, which) = line.split_once(' ').unwrap_or((line, ""));
     let mut out = String::new();
+
     match what {
         "version" => writeln!(out, "  version {}", metadata.version).unwrap(),
         "nodes" => {
@@ -145,7 +148,7 @@ fn show(machine: &ControllerMachine, line: &str) -> Option<String> {
                 let offline = if group.is_offline() { " OFFLINE" } else { "" };
                 writeln!(out, "  {which}: {}{offline}", replicas.join(", ")).unwrap();
             }
-            None => writeln!(out, "  {which}: gone").unwrap(),
+            None => writeln!(out, "  {which}: not found").unwrap(),
         },
         "hosted" => {
             let hosted: Vec<_> =
@@ -165,7 +168,7 @@ pub(super) fn restored(machine: &ControllerMachine) -> ControllerMachine {
     other
 }
 
-/// A checkpoint that decodes is still refused if one of its counters is so high that it would overflow later.
+/// A checkpoint that decodes is still rejected if one of its counters is so high that it would overflow later.
 #[test]
 fn a_checkpoint_with_counters_that_cannot_be_is_refused() {
     let counters: [fn(&mut ControllerMachine); 4] = [
@@ -174,10 +177,11 @@ fn a_checkpoint_with_counters_that_cannot_be_is_refused() {
         |machine| machine.next_producer_block = u64::MAX,
         |machine| Arc::make_mut(&mut machine.metadata).version = u64::MAX,
     ];
+
     for change in counters {
         let mut machine = ControllerMachine::default();
         change(&mut machine);
         let why = ControllerMachine::default().restore(&machine.checkpoint()).unwrap_err().to_string();
-        assert!(why.contains("a counter is beyond all"), "{why}");
+        assert!(why.contains("a counter is out of range"), "{why}");
     }
 }

@@ -22,9 +22,9 @@ fn a_cluster_begins_with_its_seeds() {
         hosted 4
         version
     ", @r#"
-        register 1 7: refused: the cluster is not bootstrapped yet
-        bootstrap 1,2,3 0: refused: the bootstrap makes no sense: there are 1 to 16 coordinators of consumer groups
-        bootstrap 0,2 2: refused: 0 is not a node id: they are 1 to 65535
+        register 1 7: rejected: the cluster is not bootstrapped yet
+        bootstrap 1,2,3 0: rejected: invalid bootstrap parameters: expected 1 to 16 consumer group coordinators
+        bootstrap 0,2 2: rejected: invalid node id 0: expected 1 to 65535
         bootstrap 3,1,2 2: Bootstrapped { cluster_id: 20015998343868 }
         bootstrap 1,2,3 2: Bootstrapped { cluster_id: 20015998343868 }
           node 1 directory unknown native ""
@@ -73,18 +73,18 @@ fn topics_are_placed_evenly_and_have_ids_of_their_own() {
           1025: 65548 Voter on 2, 65549 Voter on 1, 65550 Voter on 3
           1026: 65551 Voter on 3, 65552 Voter on 1, 65553 Voter on 2
         create orders id=1 p=3: 3 partitions of 3
-        create orders id=2: refused: topic orders exists
-        create other id=1: refused: a topic with id 01010101-0101-0101-0101-010101010101 exists
+        create orders id=2: rejected: topic orders already exists
+        create other id=1: rejected: a topic with id 01010101-0101-0101-0101-010101010101 already exists
         create logs id=3 p=2 r=2 avoid=2: 2 partitions of 2
           1027: 65554 Voter on 1, 65555 Voter on 3
           1028: 65556 Voter on 3, 65557 Voter on 1
           logs groups 1027 1028
           orders groups 1024 1025 1026
         delete orders: TopicDeleted { id: 01010101-0101-0101-0101-010101010101 }
-        delete orders: refused: topic orders does not exist
-          1024: gone
+        delete orders: rejected: topic orders does not exist
+          1024: not found
         create orders id=4 r=1: 1 partitions of 1
-        delete orders id=1: refused: topic orders does not exist
+        delete orders id=1: rejected: topic orders does not exist
           logs groups 1027 1028
           orders groups 1029
         ");
@@ -113,23 +113,23 @@ fn what_cannot_be_served_is_refused() {
         faulty 7 7
         faulty 1024 7
     ", @r#"
-        create a id=1 r=4: refused: replication factor 4 needs as many nodes, there are 3
-        create a id=1 r=9: refused: replication factor 9 is above the limit of 7
-        create a id=1 p=1001: refused: 1001 partitions are above the limit of 1000 per topic
-        create a id=1 retention.msec=5: refused: there is no setting "retention.msec": did you mean "retention.ms"?
-        create a id=1 nonsense=5: refused: there is no setting "nonsense"
-        create a id=1 retention.ms=soon: refused: retention.ms cannot be "soon"
-        create a id=1 retention.bytes=0: refused: retention.bytes cannot be "0"
-        create a id=1 max.batch.bytes=99999999: refused: max.batch.bytes cannot be "99999999"
-        create a id=1 compression=gzip: refused: compression cannot be "gzip"
+        create a id=1 r=4: rejected: replication factor 4 exceeds the number of nodes (3)
+        create a id=1 r=9: rejected: replication factor 9 exceeds the limit of 7
+        create a id=1 p=1001: rejected: 1001 partitions exceed the limit of 1000 per topic
+        create a id=1 retention.msec=5: rejected: unknown setting "retention.msec": did you mean "retention.ms"?
+        create a id=1 nonsense=5: rejected: unknown setting "nonsense"
+        create a id=1 retention.ms=soon: rejected: invalid value "soon" for retention.ms
+        create a id=1 retention.bytes=0: rejected: invalid value "0" for retention.bytes
+        create a id=1 max.batch.bytes=99999999: rejected: invalid value "99999999" for max.batch.bytes
+        create a id=1 compression=gzip: rejected: invalid value "gzip" for compression
         create a id=1 p=4: 4 partitions of 3
-        alter a p=3: refused: topic a has 4 partitions and cannot have 3
-        alter b p=3: refused: topic b does not exist
-        alter a p=5 compression=never: refused: compression cannot be "never"
+        alter a p=3: rejected: cannot reduce the partitions of topic a from 4 to 3
+        alter b p=3: rejected: topic b does not exist
+        alter a p=5 compression=never: rejected: invalid value "never" for compression
           a groups 1024 1025 1026 1027
-        block 9: refused: node 9 is not known
-        faulty 7 7: refused: group 7 does not exist (any more)
-        faulty 1024 7: refused: group 1024 has no replica 7 (any more)
+        block 9: rejected: node 9 is not registered
+        faulty 7 7: rejected: Raft group 7 does not exist or was deleted
+        faulty 1024 7: rejected: replica 7 of Raft group 1024 does not exist or was removed
         "#);
 }
 
@@ -182,17 +182,17 @@ fn a_wiped_node_gets_new_replicas_that_are_swapped_in() {
         create a id=1: 1 partitions of 3
           1024: 65539 Voter on 2, 65540 Voter on 1, 65541 Voter on 3
         register 2 23: Registered { cluster_id: 20015998343868, controller: ReplicaId(65542), lost: 3 }
-          0: 1 Voter on 1, 2 Dying on 2, 65542 Learner on 2, 3 Voter on 3
-          1024: 65539 Dying on 2, 65544 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
+          0: 1 Voter on 1, 2 Faulty on 2, 65542 Learner on 2, 3 Voter on 3
+          1024: 65539 Faulty on 2, 65544 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
           2 hosts 0/65542 1/65543 1024/65544
         register 2 23: Registered { cluster_id: 20015998343868, controller: ReplicaId(65542), lost: 0 }
-        swapped 1024 65539,65540,65541: Noted
-        caught-up 1024 65544: Noted
-        caught-up 1024 65544: Noted
-          1024: 65539 Dying on 2, 65544 Ready on 2, 65540 Voter on 1, 65541 Voter on 3
-        swapped 1024 65540,65541,65544: Noted
-        swapped 1024 65539,65540,65541: Noted
-        caught-up 1024 65544: Noted
+        swapped 1024 65539,65540,65541: Recorded
+        caught-up 1024 65544: Recorded
+        caught-up 1024 65544: Recorded
+          1024: 65539 Faulty on 2, 65544 CaughtUp on 2, 65540 Voter on 1, 65541 Voter on 3
+        swapped 1024 65540,65541,65544: Recorded
+        swapped 1024 65539,65540,65541: Recorded
+        caught-up 1024 65544: Recorded
           1024: 65544 Voter on 2, 65540 Voter on 1, 65541 Voter on 3
           2 hosts 0/65542 1/65543 1024/65544
         ");
@@ -215,15 +215,15 @@ fn a_successor_that_is_lost_too_is_replaced_too() {
         group 1024
     ", @"
         create a id=1: 1 partitions of 3
-        faulty 1024 65539: Noted
-          1024: 65539 Dying on 2, 65542 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
-        faulty 1024 65542: Noted
-          1024: 65539 Dying on 2, 65543 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
-        caught-up 1024 65543: Noted
-        faulty 1024 65543: Noted
-          1024: 65539 Dying on 2, 65543 Dying on 2, 65544 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
-        caught-up 1024 65544: Noted
-        swapped 1024 65540,65541,65544: Noted
+        faulty 1024 65539: Recorded
+          1024: 65539 Faulty on 2, 65542 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
+        faulty 1024 65542: Recorded
+          1024: 65539 Faulty on 2, 65543 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
+        caught-up 1024 65543: Recorded
+        faulty 1024 65543: Recorded
+          1024: 65539 Faulty on 2, 65543 Faulty on 2, 65544 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
+        caught-up 1024 65544: Recorded
+        swapped 1024 65540,65541,65544: Recorded
           1024: 65544 Voter on 2, 65540 Voter on 1, 65541 Voter on 3
         ");
 }
@@ -249,20 +249,21 @@ fn a_lost_majority_is_offline_and_keeps_what_is_left() {
         create a id=1: 1 partitions of 3
         create single id=2 r=1: 1 partitions of 1
           1025: 65542 Voter on 3
-        faulty 1024 65539: Noted
-        faulty 1024 65540: Noted
-          1024: 65539 Dying on 2, 65543 Learner on 2, 65540 Dying on 1, 65541 Voter on 3 OFFLINE
-        faulty 1024 65540: Noted
+        faulty 1024 65539: Recorded
+        faulty 1024 65540: Recorded
+          1024: 65539 Faulty on 2, 65543 Learner on 2, 65540 Faulty on 1, 65541 Voter on 3 OFFLINE
+        faulty 1024 65540: Recorded
           1 hosts 0/1 1/65536 1024/65540
         register 3 34: Registered { cluster_id: 20015998343868, controller: ReplicaId(65544), lost: 4 }
-          1024: 65539 Dying on 2, 65543 Learner on 2, 65540 Dying on 1, 65541 Dying on 3 OFFLINE
-          1025: 65542 Dying on 3 OFFLINE
+          1024: 65539 Faulty on 2, 65543 Learner on 2, 65540 Faulty on 1, 65541 Faulty on 3 OFFLINE
+          1025: 65542 Faulty on 3 OFFLINE
           3 hosts 0/65544 1/65545 1024/65541 1025/65542
         ");
 }
 
-/// A node that returns with its former data directory brings groups that had lost their majority back online, whether
-/// or not a learner had started to replace the node's replica. A replica that was reported as damaged stays lost.
+/// A node that returns with its former data directory brings Raft groups that had lost their majority back online,
+/// whether or not a learner had started to replace the node's replica. A replica that was reported as damaged stays
+/// lost.
 #[test]
 fn a_directory_that_is_back_brings_back_what_is_offline() {
     check!("
@@ -292,19 +293,19 @@ fn a_directory_that_is_back_brings_back_what_is_offline() {
         create b id=2: 1 partitions of 3
         create c id=3: 1 partitions of 3
         register 3 34: Registered { cluster_id: 20015998343868, controller: ReplicaId(65548), lost: 5 }
-        caught-up 1026 65552: Noted
-        faulty 1024 65539: Noted
+        caught-up 1026 65552: Recorded
+        faulty 1024 65539: Recorded
         register 2 23: Registered { cluster_id: 20015998343868, controller: ReplicaId(65553), lost: 4 }
-          1024: 65539 Dying on 2, 65540 Voter on 1, 65541 Dying on 3, 65550 Learner on 3 OFFLINE
-          1025: 65542 Dying on 3, 65551 Learner on 3, 65543 Voter on 1, 65544 Dying on 2 OFFLINE
-          1026: 65545 Voter on 1, 65546 Dying on 2, 65547 Dying on 3, 65552 Ready on 3 OFFLINE
+          1024: 65539 Faulty on 2, 65540 Voter on 1, 65541 Faulty on 3, 65550 Learner on 3 OFFLINE
+          1025: 65542 Faulty on 3, 65551 Learner on 3, 65543 Voter on 1, 65544 Faulty on 2 OFFLINE
+          1026: 65545 Voter on 1, 65546 Faulty on 2, 65547 Faulty on 3, 65552 CaughtUp on 3 OFFLINE
         register 3 33: Registered { cluster_id: 20015998343868, controller: ReplicaId(65558), lost: 4 }
-          1024: 65539 Dying on 2, 65563 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
-          1025: 65542 Voter on 3, 65543 Voter on 1, 65544 Dying on 2, 65564 Learner on 2
-          1026: 65545 Voter on 1, 65546 Dying on 2, 65547 Dying on 3, 65552 Dying on 3 OFFLINE
+          1024: 65539 Faulty on 2, 65563 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
+          1025: 65542 Voter on 3, 65543 Voter on 1, 65544 Faulty on 2, 65564 Learner on 2
+          1026: 65545 Voter on 1, 65546 Faulty on 2, 65547 Faulty on 3, 65552 Faulty on 3 OFFLINE
         register 2 22: Registered { cluster_id: 20015998343868, controller: ReplicaId(65565), lost: 4 }
-          1024: 65539 Dying on 2, 65567 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
-          1026: 65545 Voter on 1, 65546 Voter on 2, 65547 Dying on 3, 65552 Dying on 3, 65569 Learner on 3
+          1024: 65539 Faulty on 2, 65567 Learner on 2, 65540 Voter on 1, 65541 Voter on 3
+          1026: 65545 Voter on 1, 65546 Voter on 2, 65547 Faulty on 3, 65552 Faulty on 3, 65569 Learner on 3
         ");
 }
 
@@ -321,17 +322,17 @@ fn a_majority_that_only_seems_lost_gets_its_successors_with_the_report_of_a_swap
         group 1024
     ", @"
         create a id=1: 1 partitions of 3
-        faulty 1024 65539: Noted
-        caught-up 1024 65542: Noted
-        faulty 1024 65540: Noted
-          1024: 65539 Dying on 2, 65542 Ready on 2, 65540 Dying on 1, 65541 Voter on 3 OFFLINE
-        swapped 1024 65540,65541,65542: Noted
-          1024: 65542 Voter on 2, 65540 Dying on 1, 65543 Learner on 1, 65541 Voter on 3
+        faulty 1024 65539: Recorded
+        caught-up 1024 65542: Recorded
+        faulty 1024 65540: Recorded
+          1024: 65539 Faulty on 2, 65542 CaughtUp on 2, 65540 Faulty on 1, 65541 Voter on 3 OFFLINE
+        swapped 1024 65540,65541,65542: Recorded
+          1024: 65542 Voter on 2, 65540 Faulty on 1, 65543 Learner on 1, 65541 Voter on 3
         ");
 }
 
 /// Three nodes lose their data one after another, before any replacement is reported as a voter. Each gets a new
-/// replica id all the same.
+/// replica id nevertheless.
 #[test]
 fn a_node_never_gets_back_the_id_of_a_replica_of_the_controller_that_is_lost() {
     check!("
@@ -348,12 +349,12 @@ fn a_node_never_gets_back_the_id_of_a_replica_of_the_controller_that_is_lost() {
         group 0
     ", @"
         register 3 34: Registered { cluster_id: 20015998343868, controller: ReplicaId(65539), lost: 2 }
-        caught-up 0 65539: Noted
+        caught-up 0 65539: Recorded
         register 1 12: Registered { cluster_id: 20015998343868, controller: ReplicaId(65541), lost: 2 }
-          0: 1 Dying on 1, 65541 Learner on 1, 2 Voter on 2, 3 Dying on 3, 65539 Ready on 3 OFFLINE
-        caught-up 0 65541: Noted
+          0: 1 Faulty on 1, 65541 Learner on 1, 2 Voter on 2, 3 Faulty on 3, 65539 CaughtUp on 3 OFFLINE
+        caught-up 0 65541: Recorded
         register 2 23: Registered { cluster_id: 20015998343868, controller: ReplicaId(65542), lost: 2 }
-          0: 1 Dying on 1, 65541 Ready on 1, 2 Dying on 2, 65542 Learner on 2, 3 Dying on 3, 65539 Ready on 3 OFFLINE
+          0: 1 Faulty on 1, 65541 CaughtUp on 1, 2 Faulty on 2, 65542 Learner on 2, 3 Faulty on 3, 65539 CaughtUp on 3 OFFLINE
         ");
 }
 
@@ -365,10 +366,11 @@ fn producer_ids_are_of_the_cluster_and_given_once() {
         block 1
         block 1
     ", @"
-        block 1: refused: the cluster is not bootstrapped yet
+        block 1: rejected: the cluster is not bootstrapped yet
         block 1: ProducerBlock { first: ProducerId(8690465139150815232), count: 1000 }
         block 1: ProducerBlock { first: ProducerId(8690465139150816232), count: 1000 }
         ");
+
     let mut machine = ControllerMachine::default();
     machine.apply(AT, &bootstrap(&[1], 1).encode(), &mut Vec::new());
     machine.next_producer_block = (1 << limits::PRODUCER_COUNTER_BITS) / limits::PRODUCER_ID_BLOCK - 1;
@@ -380,6 +382,7 @@ fn producer_ids_are_of_the_cluster_and_given_once() {
         }
         other => panic!("{other:?}"),
     }
+
     assert_eq!(machine.apply(AT, &take, &mut Vec::new()), Reply::Refused(Refusal::NoProducerIds));
 }
 
@@ -391,7 +394,7 @@ fn a_full_node_takes_no_more_replicas() {
     for i in 1..=4 {
         last = told(machine.apply(AT, &command(&format!("create t{i} id={i} p=1000")).encode(), &mut Vec::new()));
     }
-    insta::assert_snapshot!(last, @"refused: node 1 would host more than 4000 replicas");
+    insta::assert_snapshot!(last, @"rejected: node 1 would host more than 4000 replicas");
 }
 
 #[test]
@@ -416,6 +419,7 @@ fn leaderships_return_to_nodes_that_are_back() {
         }
         machine.apply(AT, &command(line).encode(), &mut Vec::new());
     }
+
     let metadata = machine.metadata();
     let leaders = (1_024..1_030).map(|group| (GroupId(group), NodeId(if group == 1_029 { 2 } else { 3 }))).collect();
     let moves = |alive: &[u32], most: usize| -> Vec<_> {
@@ -423,8 +427,11 @@ fn leaderships_return_to_nodes_that_are_back() {
         let moves = leader_moves(&metadata, &leaders, &alive, most);
         moves.into_iter().map(|m| format!("{}: {} to {}", m.group, m.from, m.to)).collect()
     };
+
     let preferred: Vec<_> = (1_024..1_030).map(|g| metadata.groups[&GroupId(g)].preferred().unwrap().0).collect();
-    insta::assert_snapshot!(format!("{preferred:?}\n{:?}\n{:?}\n{:?}", moves(&[1, 2, 3], 9), moves(&[2, 3], 9), moves(&[1, 2, 3], 1)), @r#"
+    let transcript =
+        format!("{preferred:?}\n{:?}\n{:?}\n{:?}", moves(&[1, 2, 3], 9), moves(&[2, 3], 9), moves(&[1, 2, 3], 1));
+    insta::assert_snapshot!(transcript, @r#"
         [2, 3, 1, 2, 3, 1]
         ["1026: 3 to 1", "1027: 3 to 2", "1029: 2 to 1"]
         ["1027: 3 to 2"]

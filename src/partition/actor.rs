@@ -1,12 +1,12 @@
-//! The logic of a partition's replica: it handles produce requests, publishes the marks, and wakes waiting fetches.
+//! The logic of a partition's replica: it handles produce requests, publishes the watermarks, and wakes waiting
+//! fetches.
 //!
-//! The *marks* are what readers see of the replica: log start, high watermark, epoch and role. A *barrier* is a
+//! The *watermarks* are what readers see of the replica: log start, high watermark, epoch and role. A *barrier* is a
 //! read-index round, in which a quorum confirms that this replica still leads.
 
 use super::{
     error::{ProduceError, Unavailable},
     handle::{self, Park, PartitionContext, Produce, Produced, Request, Shared},
-    injected_bugs::Guesses,
     machine::{self, Effect, PartitionMachine, Refusal, Reply},
     marks::{Marks, Role},
     observe,
@@ -37,8 +37,8 @@ pub(super) enum Slot {
     Barrier(ReplySlot<Result<(), Unavailable>>),
     /// A command about records of a work queue.
     Queue(Pending),
-    /// A command for which no request waits, such as a trim by retention. Its effect shows only in the marks or in the
-    /// machine.
+    /// A command for which no request waits, such as a trim by retention. Its effect shows only in the watermarks or in
+    /// the machine.
     Own,
 }
 
@@ -46,9 +46,6 @@ pub(super) enum Slot {
 pub(super) struct Waiting {
     ack: AckLevel,
     batches: usize,
-    /// The first batch's offset as guessed before apply. Set only by a bug that tests switch on deliberately
-    /// (`sabotage.rs`).
-    guessed: Option<u64>,
     state: RefCell<State>,
 }
 
@@ -56,15 +53,15 @@ struct State {
     open: usize,
     flushed: usize,
     first: Option<Result<Produced, ProduceError>>,
-    /// The channel for the request's answer; `None` once answered. `_permit` is held longer, until all batches have
+    /// The channel for the request's response; `None` once it is sent. `_permit` is held longer, until all batches have
     /// their outcomes.
     slot: Option<ReplySlot<Result<Produced, ProduceError>>>,
     _permit: crate::runtime::BytePermit,
 }
 
 impl Waiting {
-    /// Records one batch's result. After the last batch, answers the request with the first refusal, or else with the
-    /// first batch's offset.
+    /// Records one batch's result. After the last batch, responds to the request with the first rejection, or else with
+    /// the first batch's offset.
     fn decided(&self, result: Result<Produced, ProduceError>) {
         let mut state = self.state.borrow_mut();
         state.open -= 1;
@@ -76,6 +73,7 @@ impl Waiting {
             Some(Err(_)) => {}
             none => *none = Some(result),
         }
+
         if state.open == 0
             && let (Some(slot), Some(result)) = (state.slot.take(), state.first.take())
         {
@@ -83,8 +81,8 @@ impl Waiting {
         }
     }
 
-    /// Records that one batch is on this replica's disk. At acknowledgement level `leader`, answers the request once
-    /// all batches are.
+    /// Records that one batch is on this replica's disk. At acknowledgement level `leader`, responds to the request
+    /// once all batches are.
     fn flushed(&self, status: &Status) {
         let mut state = self.state.borrow_mut();
         state.flushed += 1;
@@ -108,18 +106,17 @@ fn produced(base_offset: Option<u64>, epoch: u64, level: AckLevel, status: &Stat
 
 /// The partition's replica logic: its state outside the replicated machine.
 pub(super) struct PartitionLogic {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     directory: Directory,
     metrics: Metrics,
     parked: Waiters,
     bytes_at_hw: u64,
-    /// The last marks of an earlier replica of this partition that failed in this process. As a follower, this replica
-    /// serves nothing until it has reached them, so that readers never see them go back.
+    /// The last watermarks of an earlier replica of this partition that failed in this process. As a follower, this
+    /// replica serves nothing until it has reached them, so that readers never see them go back.
     served: Option<Marks>,
-    /// Whether this replica leads while most replicas are damaged and no majority answers. It stays leader, because no
-    /// other replica could be elected, but refuses produce requests and barriers.
+    /// Whether this replica leads while most replicas are damaged and no majority responds. It stays leader, because no
+    /// other replica could be elected, but rejects produce requests and barriers.
     stranded: bool,
-    guesses: Guesses,
     env: Env,
     /// Failed proposals about work queues, whose changes to the leader's leases are still to be rolled back.
     undone: Vec<Undone>,
@@ -127,19 +124,16 @@ pub(super) struct PartitionLogic {
 
 impl PartitionLogic {
     pub(super) fn new(shared: Arc<Shared>, context: &PartitionContext, served: Option<Marks>) -> Self {
-        let (directory, metrics) = (context.directory.clone(), context.metrics.clone());
-        let (env, parked, undone) = (context.env.clone(), Waiters::default(), Vec::new());
         Self {
             shared,
-            directory,
-            metrics,
-            parked,
+            directory: context.directory.clone(),
+            metrics: context.metrics.clone(),
+            parked: Waiters::default(),
             bytes_at_hw: 0,
             served,
             stranded: false,
-            guesses: Guesses::default(),
-            env,
-            undone,
+            env: context.env.clone(),
+            undone: Vec::new(),
         }
     }
 
@@ -151,11 +145,13 @@ impl PartitionLogic {
 
     fn produce(&mut self, machine: &PartitionMachine, status: &Status, produce: Produce, out: &mut Outbox<Self>) {
         let Produce { ack, batches, permit, slot } = produce;
+
         let refusal = match batches.iter().find_map(|batch| machine.check(batch.header()).err()) {
             Some(refusal) => Some(ProduceError::Refused(refusal)),
-            None if batches.is_empty() => {
-                Some(ProduceError::Refused(Refusal::Malformed { kind: machine::PRODUCE, why: "no batch".into() }))
-            }
+            None if batches.is_empty() => Some(ProduceError::Refused(Refusal::Malformed {
+                kind: machine::PRODUCE,
+                why: "the request has no batches".into(),
+            })),
             None if self.stranded => Some(ProduceError::NoQuorum),
             None if self.directory.is_low() => Some(ProduceError::DiskFull),
             None => None,
@@ -163,15 +159,21 @@ impl PartitionLogic {
         if let Some(refusal) = refusal {
             return slot.answer(Err(refusal));
         }
+
+        let slot = if Bug::OffsetsAtPropose.is_injected() { self.guess_offset(machine, &batches, slot) } else { slot };
         let slot = if ack == AckLevel::None {
             slot.answer(Ok(produced(None, status.term, ack, status, false)));
             None
         } else {
             Some(slot)
         };
-        let guessed = self.guesses.guess(&self.shared, machine.next_offset(), status.term, &batches);
+
+        if Bug::ReadAboveMark.is_injected() {
+            self.remember_proposed(machine, status.term, &batches);
+        }
+
         let state = State { open: batches.len(), flushed: 0, first: None, slot, _permit: permit };
-        let waiting = Rc::new(Waiting { ack, batches: batches.len(), guessed, state: RefCell::new(state) });
+        let waiting = Rc::new(Waiting { ack, batches: batches.len(), state: RefCell::new(state) });
         for batch in batches {
             out.propose(machine::produce(batch.into_bytes()), Slot::Batch(waiting.clone()));
         }
@@ -208,7 +210,7 @@ impl PartitionLogic {
             Request::Queue(_) | Request::EndOfEpoch(..) | Request::Producers(_) => {}
             Request::Propose(_) | Request::Tidy(_) => {}
             #[cfg(any(test, feature = "testing"))]
-            Request::Panic => panic!("a test asked for it"),
+            Request::Panic => panic!("panic requested by a test"),
         }
     }
 }
@@ -227,7 +229,7 @@ impl ReplicaLogic for PartitionLogic {
         self.metrics.leaderships_won.inc();
         self.stranded = false;
         self.undone.clear();
-        tracing::debug!(partition = %self.shared.partition, epoch = status.term, "leads");
+        tracing::debug!(partition = %self.shared.partition, epoch = status.term, "became partition leader");
         Queues::new(status.term)
     }
 
@@ -247,8 +249,8 @@ impl ReplicaLogic for PartitionLogic {
             Request::Queue(request) => queues.serve(machine, status, &self.env, request, out),
             Request::EndOfEpoch(epoch, slot) => slot.answer(Ok(machine.end_of_epoch(epoch))),
             Request::Producers(slot) => slot.answer(Ok(machine.producers())),
-            // A `RESUME` command carries a batch, so it is dropped whenever the produce request that follows it will be
-            // refused.
+            // A `RESUME_PRODUCE` command carries a batch, so it is dropped whenever the produce request that follows it
+            // will be rejected.
             Request::Propose(command)
                 if command.kind == machine::RESUME && (self.stranded || self.directory.is_low()) => {}
             Request::Propose(command) => out.propose(command, Slot::Own),
@@ -274,15 +276,14 @@ impl ReplicaLogic for PartitionLogic {
         let each = entry.commands.iter().zip(entry.positions).zip(entry.replies);
         for ((command, position), reply) in each {
             if let Reply::Produced { base_offset, records, max_timestamp, duplicate: false } = *reply {
-                let len = u32::try_from(command.body.len()).expect("a batch is below its limit");
+                let len = u32::try_from(command.body.len()).expect("batch size is limited and fits in u32");
                 let item = Item { position: *position, len, base_offset, records, max_timestamp };
                 items.push(item);
-                if base_offset >= self.guesses.served() {
-                    self.shared.tail.push(serve::place(item, &command.body, entry.at.term));
-                }
+                self.shared.tail.push(serve::place(item, &command.body, entry.at.term));
                 self.bytes_at_hw += u64::from(len);
             }
         }
+
         let offset = items.first().map_or(machine.next_offset(), |item| item.base_offset);
         Noted { max_timestamp: items.iter().map(|item| item.max_timestamp).max(), note: serve::note(offset, &items) }
     }
@@ -296,14 +297,17 @@ impl ReplicaLogic for PartitionLogic {
         if !status.open {
             return;
         }
+
         let unsettled = machine.queues().values().map(|cursor| cursor.start()).min();
         self.shared.unsettled.store(unsettled.unwrap_or(handle::NO_QUEUE), Relaxed);
         self.shared.dying.store(machine.queues().values().map(|cursor| cursor.dying_len()).sum(), Relaxed);
         self.shared.stamp_ms.store(machine.stamp_ms(), Relaxed);
+
         let before = self.shared.marks.read();
+        let end = if Bug::ReadAboveMark.is_injected() { self.serve_proposed(machine) } else { machine.next_offset() };
         let marks = Marks {
             log_start: machine.log_start(),
-            high_watermark: machine.next_offset().max(self.guesses.served()),
+            high_watermark: end,
             bytes_at_hw: self.bytes_at_hw,
             epoch: status.term,
             role: if status.leading { Role::Leader } else { Role::Follower },
@@ -313,11 +317,13 @@ impl ReplicaLogic for PartitionLogic {
         if before == marks {
             return;
         }
+
         if !status.leading && !marks.ready {
             observe::reached("opened again below what was served");
         }
         self.shared.marks.write(&marks);
         observe::marks(&self.shared, &marks);
+
         if (before.epoch, before.role, before.ready) != (marks.epoch, marks.role, marks.ready) {
             self.parked.fire_all(Why::Moved);
         } else if before.log_start != marks.log_start {
@@ -328,7 +334,8 @@ impl ReplicaLogic for PartitionLogic {
     }
 
     fn answer(&mut self, slot: Slot, outcome: Outcome<Self>, _: &PartitionMachine, status: &Status) {
-        let (leader, epoch) = (status.leader, status.term);
+        let leader = status.leader;
+        let epoch = status.term;
         match slot {
             Slot::Own => {}
             Slot::Queue(pending) => self.undone.extend(pending.answer(outcome, status)),
@@ -345,7 +352,6 @@ impl ReplicaLogic for PartitionLogic {
                     if duplicate {
                         observe::reached("duplicate answered with its original offset");
                     }
-                    let base_offset = waiting.guessed.unwrap_or(base_offset);
                     Ok(produced(Some(base_offset), at.term, AckLevel::Quorum, status, duplicate))
                 }
                 Outcome::Applied(_, Reply::Refused(refusal)) => Err(ProduceError::Refused(refusal)),
@@ -384,7 +390,10 @@ impl ReplicaLogic for PartitionLogic {
     ) -> Option<Instant> {
         self.parked.wake(|woken| observe::woken(&self.shared, woken));
         let marks = self.shared.marks.read();
-        debug_assert!(!self.parked.is_satisfiable(marks.bytes_at_hw, marks.high_watermark), "parked though satisfied");
+        debug_assert!(
+            !self.parked.is_satisfiable(marks.bytes_at_hw, marks.high_watermark),
+            "a satisfied waiter is still parked"
+        );
         let undone = std::mem::take(&mut self.undone);
         queues.and_then(|queues| queues.settle(machine, status, &self.env, undone, out))
     }
@@ -405,10 +414,12 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_left_something_in_the_log_is_not_refused_as_one_that_left_nothing() {
         let appended = || {
-            let (base_offset, level) = (Some(7), AckLevel::Quorum);
+            let base_offset = Some(7);
+            let level = AckLevel::Quorum;
             Ok(Produced { base_offset, leader_epoch: 3, level, quorum: 2, voters: 3, duplicate: false })
         };
         let moved = || Err(ProduceError::NotLeader { leader: None, epoch: 4 });
+
         for (outcomes, expected) in [
             ([appended(), moved()], Err(ProduceError::Unknown { leader: None, epoch: 4 })),
             ([moved(), moved()], moved()),
@@ -417,7 +428,8 @@ mod tests {
             let (slot, answer) = ReplySlot::channel();
             let permit = BytePermit::internal();
             let state = State { open: 2, flushed: 0, first: None, slot: Some(slot), _permit: permit };
-            let waiting = Waiting { ack: AckLevel::Quorum, batches: 2, guessed: None, state: RefCell::new(state) };
+            let waiting = Waiting { ack: AckLevel::Quorum, batches: 2, state: RefCell::new(state) };
+
             outcomes.into_iter().for_each(|outcome| waiting.decided(outcome));
             assert_eq!(answer.await, expected);
         }

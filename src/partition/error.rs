@@ -1,4 +1,4 @@
-//! Errors of partition operations, and their conversion to the error answers (`Refused`) of the native protocol.
+//! Errors of partition operations, and their conversion to the error responses of the native protocol.
 
 use super::machine::Refusal;
 use crate::{
@@ -16,24 +16,24 @@ fn or_unknown(leader: &Option<NodeId>) -> String {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProduceError {
     /// Another replica leads.
-    #[error("this node does not lead the partition (leader: {})", or_unknown(leader))]
+    #[error("this node is not the partition leader (leader: {})", or_unknown(leader))]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
         /// The leader's epoch.
         epoch: u64,
     },
-    /// The state machine refused a batch.
+    /// The state machine rejected a batch.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No quorum answers; the batches were certainly not appended.
-    #[error("no quorum of replicas answers")]
+    /// No quorum responds; the batches were certainly not appended.
+    #[error("no quorum of replicas is reachable")]
     NoQuorum,
     /// The leader's data directory has too little free space.
-    #[error("the data directory is below its low-water mark of free space")]
+    #[error("free space in the data directory is below the minimum")]
     DiskFull,
     /// The leader lost its role with the batches in flight: they may or may not be appended.
-    #[error("leadership moved while the batches were on their way (leader now: {})", or_unknown(leader))]
+    #[error("the leader changed while the batches were in flight (new leader: {})", or_unknown(leader))]
     Unknown {
         /// The current leader, if known.
         leader: Option<NodeId>,
@@ -41,7 +41,7 @@ pub enum ProduceError {
         epoch: u64,
     },
     /// The replica has failed, was removed, or the node shuts down.
-    #[error("the replica is gone from this node")]
+    #[error("the replica is no longer running on this node")]
     Gone,
 }
 
@@ -53,7 +53,7 @@ impl Lost for Result<super::Produced, ProduceError> {
 
 impl ProduceError {
     /// Adjusts a batch's error if an earlier batch of the same request was appended: `NotLeader`, `NoQuorum` and
-    /// `Gone`, which would imply that nothing was appended, become `Unknown`.
+    /// `Gone`, which would imply that nothing was appended, become `OutcomeUnknown`.
     pub(super) fn behind_an_appended_one(self) -> Self {
         match self {
             Self::NotLeader { leader, epoch } => Self::Unknown { leader, epoch },
@@ -62,7 +62,7 @@ impl ProduceError {
         }
     }
 
-    /// Converts the error to a refusal of the native protocol.
+    /// Converts the error to an error response of the native protocol.
     pub fn refused(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
@@ -103,13 +103,13 @@ impl Advice for ProduceError {
 
     fn advice(&self) -> String {
         match self {
-            Self::NotLeader { .. } | Self::Gone => "ask for the partition's leader again and produce there".into(),
+            Self::NotLeader { .. } | Self::Gone => "refresh metadata and produce to the current leader".into(),
             Self::Unknown { .. } => {
-                "send the same batches with the same sequence to the new leader; it drops what it has".into()
+                "resend the batches with the same sequence numbers to the new leader; it discards duplicates".into()
             }
-            Self::NoQuorum => "try again; if it stays so, start the nodes that are down".into(),
+            Self::NoQuorum => "retry; if the error persists, start the nodes that are down".into(),
             Self::Refused(refusal) => refusal.advice(),
-            Self::DiskFull => "free space on the leader's disk, or shorten the retention of its topics".into(),
+            Self::DiskFull => "free up disk space on the leader, or shorten the retention of its topics".into(),
         }
     }
 }
@@ -118,7 +118,7 @@ impl Advice for ProduceError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     /// The offset is below the log start.
-    #[error("offset {offset} is below the log start {log_start}")]
+    #[error("offset {offset} is below the log start offset {log_start}")]
     OutOfRange {
         /// The requested offset.
         offset: u64,
@@ -135,7 +135,7 @@ pub enum FetchError {
         high_watermark: u64,
     },
     /// This replica does not serve readers: it has failed, was removed, or has not opened its log yet.
-    #[error("this node cannot serve the partition now (leader: {})", or_unknown(leader))]
+    #[error("this node cannot currently serve the partition (leader: {})", or_unknown(leader))]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
@@ -143,21 +143,21 @@ pub enum FetchError {
         epoch: u64,
     },
     /// This replica, leader or follower, is not ready to serve the read yet.
-    #[error("the leader of epoch {epoch} is not ready yet")]
+    #[error("the replica is not ready to serve reads yet (leader epoch {epoch})")]
     NotReady {
         /// The leader's epoch.
         epoch: u64,
     },
     /// The bytes on disk fail verification.
-    #[error("the log is damaged at offset {offset}: {why}")]
+    #[error("the log is corrupt at offset {offset}: {why}")]
     Damaged {
         /// The offset that could not be read.
         offset: u64,
-        /// The check that failed, in words.
+        /// A description of the check that failed.
         why: String,
     },
     /// Reading from the disk failed.
-    #[error("reading the log failed: {why}")]
+    #[error("failed to read the log: {why}")]
     Io {
         /// The operating system's error message.
         why: String,
@@ -165,7 +165,7 @@ pub enum FetchError {
 }
 
 impl FetchError {
-    /// Converts the error to a refusal of the native protocol.
+    /// Converts the error to an error response of the native protocol.
     pub fn refused(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::OutOfRange { .. } => (Code::OffsetOutOfRange, None, 0),
@@ -190,12 +190,12 @@ impl Advice for FetchError {
     fn advice(&self) -> String {
         match self {
             Self::OutOfRange { log_start, .. } => {
-                format!("go on at offset {log_start}, or keep records longer than consumers need")
+                format!("resume at offset {log_start}, or increase retention so that consumers have time to read")
             }
-            Self::NotYet { .. } | Self::NotReady { .. } => "try again in some milliseconds".into(),
-            Self::NotLeader { .. } => "ask for the partition's leader again and read there".into(),
-            Self::Damaged { .. } => "read from another replica; this one is repaired from its peers".into(),
-            Self::Io { .. } => "read from another replica and look at this node's disk".into(),
+            Self::NotYet { .. } | Self::NotReady { .. } => "retry in a few milliseconds".into(),
+            Self::NotLeader { .. } => "refresh metadata and read from the current leader".into(),
+            Self::Damaged { .. } => "read from another replica; this one will be repaired from its peers".into(),
+            Self::Io { .. } => "read from another replica and check this node's disk".into(),
         }
     }
 }
@@ -204,22 +204,22 @@ impl Advice for FetchError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailable {
     /// Another replica leads.
-    #[error("this node does not lead (leader: {})", or_unknown(leader))]
+    #[error("this node is not the leader (leader: {})", or_unknown(leader))]
     NotLeader {
         /// The current leader, if known.
         leader: Option<NodeId>,
         /// The leader's epoch.
         epoch: u64,
     },
-    /// No quorum answered in time.
-    #[error("no quorum of replicas answered in time")]
+    /// No quorum responded in time.
+    #[error("timed out waiting for a quorum of replicas")]
     NoQuorum,
     /// The replica has failed, was removed, or the node shuts down.
-    #[error("the replica is gone from this node")]
+    #[error("the replica is no longer running on this node")]
     Gone,
 }
 
-/// A request that a replica drops unanswered, as when its term ends, is answered with `NotLeader`.
+/// A request that a replica drops without a response, as when its term ends, fails with `NotLeader`.
 impl<T> Lost for Result<T, Unavailable> {
     fn lost() -> Self {
         Err(Unavailable::NotLeader { leader: None, epoch: 0 })
@@ -227,7 +227,7 @@ impl<T> Lost for Result<T, Unavailable> {
 }
 
 impl Unavailable {
-    /// Converts the error to a refusal of the native protocol.
+    /// Converts the error to an error response of the native protocol.
     pub fn refused(&self) -> Refused {
         let (code, leader, leader_epoch) = match self {
             Self::NotLeader { leader, epoch } => (Code::NotLeader, *leader, *epoch),
@@ -248,8 +248,8 @@ impl Advice for Unavailable {
 
     fn advice(&self) -> String {
         match self {
-            Self::NotLeader { .. } | Self::Gone => "ask for the leader again".into(),
-            Self::NoQuorum => "try again; if it stays so, start the nodes that are down".into(),
+            Self::NotLeader { .. } | Self::Gone => "refresh metadata to find the current leader".into(),
+            Self::NoQuorum => "retry; if the error persists, start the nodes that are down".into(),
         }
     }
 }

@@ -1,10 +1,10 @@
-//! The handle through which client sessions use a partition. Marks and the tail cache are read directly; everything
-//! else is a message to the partition's actor.
+//! The handle through which client sessions use a partition. Watermarks and the tail cache are read directly;
+//! everything else is a message to the partition's actor.
 //!
-//! The *marks* are the published log start, high watermark, epoch and role. The *tail cache* holds the newest batches
-//! in memory. A *waiter* is a fetch that is parked until the high watermark rises. A *turn* is one pass of the actor
-//! over its pending messages. A record is *settled* once it has left a work queue: accepted, dead-lettered, expired or
-//! purged.
+//! The *watermarks* are the published log start, high watermark, epoch and role. The *tail cache* holds the newest
+//! batches in memory. A *waiter* is a fetch that is parked until the high watermark rises. A *turn* is one pass of the
+//! actor over its pending messages. A record is *settled* once it has left a work queue: accepted, dead-lettered,
+//! expired or purged.
 
 use super::{
     actor::PartitionLogic,
@@ -72,19 +72,19 @@ pub(super) struct Shared {
     pub(super) stamp_ms: AtomicU64,
 }
 
-/// The value of `unsettled` for a partition without queues.
+/// The value of `first_unsettled` for a partition without queues.
 pub(super) const NO_QUEUE: u64 = u64::MAX;
 
 /// A produce request: batches for the leader to append.
 #[derive(Debug)]
 pub struct Produce {
-    /// The acknowledgement level at which the request is answered.
+    /// The acknowledgement level at which the response is sent.
     pub ack: AckLevel,
     /// The batches to append, in order. They go into one Raft entry, as far as the size limit of an entry allows.
     pub batches: Vec<Batch>,
     /// The batches' share of the node's memory budget for produce requests, held until all batches have their outcomes.
     pub permit: BytePermit,
-    /// The channel for the answer, used once for all batches: it gets the first refusal, or else the first batch's
+    /// The channel for the response, used once for all batches: it gets the first rejection, or else the first batch's
     /// offset.
     pub slot: ReplySlot<Result<Produced, ProduceError>>,
 }
@@ -92,8 +92,8 @@ pub struct Produce {
 /// The acknowledgement of a produce: the batches are as durable as `level` says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Produced {
-    /// The offset of the first record; `None` at acknowledgement levels below `quorum`, which answer before offsets are
-    /// assigned.
+    /// The offset of the first record; `None` at acknowledgement levels below `quorum`, which respond before offsets
+    /// are assigned.
     pub base_offset: Option<u64>,
     /// The leader's epoch.
     pub leader_epoch: u64,
@@ -112,7 +112,8 @@ pub struct Produced {
 pub struct Park {
     /// The offset or byte count that the high watermark must reach.
     pub wake_at: WakeAt,
-    /// The epoch that the session saw in the marks. If the replica's epoch differs by now, the waiter is woken at once.
+    /// The epoch that the session saw in the watermarks. If the replica's epoch differs by now, the waiter is woken at
+    /// once.
     pub epoch: u64,
     /// The waiter to wake.
     pub waiter: Waiter,
@@ -153,7 +154,7 @@ pub enum Read {
     Cold(BoxFuture<'static, Result<Vec<Served>, FetchError>>),
     /// The offset is the high watermark: the reader has to wait for new records.
     Empty,
-    /// The read is refused: the offset is outside the log, or this replica does not serve now.
+    /// The read is rejected: the offset is outside the log, or this replica does not serve now.
     Refused(FetchError),
 }
 
@@ -175,7 +176,7 @@ pub(super) enum Request {
         token: u64,
     },
     Barrier(ReplySlot<Result<(), Unavailable>>),
-    /// Sets whether this leader is stranded: most replicas are damaged, and no majority answers.
+    /// Sets whether this leader has lost its quorum: most replicas are damaged, and no majority responds.
     Strand(bool),
     /// A request about a work queue; see `queue/`.
     Queue(queue::Request),
@@ -197,7 +198,7 @@ impl Handle {
         self.0.address.send(request);
     }
 
-    /// Sends a request that only a leader serves to this replica's actor, and waits for the answer.
+    /// Sends a request that only a leader serves to this replica's actor, and waits for the response.
     pub(super) async fn ask<T: Send + 'static>(
         &self,
         request: impl FnOnce(ReplySlot<Result<T, Unavailable>>) -> Request,
@@ -243,7 +244,7 @@ impl Handle {
         self.0.marks.read()
     }
 
-    /// Appends batches; a replica that does not lead refuses them.
+    /// Appends batches; a replica that does not lead rejects them.
     pub fn produce(&self, produce: Produce) {
         self.0.address.send(Request::Produce(produce));
     }
@@ -272,7 +273,9 @@ impl Handle {
             }
             Role::Leader | Role::Follower => {}
         }
-        let (start, end) = (marks.log_start, marks.high_watermark);
+
+        let start = marks.log_start;
+        let end = marks.high_watermark;
         if offset < start {
             return Read::Refused(FetchError::OutOfRange { offset, log_start: start });
         }
@@ -282,6 +285,7 @@ impl Handle {
         if offset == end {
             return Read::Empty;
         }
+
         match (self.0.tail.read(offset, end, bytes_max), self.0.raft.get()) {
             (Some(served), _) => Read::Hot(served),
             (None, Some(raft)) => Read::Cold(Box::pin(cold(raft.log(), marks.epoch, offset..end, bytes_max))),
@@ -296,7 +300,7 @@ impl Handle {
     }
 
     /// Returns the newest epoch at or below `epoch` that wrote records, and the offset at which it ended; `None` while
-    /// the log is empty. Only a leader answers.
+    /// the log is empty. Only a leader responds.
     pub async fn end_of_epoch(&self, epoch: u64) -> Result<Option<(u64, u64)>, Unavailable> {
         self.ask(|slot| Request::EndOfEpoch(epoch, slot)).await
     }
@@ -333,6 +337,7 @@ impl Handle {
                 self.first_record_at(timestamp).await?.map_or(marks.high_watermark, |(offset, _)| offset)
             }
         };
+
         Ok(Found { offset, leader_epoch: marks.epoch })
     }
 
@@ -341,8 +346,10 @@ impl Handle {
         let epoch = self.marks().epoch;
         let log = self.0.raft.get().ok_or(FetchError::NotReady { epoch })?.log();
         let io = |error: std::io::Error| FetchError::Io { why: error.to_string() };
+
         // The log can only find an entry at or after a given time, so bisect for the latest time at which it finds one.
-        let (mut there, mut beyond) = (0, i64::MAX);
+        let mut there = 0;
+        let mut beyond = i64::MAX;
         while there + 1 < beyond {
             let middle = there + (beyond - there) / 2;
             match log.find_time(middle).await.map_err(io)? {
@@ -350,6 +357,7 @@ impl Handle {
                 None => beyond = middle,
             }
         }
+
         self.first_record_at(there).await
     }
 
@@ -359,6 +367,7 @@ impl Handle {
         let raft = self.0.raft.get().ok_or(FetchError::NotReady { epoch: marks.epoch })?;
         let io = |error: std::io::Error| FetchError::Io { why: error.to_string() };
         let Some(entry) = raft.log().find_time(timestamp).await.map_err(io)? else { return Ok(None) };
+
         let mut offset = entry.max(marks.log_start);
         while offset < marks.high_watermark {
             let served = match self.read(offset, ENTRY_BYTES) {
@@ -376,11 +385,12 @@ impl Handle {
                 }
             }
         }
+
         Ok(None)
     }
 
-    /// Starts this node's replica on the current actor thread. `served` holds the last marks of an earlier replica that
-    /// failed in this process.
+    /// Starts this node's replica on the current actor thread. `previous_watermarks` holds the last watermarks of an
+    /// earlier replica that failed in this process.
     pub(crate) fn host(
         context: &PartitionContext,
         partition: TopicPartition,
@@ -400,6 +410,7 @@ impl Handle {
             stamp_ms: AtomicU64::new(0),
             dying: AtomicU64::new(0),
         });
+
         let logic = PartitionLogic::new(shared.clone(), context, served);
         let replica_handle = replica::start(&context.env, shared.address.clone(), logic, identity);
         (Self(shared), replica_handle)
@@ -407,7 +418,7 @@ impl Handle {
 
     /// Records that the log is open, which allows reads from disk.
     pub(crate) fn opened(&self, raft: highwater_raft::group::Group) {
-        assert!(self.0.raft.set(raft).is_ok(), "a replica is opened once");
+        assert!(self.0.raft.set(raft).is_ok(), "the replica was opened twice");
     }
 
     /// Expires idle producers, if this replica leads and the partition remembers more than `limits::PRODUCERS_KEPT`
@@ -422,7 +433,7 @@ impl Handle {
         self.0.address.send(Request::Panic);
     }
 
-    /// Transfers leadership to the replica `to`; fails unless this replica leads.
+    /// Transfers leadership to the replica `target`; fails unless this replica leads.
     pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
         match self.0.raft.get() {
             Some(raft) => raft.transfer(to).await,
@@ -430,8 +441,8 @@ impl Handle {
         }
     }
 
-    /// Tells a leader whether it is stranded: most replicas are damaged, and no majority answers. A stranded leader
-    /// serves nothing.
+    /// Notifies a leader whether it has lost its quorum: most replicas are damaged, and no majority responds. Such a
+    /// leader serves nothing.
     pub(crate) fn strand(&self, stranded: bool) {
         self.0.address.send(Request::Strand(stranded));
     }
@@ -461,13 +472,18 @@ async fn cold(
         ReadError::Io(error) => FetchError::Io { why: error.to_string() },
         other => FetchError::Damaged { offset, why: other.to_string() },
     })?;
-    let damaged = |index| FetchError::Damaged { offset, why: format!("the note beside entry {index} does not fit it") };
+
+    let damaged = |index| FetchError::Damaged {
+        offset,
+        why: format!("the batch index of log entry {index} does not match its payload"),
+    };
     let served = serve::batches(&entries, offset, end, bytes_max).map_err(damaged)?;
+
     match served.first() {
         Some(first) if first.base_offset <= offset => Ok(served),
         // The high watermark covers an entry a moment before the log knows that the entry is applied.
         None => Err(FetchError::NotReady { epoch }),
-        Some(_) => Err(FetchError::Damaged { offset, why: "no entry holds it".into() }),
+        Some(_) => Err(FetchError::Damaged { offset, why: "no log entry contains this offset".into() }),
     }
 }
 
@@ -495,10 +511,12 @@ mod tests {
             let disk = SimDisk::new(env.clone(), SimLimits::default());
             let directory = Directory::open(disk, Options::default(), env).await.unwrap();
             let log = directory.create(GroupId(1_024), ReplicaId(1)).await.unwrap();
+
             let entry = Entry { index: 0, term: 3, kind: 0, payload: Bytes::from_static(b"batches").into() };
             log.append(vec![entry], Box::new(|_| ()));
             cold(log, 3, 0..1, 1 << 20).await
         };
+
         let read = tokio::task::LocalSet::new().run_until(read).await;
         assert_eq!(read, Err(FetchError::NotReady { epoch: 3 }));
     }

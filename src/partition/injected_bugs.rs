@@ -1,44 +1,105 @@
-//! State for two bugs that tests switch on (*plant*) to prove that the checks catch them. Both assign offsets when
-//! batches are proposed instead of in apply. Without the feature `injected-bugs` none of this runs.
+//! The faulty behaviour of the partition's injected bugs, which prove that the checker finds such bugs. Without the
+//! feature `injected-bugs`, nothing here is called.
+//!
+//! Two bugs guess offsets when batches are proposed, instead of using the offsets that apply assigns. Their state is
+//! thread-local, so that the actor needs no fields for it; an actor never changes threads.
 
 use super::{
-    handle::Shared,
+    actor::PartitionLogic,
+    error::{ProduceError, Unavailable},
+    handle::{Produced, Served, Shared},
+    machine::PartitionMachine,
     serve::{self, Item},
 };
-use crate::batch::Batch;
-use highwater_util::Bug;
+use crate::{api::Standing, batch::Batch, runtime::ReplySlot};
+use std::{
+    cell::RefCell,
+    sync::{Arc, Weak},
+};
 
-/// The offset after the last one that a leader has guessed for its proposed batches.
-#[derive(Default)]
-pub(super) struct Guesses {
-    end: u64,
+type ProduceSlot = ReplySlot<Result<Produced, ProduceError>>;
+type SettleSlot = ReplySlot<Result<Vec<Standing>, Unavailable>>;
+
+thread_local! {
+    /// The guesses of each replica whose actor runs on this thread.
+    static GUESSES: RefCell<Vec<(Weak<Shared>, OffsetGuesses)>> = const { RefCell::new(Vec::new()) };
 }
 
-impl Guesses {
-    /// Guesses the batches' offsets. With `ReadAboveMark` planted, serves them at once; with `OffsetsAtPropose`,
-    /// returns the first offset.
-    pub(super) fn guess(&mut self, shared: &Shared, next_offset: u64, term: u64, batches: &[Batch]) -> Option<u64> {
-        let (answers, serves) = (Bug::OffsetsAtPropose.is_injected(), Bug::ReadAboveMark.is_injected());
-        if !answers && !serves {
-            return None;
-        }
-        let first = self.end.max(next_offset);
-        self.end = first;
-        for batch in batches {
-            let (records, bytes) = (batch.count(), batch.clone().into_bytes());
-            if serves {
-                let len = u32::try_from(bytes.len()).expect("a batch is below its limit");
-                let max_timestamp = batch.header().max_timestamp;
-                let item = Item { position: 0, len, base_offset: self.end, records, max_timestamp };
-                shared.tail.push(serve::place(item, &bytes, term));
-            }
-            self.end += u64::from(records);
-        }
-        answers.then_some(first)
+/// The offsets that one replica has guessed for the batches that it proposed.
+#[derive(Default)]
+struct OffsetGuesses {
+    /// The offset after the last guessed one.
+    end: u64,
+    /// The proposed batches whose guessed offsets apply has not reached yet.
+    uncommitted: Vec<Served>,
+}
+
+impl OffsetGuesses {
+    /// Guesses the offsets of the next `records` records, and returns the first.
+    fn assign(&mut self, machine: &PartitionMachine, records: u64) -> u64 {
+        let first = self.end.max(machine.next_offset());
+        self.end = first + records;
+        first
+    }
+}
+
+impl PartitionLogic {
+    /// `OffsetsAtPropose`: wraps `slot` so that the acknowledgement carries a guessed offset.
+    pub(super) fn guess_offset(&self, machine: &PartitionMachine, batches: &[Batch], slot: ProduceSlot) -> ProduceSlot {
+        let records = batches.iter().map(|batch| u64::from(batch.count())).sum();
+        let guess = self.with_guesses(|guesses| guesses.assign(machine, records));
+        ReplySlot::new(move |result: Result<Produced, ProduceError>| {
+            slot.answer(result.map(|ack| Produced { base_offset: ack.base_offset.map(|_| guess), ..ack }));
+        })
     }
 
-    /// End offset of the records that were served before they were committed; 0 unless `ReadAboveMark` is planted.
-    pub(super) fn served(&self) -> u64 {
-        if Bug::ReadAboveMark.is_injected() { self.end } else { 0 }
+    /// `ReadAboveMark`: keeps proposed batches, at guessed offsets, for [`Self::serve_proposed`].
+    pub(super) fn remember_proposed(&self, machine: &PartitionMachine, term: u64, batches: &[Batch]) {
+        self.with_guesses(|guesses| {
+            for batch in batches {
+                let bytes = batch.clone().into_bytes();
+                let item = Item {
+                    position: 0,
+                    len: u32::try_from(bytes.len()).expect("batch size is limited and fits in u32"),
+                    base_offset: guesses.assign(machine, u64::from(batch.count())),
+                    records: batch.count(),
+                    max_timestamp: batch.header().max_timestamp,
+                };
+                guesses.uncommitted.push(serve::place(item, &bytes, term));
+            }
+        });
     }
+
+    /// `ReadAboveMark`: puts uncommitted batches into the tail cache, and returns a high watermark that covers them.
+    pub(super) fn serve_proposed(&self, machine: &PartitionMachine) -> u64 {
+        let tail = &self.shared.tail;
+        self.with_guesses(|guesses| {
+            guesses.uncommitted.retain(|batch| batch.offset_end > machine.next_offset());
+            for batch in &guesses.uncommitted {
+                // Caching an applied batch drops the uncommitted ones after it, so they may need to be cached again.
+                if tail.read(batch.base_offset, batch.offset_end, 1).is_none() {
+                    tail.push(batch.clone());
+                }
+            }
+            guesses.end.max(machine.next_offset())
+        })
+    }
+
+    fn with_guesses<T>(&self, f: impl FnOnce(&mut OffsetGuesses) -> T) -> T {
+        let replica = Arc::downgrade(&self.shared);
+        GUESSES.with_borrow_mut(|all| {
+            all.retain(|(other, _)| other.strong_count() > 0);
+            let index = all.iter().position(|(other, _)| other.ptr_eq(&replica)).unwrap_or_else(|| {
+                all.push((replica, OffsetGuesses::default()));
+                all.len() - 1
+            });
+            f(&mut all[index].1)
+        })
+    }
+}
+
+/// `SettleNotAwaited`: responds before the proposal is committed, and returns a slot that discards the real outcome.
+pub(super) fn reply_early(slot: SettleSlot, results: &[Standing]) -> SettleSlot {
+    slot.answer(Ok(results.to_vec()));
+    ReplySlot::ignored()
 }

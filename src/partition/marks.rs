@@ -1,4 +1,4 @@
-//! A partition's marks (log start, high watermark, epoch, role) as atomics: one writer (its actor), any number of
+//! A partition's watermarks (log start, high watermark, epoch, role) as atomics: one writer (its actor), any number of
 //! readers.
 
 use crate::{limits, types::NodeId};
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 /// A replica's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The replica is the leader of the epoch in `Marks::epoch`.
+    /// The replica is the leader of the epoch in `Watermarks::epoch`.
     Leader,
     /// The replica follows, or knows of no leader.
     Follower,
@@ -15,7 +15,7 @@ pub enum Role {
     Gone,
 }
 
-/// A partition's marks as read at one moment. `log_start ≤ high_watermark` always holds.
+/// A partition's watermarks as read at one moment. `log_start ≤ high_watermark` always holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marks {
     /// The log start: the first offset that is retained.
@@ -29,14 +29,14 @@ pub struct Marks {
     /// This replica's role.
     pub role: Role,
     /// Whether the replica serves readers. A leader does once the first entry of its epoch is applied, and while it
-    /// hears a majority. A follower does once its log is open and, if it failed earlier in this process, it has
+    /// can reach a majority. A follower does once its log is open and, if it failed earlier in this process, it has
     /// regained the offsets that it served then.
     pub ready: bool,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
 }
 
-/// The marks, stored as atomics.
+/// The watermarks, stored as atomics.
 ///
 /// The high watermark is stored before the log start and read after it, so that a reader never sees the two out of
 /// order. Epoch and role share one atomic: a fetch that saw the new epoch with the old role would wait at a replica
@@ -52,7 +52,7 @@ pub(super) struct MarkCells {
     standing: AtomicU64,
 }
 
-/// The number of low bits in `standing` that hold role and readiness, below the epoch.
+/// The number of low bits in `epoch_and_role` that hold role and readiness, below the epoch.
 const STANDING_BITS: u32 = 3;
 
 const _: () = assert!(limits::TERM_MAX < u64::MAX >> STANDING_BITS);
@@ -65,6 +65,7 @@ impl MarkCells {
         // Bytes first: the byte count may then lag the watermark, which wakes a session too early rather than too late.
         let bytes_at_hw = self.bytes_at_hw.load(Ordering::Acquire);
         let high_watermark = self.high_watermark.load(Ordering::Acquire);
+
         Marks {
             log_start,
             high_watermark,
@@ -81,13 +82,15 @@ impl MarkCells {
     }
 
     pub(super) fn write(&self, marks: &Marks) {
-        assert!(marks.log_start <= marks.high_watermark, "marks out of order: {marks:?}");
+        assert!(marks.log_start <= marks.high_watermark, "log start is above the high watermark: {marks:?}");
         let before = self.high_watermark.load(Ordering::Relaxed);
-        assert!(before <= marks.high_watermark, "the watermark went back from {before} to {}", marks.high_watermark);
+        assert!(before <= marks.high_watermark, "high watermark decreased from {before} to {}", marks.high_watermark);
+
         self.high_watermark.store(marks.high_watermark, Ordering::Release);
         self.bytes_at_hw.store(marks.bytes_at_hw, Ordering::Release);
         self.log_start.store(marks.log_start, Ordering::Release);
         self.leader.store(marks.leader.map_or(0, |node| node.0), Ordering::Release);
+
         let role = match marks.role {
             Role::Leader => 1,
             Role::Follower => 2,
@@ -136,6 +139,7 @@ mod tests {
             Marks { epoch, role, ready: true, ..MARKS }
         };
         cells.write(&at(1));
+
         std::thread::scope(|scope| {
             scope.spawn(|| (1..=EPOCHS).for_each(|epoch| cells.write(&at(epoch))));
             loop {

@@ -1,4 +1,4 @@
-//! Trace events for partition activity that no client sees: published marks (log start, high watermark, role), and
+//! Trace events for partition activity that no client sees: published watermarks (log start, high watermark, role), and
 //! waiters (fetches that are parked until the high watermark rises) with their wake-ups.
 
 use super::{
@@ -10,10 +10,12 @@ use highwater_raft::observe::TARGET;
 
 pub(super) use highwater_raft::observe::reached;
 
-/// Traces the marks that a replica has just published, unless the replica is not ready to serve.
+/// Traces the watermarks that a replica has just published, unless the replica is not ready to serve.
 #[inline]
 pub(super) fn marks(shared: &Shared, marks: &Marks) {
-    let (group, partition, replica) = (shared.group.0, shared.partition.partition, shared.replica.0);
+    let group = shared.group.0;
+    let partition = shared.partition.partition;
+    let replica = shared.replica.0;
     let Marks { log_start, high_watermark, bytes_at_hw: bytes, role, ready, .. } = *marks;
     let leads = role == Role::Leader;
     if !ready {
@@ -28,7 +30,8 @@ pub(super) fn marks(shared: &Shared, marks: &Marks) {
 /// Traces the parking of a waiter.
 #[inline]
 pub(super) fn parked(shared: &Shared, wake_at: WakeAt, token: u64) {
-    let (group, partition) = (shared.group.0, shared.partition.partition);
+    let group = shared.group.0;
+    let partition = shared.partition.partition;
     let (by_bytes, mark) = match wake_at {
         WakeAt::Bytes(at) => (true, at),
         WakeAt::Offset(at) => (false, at),

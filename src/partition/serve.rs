@@ -1,8 +1,8 @@
 //! Serving batches from the log: locating them in a Raft entry, and writing their base offset and leader epoch into
 //! their headers.
 //!
-//! Apply stores a *note* beside each entry in the log. The note has one item for each batch of the entry that consumers
-//! may read:
+//! Apply stores a *batch index* as the note of each entry in the log. It has one item for each batch of the entry that
+//! consumers may read:
 //! ```text
 //!  position u32 │ length u32 │ base offset − the entry's offset u32 │ records u32 │ max timestamp i64
 //! ```
@@ -14,7 +14,7 @@ use highwater_raft::log::Applied;
 
 const ITEM: usize = 4 * 4 + 8;
 
-/// An item of a note: a batch's place in its entry's payload, with its offsets and highest timestamp.
+/// An item of a batch index: a batch's position in its entry's payload, with its offsets and highest timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Item {
     pub(super) position: u32,
@@ -24,7 +24,7 @@ pub(super) struct Item {
     pub(super) max_timestamp: i64,
 }
 
-/// Encodes the note of an entry whose first record has `offset`.
+/// Encodes the batch index of an entry whose first record has `offset`.
 pub(super) fn note(offset: u64, items: &[Item]) -> Bytes {
     let mut out = BytesMut::with_capacity(items.len() * ITEM);
     for item in items {
@@ -39,7 +39,7 @@ pub(super) fn note(offset: u64, items: &[Item]) -> Bytes {
 
 /// Prepares an item's batch for serving, with its base offset and leader epoch.
 pub(super) fn place(item: Item, batch: &Bytes, epoch: u64) -> Served {
-    let epoch = u32::try_from(epoch).expect("terms above 2^31 are refused");
+    let epoch = u32::try_from(epoch).expect("terms are limited to 2^31");
     let (prefix, rest) = batch::place(batch, item.base_offset, epoch);
     Served {
         base_offset: item.base_offset,
@@ -51,14 +51,16 @@ pub(super) fn place(item: Item, batch: &Bytes, epoch: u64) -> Served {
 }
 
 /// Returns the entries' batches that end after `offset` and no later than `end`: at least one, then as many as fit into
-/// `bytes_max`. `Err` is the index of an entry with a malformed note.
+/// `bytes_max`. `Err` is the index of an entry with a malformed batch index.
 pub(super) fn batches(entries: &[Applied], offset: u64, end: u64, bytes_max: usize) -> Result<Vec<Served>, u64> {
-    let (mut out, mut bytes) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut bytes = 0;
     for Applied { entry, stamp } in entries {
         let mut note = stamp.note.clone();
         if !note.len().is_multiple_of(ITEM) {
             return Err(entry.index);
         }
+
         while note.has_remaining() {
             let item = Item {
                 position: note.get_u32(),
@@ -67,6 +69,7 @@ pub(super) fn batches(entries: &[Applied], offset: u64, end: u64, bytes_max: usi
                 records: note.get_u32(),
                 max_timestamp: note.get_i64(),
             };
+
             let offset_end = item.base_offset + u64::from(item.records);
             if offset_end <= offset {
                 continue;
@@ -74,6 +77,7 @@ pub(super) fn batches(entries: &[Applied], offset: u64, end: u64, bytes_max: usi
             if offset_end > end || (!out.is_empty() && bytes + item.len as usize > bytes_max) {
                 return Ok(out);
             }
+
             let from = item.position as usize;
             let batch = entry.payload.slice(from..from + item.len as usize);
             let batch = batch.filter(|batch| batch.len() >= batch::HEADER_LEN).ok_or(entry.index)?;
@@ -81,21 +85,23 @@ pub(super) fn batches(entries: &[Applied], offset: u64, end: u64, bytes_max: usi
             out.push(place(item, &batch, entry.term));
         }
     }
+
     Ok(out)
 }
 
-/// Fuzz target for reading notes. For entries with valid offsets and terms, checks that reading terminates and that no
-/// returned batch is longer than the entries.
+/// Fuzz target for reading batch indexes. For entries with valid offsets and terms, checks that reading terminates and
+/// that no returned batch is longer than the entries.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn fuzz(entries: &[Applied]) {
     let place = |applied: &Applied| applied.stamp.offset.max(applied.stamp.offset_end);
     let sound = |applied: &&Applied| applied.entry.term <= crate::limits::TERM_MAX && place(applied) < 1 << 62;
     let entries: Vec<_> = entries.iter().take_while(sound).cloned().collect();
+
     let Ok(served) = batches(&entries, 0, u64::MAX, usize::MAX) else { return };
     for Served { base_offset, offset_end, prefix, rest, .. } in served {
         assert!(base_offset <= offset_end && prefix.len() + rest.len() >= batch::HEADER_LEN);
         let holds = |applied: &Applied| prefix.len() + rest.len() <= applied.entry.payload.len();
-        assert!(entries.iter().any(holds), "a batch that is longer than its entry");
+        assert!(entries.iter().any(holds), "a batch is longer than its log entry");
     }
 }
 

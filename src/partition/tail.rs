@@ -129,20 +129,23 @@ impl Tail {
 
     /// Appends a batch; returns the new chunk if the batch started one.
     fn append(&self, served: Served) -> Option<Arc<Chunk>> {
-        let len = u64::try_from(served.bytes_len()).expect("a batch is bounded");
+        let len = u64::try_from(served.bytes_len()).expect("batch size fits in u64");
         let _writing = self.writing();
         let chunks = self.chunks.load();
+
         let last = chunks.last().and_then(|chunk| Some((chunk, chunk.filled().next_back()?.offset_end)));
         let follows = last.filter(|(_, end)| *end == served.base_offset).map(|(chunk, _)| chunk);
         let (chunk, begun) = match follows.filter(|chunk| chunk.has_room()) {
             Some(chunk) => (chunk.clone(), false),
             None => (Arc::new(Chunk::new(served.base_offset)), true),
         };
+
         let slot = chunk.filled.load(Ordering::Relaxed);
-        assert!(chunk.slots[slot].set(served).is_ok(), "one writer at a time fills each slot once");
+        assert!(chunk.slots[slot].set(served).is_ok(), "tail cache slot was filled twice");
         chunk.filled.store(slot + 1, Ordering::Release);
         chunk.bytes.fetch_add(len, Ordering::Relaxed);
         self.budget.0.used.fetch_add(if begun { len + CHUNK_BYTES_MIN } else { len }, Ordering::Relaxed);
+
         if !begun {
             return None;
         }
@@ -202,6 +205,7 @@ impl TailLog {
     pub fn read(&self, offset: u64, end: u64, bytes_max: usize) -> Option<Vec<Served>> {
         let chunks = self.0.chunks.load();
         let at = chunks.partition_point(|chunk| chunk.first <= offset).checked_sub(1)?;
+
         let mut out = Vec::new();
         let mut bytes = 0;
         let first = chunks[at].position(offset);
@@ -215,6 +219,7 @@ impl TailLog {
                 out.push(served.clone());
             }
         }
+
         (!out.is_empty()).then_some(out)
     }
 }
@@ -257,20 +262,25 @@ mod tests {
     fn the_oldest_of_all_partitions_goes_and_batches_of_any_size_are_bounded() {
         for len in [20, 100, 16 << 10, 1 << 20] {
             let budget = TailBudget::new(4 << 20);
-            let (quiet, busy) = (TailLog::new(budget.clone()), TailLog::new(budget.clone()));
+            let quiet = TailLog::new(budget.clone());
+            let busy = TailLog::new(budget.clone());
             quiet.push(batch(0, 1, len));
             assert!(quiet.read(0, 1, 1).is_some());
+
             for n in 0..(16 << 20) / len as u64 {
                 busy.push(batch(n, 1, len));
-                assert!(budget.used() <= 4 << 20, "{} with batches of {len}", budget.used());
+                assert!(budget.used() <= 4 << 20, "{} bytes used with {len}-byte batches", budget.used());
             }
+
             let end = (16 << 20) / len as u64;
             assert!(quiet.read(0, 1, 1).is_none() && busy.read(0, end, 1).is_none(), "{len}");
             assert!(busy.read(end - 2, end, 1).is_some(), "{len}");
+
             // An idle partition that is written again gets a share of the budget.
             quiet.push(batch(1, 1, len));
             assert!(quiet.read(1, 2, 1).is_some());
             assert!(budget.used() > 2 << 20);
+
             drop((quiet, busy));
             assert_eq!(budget.used(), 0);
         }
@@ -292,9 +302,11 @@ mod tests {
     fn readers_on_other_threads_see_consecutive_batches() {
         let tail = Arc::new(tail(128 << 10).0);
         let end = Arc::new(AtomicU64::new(0));
+
         let readers: Vec<_> = (0..2)
             .map(|_| {
-                let (tail, end) = (tail.clone(), end.clone());
+                let tail = tail.clone();
+                let end = end.clone();
                 std::thread::spawn(move || {
                     let mut at = 0;
                     while at < 20_000 {
@@ -313,6 +325,7 @@ mod tests {
                 })
             })
             .collect();
+
         for n in 0..20_000 {
             tail.push(batch(n, 1, 100));
             end.store(n + 1, Ordering::Release);

@@ -1,19 +1,20 @@
 //! The table of *waiters*: fetches of client sessions that are parked until a partition's high watermark rises.
 //!
-//! The partition's *marks* are its published log start, high watermark, epoch and role; a waiter's *mark* is the offset
-//! or byte count that it waits for. A *turn* is one pass of the partition's actor over its pending messages.
+//! The partition's *watermarks* are its published log start, high watermark, epoch and role; a waiter's *threshold* is
+//! the offset or byte count that it waits for. A *turn* is one pass of the partition's actor over its pending messages.
 //!
 //! **The wake-up rule:**
 //!
-//! 1. The actor is the only writer of a partition's marks *and* of this table; both change in the same turn.
-//! 2. Advance: store the marks, answer acks, then take out every waiter whose mark is reached and wake it.
-//! 3. Park: **compare first, insert second.** A session that read an old mark is woken in the same turn.
+//! 1. The actor is the only writer of a partition's watermarks *and* of this table; both change in the same turn.
+//! 2. Advance: store the watermarks, acknowledge producers, then remove every waiter whose threshold is reached and
+//!    wake it.
+//! 3. Park: **compare first, insert second.** A session that read an old high watermark is woken in the same turn.
 //! 4. A wake-up is one-shot, idempotent and carries the waiter's token; it is a hint: the session decides from the
-//!    marks.
+//!    watermarks.
 //! 5. Any change that makes waiting pointless wakes all waiters: role, term, log start, deletion, shutdown.
-//! 6. A dropped [`Waiter`] wakes from its `Drop`: a `Park` lost in a mailbox still wakes its session.
+//! 6. A dropped [`Waiter`] wakes from its `Drop`: a `ParkRequest` lost in a mailbox still wakes its session.
 //!
-//! **Invariant:** at the end of a turn no parked waiter is satisfied by the marks.
+//! **Invariant:** at the end of a turn no parked waiter is satisfied by the watermarks.
 
 use crate::limits;
 use highwater_util::Bug;
@@ -23,7 +24,7 @@ use std::{
     sync::Arc,
 };
 
-/// The mark that a waiter waits for: an offset, or a count of bytes.
+/// The threshold that a waiter waits for: an offset, or a count of bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WakeAt {
     /// The value that `bytes_at_hw`, the byte count below the high watermark, must reach.
@@ -35,7 +36,7 @@ pub enum WakeAt {
 /// Why a waiter was woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// The waiter's mark was reached.
+    /// The waiter's threshold was reached.
     Ready,
     /// The replica's role, epoch or readiness to serve has changed.
     Moved,
@@ -105,14 +106,16 @@ pub struct Waiters {
 }
 
 impl Waiters {
-    /// Parks a waiter, or queues its wake-up if its mark is already reached or the session's epoch is out of date
+    /// Parks a waiter, or queues its wake-up if its threshold is already reached or the session's epoch is out of date
     /// (`epoch_differs`). `bytes` and `offset` are the current byte count and offset of the high watermark.
     pub fn park(&mut self, wake_at: WakeAt, waiter: Waiter, bytes: u64, offset: u64, epoch_differs: bool) {
         let token = waiter.token();
         self.unpark(token);
+
         if epoch_differs {
             return self.wakeups.add(waiter, Why::Moved);
         }
+
         let reached = match wake_at {
             WakeAt::Bytes(at) => bytes >= at,
             WakeAt::Offset(at) => offset >= at,
@@ -120,6 +123,7 @@ impl Waiters {
         if reached && !Bug::ParkBlind.is_injected() {
             return self.wakeups.add(waiter, Why::Ready);
         }
+
         self.places.insert(token, wake_at);
         match wake_at {
             WakeAt::Bytes(at) => self.by_bytes.insert((at, token), waiter),
@@ -139,8 +143,8 @@ impl Waiters {
         }
     }
 
-    /// Queues wake-ups for all waiters whose mark is reached now that the high watermark is at `offset`, with `bytes`
-    /// below it.
+    /// Queues wake-ups for all waiters whose threshold is reached now that the high watermark is at `offset`, with
+    /// `bytes` below it.
     pub fn advance(&mut self, bytes: u64, offset: u64) {
         for (map, mark) in [(&mut self.by_bytes, bytes), (&mut self.by_offset, offset)] {
             while let Some(first) = map.first_entry()
@@ -153,7 +157,7 @@ impl Waiters {
         }
     }
 
-    /// Queues wake-ups for all waiters, whatever their marks.
+    /// Queues wake-ups for all waiters, whatever their thresholds.
     pub fn fire_all(&mut self, why: Why) {
         self.places.clear();
         for map in [&mut self.by_bytes, &mut self.by_offset] {
@@ -163,8 +167,8 @@ impl Waiters {
         }
     }
 
-    /// Delivers the wake-ups queued since the last call, and passes every wake-up to `each`. Called after producers are
-    /// acknowledged.
+    /// Delivers the wake-ups queued since the last call, and passes every wake-up to `on_wakeup`. Called after
+    /// producers are acknowledged.
     pub fn wake(&mut self, each: impl FnMut(&Wakeup)) {
         let wakeups = std::mem::take(&mut self.wakeups);
         wakeups.all.iter().flat_map(|(_, woken)| woken).for_each(each);
@@ -181,7 +185,7 @@ impl Waiters {
         self.places.is_empty()
     }
 
-    /// Whether a parked waiter's mark is reached at these `bytes` and `offset`. Never true at the end of a turn.
+    /// Whether a parked waiter's threshold is reached at these `bytes` and `offset`. Never true at the end of a turn.
     pub fn is_satisfiable(&self, bytes: u64, offset: u64) -> bool {
         self.by_bytes.first_key_value().is_some_and(|(key, _)| key.0 <= bytes)
             || self.by_offset.first_key_value().is_some_and(|(key, _)| key.0 <= offset)
@@ -192,8 +196,8 @@ impl Waiters {
 #[derive(Default)]
 struct Wakeups {
     all: Vec<(Arc<dyn WakeTarget>, Vec<Wakeup>)>,
-    /// Each target's index in `all`, by the target's memory address. There is one target per connection, so there may
-    /// be many.
+    /// Each target's index in `by_target`, by the target's memory address. There is one target per connection, so there
+    /// may be many.
     places: HashMap<usize, usize>,
 }
 
@@ -258,7 +262,8 @@ mod tests {
 
     fn steps() -> impl Strategy<Value = Vec<Step>> {
         let step = prop_oneof![
-            4 => (any::<bool>(), 0..400u64, prop::bool::weighted(0.1)).prop_map(|(bytes, at, stale)| Step::Park { bytes, at, stale }),
+            4 => (any::<bool>(), 0..400u64, prop::bool::weighted(0.1))
+                .prop_map(|(bytes, at, stale)| Step::Park { bytes, at, stale }),
             1 => (0..20usize).prop_map(Step::Unpark),
             3 => (0..60u64, 0..40u64).prop_map(|(bytes, records)| Step::Advance { bytes, records }),
             1 => Just(Step::FireAll),
@@ -272,8 +277,12 @@ mod tests {
         #[test]
         fn parked_and_satisfiable_is_impossible_and_each_fires_once(steps in steps()) {
             let wake_target = Arc::new(SessionWake::default());
-            let (mut parked, mut bytes, mut offset, mut token) = (Waiters::default(), 0, 0, 0);
+            let mut parked = Waiters::default();
+            let mut bytes = 0;
+            let mut offset = 0;
+            let mut token = 0;
             let mut waiting = BTreeSet::new();
+
             for step in steps {
                 match step {
                     Step::Park { bytes: by_bytes, at, stale } => {
@@ -295,13 +304,15 @@ mod tests {
                     }
                     Step::FireAll => parked.fire_all(Why::Moved),
                 }
+
                 parked.wake(|_| ());
                 for woken in wake_target.0.lock().drain(..) {
-                    prop_assert!(waiting.remove(&woken.token), "{woken:?} woken twice or after it was forgotten");
+                    prop_assert!(waiting.remove(&woken.token), "{woken:?} woken twice or after being unparked");
                 }
                 prop_assert!(!parked.is_satisfiable(bytes, offset));
                 prop_assert_eq!(parked.len(), waiting.len());
             }
+
             drop(parked);
             for woken in wake_target.0.lock().drain(..) {
                 prop_assert_eq!(woken.why, Why::Gone);

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 /// Checkpoint version of a partition without work queues. It is the layout of the first release, which can therefore
 /// still read it.
 pub const CHECKPOINT_VERSION: u8 = 1;
-/// Checkpoint version of a partition with work queues. The first release refuses this version.
+/// Checkpoint version of a partition with work queues. The first release rejects this version.
 pub const CHECKPOINT_VERSION_QUEUES: u8 = 2;
 
 #[derive(Serialize, Deserialize)]
@@ -62,37 +62,43 @@ pub(super) fn write(machine: &PartitionMachine) -> Bytes {
         queues: machine.queues.clone(),
         queues_version: machine.queues_version,
     };
+
     let mut out = vec![if stored.queues.is_empty() { CHECKPOINT_VERSION } else { CHECKPOINT_VERSION_QUEUES }];
-    rmp_serde::encode::write_named(&mut out, &stored).expect("plain values in memory always encode");
+    rmp_serde::encode::write_named(&mut out, &stored).expect("encoding to a Vec cannot fail");
     out.into()
 }
 
 pub(super) fn read(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     let damaged = |why: String| Damaged { what: "partition checkpoint", why };
-    let (version, body) = bytes.split_first().ok_or_else(|| damaged("it is empty".into()))?;
+    let (version, body) = bytes.split_first().ok_or_else(|| damaged("no data".into()))?;
     if ![CHECKPOINT_VERSION, CHECKPOINT_VERSION_QUEUES].contains(version) {
         return Err(damaged(format!(
-            "format {version} is of another release, this one reads up to {CHECKPOINT_VERSION_QUEUES}: run the release that wrote it"
+            "unsupported format version {version} (this release reads up to {CHECKPOINT_VERSION_QUEUES}): \
+                 run the release that wrote it"
         )));
     }
+
     let stored: Stored = crate::types::decode(body).map_err(|e| damaged(e.to_string()))?;
     let Stored { log_start, next_offset, stamp_ms, epochs, producers, queues, queues_version } = stored;
+
     if i64::try_from(next_offset).is_err() {
-        return Err(damaged(format!("next offset {next_offset} is beyond the range of offsets")));
+        return Err(damaged(format!("next offset {next_offset} is out of range")));
     }
     if log_start > next_offset {
-        return Err(damaged(format!("log start {log_start} above next offset {next_offset}")));
+        return Err(damaged(format!("log start {log_start} is above next offset {next_offset}")));
     }
+
     if epochs.last().is_some_and(|last| last.1 >= next_offset)
         || epochs.first().is_some_and(|first| first.1 < log_start)
     {
-        return Err(damaged(format!("an epoch begins outside {log_start}..{next_offset}")));
+        return Err(damaged(format!("a leader epoch starts outside offsets {log_start}..{next_offset}")));
     }
     let epochs = Epochs::from_list(epochs).ok_or_else(|| damaged("leader epochs are not ascending".into()))?;
+
     let mut known = BTreeMap::new();
     for (id, StoredProducer { epoch, stamp_ms, batches }) in producers {
         if batches.len() > limits::PRODUCER_BATCHES_REMEMBERED as usize {
-            return Err(damaged(format!("producer {id} has {} batches", batches.len())));
+            return Err(damaged(format!("producer {id} has too many batches ({})", batches.len())));
         }
         let ends = |(_, records, base): &(u32, u32, u64)| base.checked_add(u64::from(*records));
         if batches.iter().any(|batch| ends(batch).is_none_or(|end| end > next_offset)) {
@@ -102,9 +108,11 @@ pub(super) fn read(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
             batches.into_iter().map(|(sequence, records, base_offset)| Appended { sequence, records, base_offset });
         known.insert(id, ProducerState { epoch, stamp_ms, batches: batches.collect() });
     }
-    let producers =
-        Producers::from_map(known).ok_or_else(|| damaged("producers without batches or with the same one".into()))?;
+    let producers = Producers::from_map(known)
+        .ok_or_else(|| damaged("a producer has no batches, or two share the same last batch".into()))?;
+
     let queues = queues.into_iter().map(|(queue, cursor)| Ok((queue, cursor.checked(log_start, next_offset)?)));
     let queues = queues.collect::<Result<_, _>>().map_err(damaged)?;
+
     Ok(PartitionMachine { log_start, next_offset, stamp_ms, epochs, producers, queues, queues_version })
 }

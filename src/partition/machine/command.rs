@@ -17,13 +17,13 @@ pub const TRIM: u8 = 2;
 /// Number that identifies the [`ExpireProducers`] command in the log.
 pub const EXPIRE_PRODUCERS: u8 = 3;
 
-/// Number that identifies the [`Attach`] command in the log.
+/// Number that identifies the [`AttachQueue`] command in the log.
 pub const ATTACH: u8 = 4;
-/// Number that identifies the [`Detach`] command in the log.
+/// Number that identifies the [`DetachQueue`] command in the log.
 pub const DETACH: u8 = 5;
-/// Number that identifies the [`Steps`] command in the log.
+/// Number that identifies the [`UpdateRecords`] command in the log.
 pub const STEPS: u8 = 6;
-/// Number that identifies the [`BuryBy`] command in the log.
+/// Number that identifies the [`SetDeadLetterProducer`] command in the log.
 pub const BURY_BY: u8 = 7;
 
 /// Returns the command that appends one record batch. The caller has checked `batch` with `Batch::parse` and
@@ -84,8 +84,8 @@ pub struct Attach {
     /// The time a worker may hold a record without renewing, in milliseconds.
     #[serde(rename = "l", default)]
     pub lease_ms: u64,
-    /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of
-    /// a later version was applied.
+    /// The version of the cluster's metadata that this command comes from. It is ignored if an `AttachQueue` or
+    /// `DetachQueue` of a later version was applied.
     #[serde(rename = "v", default, skip_serializing_if = "crate::types::is_zero")]
     pub version: u64,
 }
@@ -98,8 +98,15 @@ impl From<&QueueSpec> for Attach {
             Position::Latest => u64::MAX,
             Position::Offset(offset) => *offset,
         };
-        let (mode, attempts_max, backoff_ms, lease_ms) = (*mode, *attempts_max, *backoff_ms, *lease_ms);
-        Self { queue: *id, start, mode, attempts_max, backoff_ms, lease_ms, version: 0 }
+        Self {
+            queue: *id,
+            start,
+            mode: *mode,
+            attempts_max: *attempts_max,
+            backoff_ms: *backoff_ms,
+            lease_ms: *lease_ms,
+            version: 0,
+        }
     }
 }
 
@@ -116,8 +123,8 @@ pub struct Detach {
     /// The queue's id.
     #[serde(rename = "q")]
     pub queue: u64,
-    /// The version of the cluster's metadata that this command comes from. It is ignored if an `Attach` or `Detach` of
-    /// a later version was applied.
+    /// The version of the cluster's metadata that this command comes from. It is ignored if an `AttachQueue` or
+    /// `DetachQueue` of a later version was applied.
     #[serde(rename = "v", default, skip_serializing_if = "crate::types::is_zero")]
     pub version: u64,
 }

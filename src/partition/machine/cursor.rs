@@ -1,14 +1,14 @@
 //! The cursor of one work queue in one partition: replicated state that says which records are settled, and what
 //! happened to the others.
 //!
-//! A record is *settled* once it has left the queue. A record that the queue *gives up* on, after too many failed
-//! attempts or a rejection, is *dying* until it is copied to the dead-letter topic; its *ordinal* counts the records
-//! given up before it. A *run* is a range of consecutive records in the same state.
+//! A record is *settled* once it has left the queue. After too many failed attempts or a rejection, a record is a
+//! *pending dead letter* until it is copied to the dead-letter topic; its *ordinal* counts the queue's earlier dead
+//! letters. A *run* is a range of consecutive records in the same state.
 //!
 //! ```text
-//!  start                                        next offset
-//!    │ not given │ settled │ waiting │ dying │ not given │
-//!    └─────────── runs, for all but "not given" ─────────┘
+//!  start                                                          next offset
+//!    │ undelivered │ settled │ waiting │ pending dead letter │ undelivered │
+//!    └─────────────────── runs, for all but "undelivered" ─────────────────┘
 //! ```
 //! **Invariants**
 //! - All records below `start` are settled, and the record at `start` is not.
@@ -101,7 +101,7 @@ pub enum State {
 
 impl State {
     /// Returns the state of a run's second part when the run is split after `records` records. Only the ordinal of
-    /// `Dying` differs.
+    /// `PendingDeadLetter` differs.
     fn behind(&self, records: u64) -> Self {
         match self.clone() {
             Self::Dying { failures, n } => Self::Dying { failures, n: n.wrapping_add(records) },
@@ -142,7 +142,7 @@ pub struct Burial {
     /// The partition of the dead-letter topic.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// The ordinal of the dying record that the producer sends with sequence number 0.
+    /// The ordinal of the pending dead letter that the producer sends with sequence number 0.
     #[serde(rename = "n", default)]
     pub first: u64,
 }
@@ -193,10 +193,10 @@ pub struct Cursor {
     /// The number of records in settled runs; derived from `runs`.
     #[serde(skip)]
     settled: u64,
-    /// The number of records in `Dying` runs; derived from `runs`.
+    /// The number of records in `PendingDeadLetter` runs; derived from `runs`.
     #[serde(skip)]
     dying: u64,
-    /// The first offset of each `Dying` run, by the ordinal of the run's first record; derived from `runs`.
+    /// The first offset of each `PendingDeadLetter` run, by the ordinal of the run's first record; derived from `runs`.
     #[serde(skip)]
     deaths: BTreeMap<u64, u64>,
 }
@@ -346,7 +346,7 @@ impl Cursor {
         self.runs.open.iter().map(|(first, run)| (*first, run.end, &run.state))
     }
 
-    /// Returns the next record to copy to the dead-letter topic: of the dying records, the one that was given up first.
+    /// Returns the next record to copy to the dead-letter topic: the pending dead letter with the lowest ordinal.
     pub fn dying(&self) -> Option<Dying> {
         let (n, offset) = self.deaths.first_key_value()?;
         match &self.runs.open.get(offset)?.state {
@@ -359,14 +359,14 @@ impl Cursor {
         self.burial = Some(burial);
     }
 
-    /// Applies a step to the records whose state allows it. Returns the changed ranges with their new states.
+    /// Applies an update to the records whose state allows it. Returns the changed ranges with their new states.
     pub(super) fn step(&mut self, step: &Step, next_offset: u64, stamp_ms: u64) -> Vec<(u64, u64, Became)> {
         let attempts_max = self.attempts_max;
         self.change(step.first.max(self.start), step.end.min(next_offset), |counts, records, old| {
             let failures = match &old {
                 None => Failures::default(),
                 Some(State::Waiting { failures, .. } | State::Leased { failures, .. }) => failures.clone(),
-                // A record that was given up takes no step but dead-lettering or a purge.
+                // A record that was given up takes no update but dead-lettering or a purge.
                 Some(State::Dying { .. }) if matches!(step.change, Change::Buried) => {
                     counts.dead = counts.dead.saturating_add(records);
                     return Some(State::Settled);
@@ -377,11 +377,13 @@ impl Cursor {
                 }
                 Some(State::Dying { .. } | State::Settled) => return old,
             };
+
             let die = |counts: &mut Counts, failures| {
                 let n = counts.dying;
                 counts.dying = n.wrapping_add(records);
                 Some(State::Dying { failures, n })
             };
+
             match &step.change {
                 Change::Accept => {
                     counts.accepted = counts.accepted.saturating_add(records);
@@ -429,8 +431,8 @@ impl Cursor {
         })
     }
 
-    /// Gives the unsettled records in `first .. end` the states that `to` returns. Returns the changed ranges with
-    /// their new states.
+    /// Gives the unsettled records in `first .. end` the states that `transition` returns. Returns the changed ranges
+    /// with their new states.
     fn change(
         &mut self,
         first: u64,
@@ -441,9 +443,11 @@ impl Cursor {
         if first >= end {
             return became;
         }
+
         let mut counts = self.counts;
         self.split(first);
         self.split(end);
+
         let mut at = first;
         while at < end {
             let old = self.runs.open.remove(&at);
@@ -457,11 +461,13 @@ impl Cursor {
                     next => next.map_or(end, |(next, _)| end.min(next)),
                 },
             };
+
             let old = old.map(|run| run.state);
             if let Some(State::Dying { n, .. }) = old {
                 self.dying -= until - at;
                 self.deaths.remove(&n);
             }
+
             let new = to(&mut counts, until - at, old.clone());
             if new != old {
                 became.push((at, until, became_of(new.as_ref())));
@@ -471,8 +477,10 @@ impl Cursor {
             }
             at = until;
         }
+
         self.join(end);
         self.counts = counts;
+
         if let Some(end) = self.runs.settled.pop_at(self.start) {
             self.settled -= end - self.start;
             self.start = end;
@@ -480,11 +488,12 @@ impl Cursor {
         became
     }
 
-    /// Splits the unsettled run that spans offset `at`, if there is one, so that a run begins at `at`.
+    /// Splits the unsettled run that spans `offset`, if there is one, so that a run begins there.
     fn split(&mut self, at: u64) {
         let Some((first, run)) = self.runs.open.range_mut(..at).next_back().filter(|(_, run)| run.end > at) else {
             return;
         };
+
         let behind = Run { end: run.end, state: run.state.behind(at - first) };
         run.end = at;
         if let State::Dying { n, .. } = behind.state {
@@ -505,16 +514,18 @@ impl Cursor {
             }
             State::Waiting { .. } | State::Leased { .. } => {}
         }
+
         self.runs.open.insert(first, Run { end, state });
         self.join(first);
     }
 
-    /// Merges two runs that meet at `at` if their states match.
+    /// Merges two runs that meet at `offset` if their states match.
     fn join(&mut self, at: u64) {
         let Some(behind) = self.runs.open.get(&at) else { return };
         let Some((first, before)) = self.runs.open.range(..at).next_back() else { return };
         if before.end == at && before.state.behind(at - first) == behind.state {
-            let (first, end) = (*first, behind.end);
+            let first = *first;
+            let end = behind.end;
             if let State::Dying { n, .. } = behind.state {
                 self.deaths.remove(&n);
             }
@@ -526,13 +537,14 @@ impl Cursor {
     /// Validates a cursor read from a checkpoint and rebuilds its derived fields.
     pub(super) fn checked(mut self, log_start: u64, next_offset: u64) -> Result<Self, String> {
         if self.start < log_start || self.start > next_offset {
-            return Err(format!("a queue begins at {}, outside {log_start}..{next_offset}", self.start));
+            return Err(format!("queue start {} is outside offsets {log_start}..{next_offset}", self.start));
         }
+
         let mut end = self.start;
         for (first, run) in &self.runs.open {
             let is_settled = run.state == State::Settled;
             if *first < end || run.end <= *first || run.end > next_offset || (is_settled && *first == self.start) {
-                return Err(format!("a queue has a run {first}..{} behind {end}", run.end));
+                return Err(format!("invalid queue run {first}..{} after offset {end}", run.end));
             }
             end = run.end;
             match run.state {
@@ -547,6 +559,7 @@ impl Cursor {
                 State::Waiting { .. } | State::Leased { .. } => {}
             }
         }
+
         self.runs.open.retain(|_, run| run.state != State::Settled);
         Ok(self)
     }

@@ -7,7 +7,7 @@
 //!      └ epoch 3 ─┴──── epoch 4 ───────┘   (epoch, first offset): epochs that wrote
 //! ```
 //! **Invariants**
-//! * Offsets are dense: a batch takes `next_offset .. next_offset + records`; refused batches, duplicates and other
+//! * Offsets are dense: a batch takes `next_offset .. next_offset + records`; rejected batches, duplicates and other
 //!   commands take none.
 //! * `log_start ≤ next_offset`; neither ever goes back.
 //! * Each batch of an idempotent producer is appended once, and in order (`producers`).
@@ -21,6 +21,7 @@ mod checkpoint;
 mod command;
 mod cursor;
 mod epochs;
+mod injected_bugs;
 mod producers;
 mod ranges;
 mod reply;
@@ -85,8 +86,8 @@ impl PartitionMachine {
         &self.queues
     }
 
-    /// Returns the version of the cluster's metadata below which [`Attach`] and [`Detach`] commands are ignored as
-    /// outdated.
+    /// Returns the version of the cluster's metadata below which [`AttachQueue`] and [`DetachQueue`] commands are
+    /// ignored as outdated.
     pub fn queues_version(&self) -> u64 {
         self.queues_version
     }
@@ -142,7 +143,7 @@ impl PartitionMachine {
         self.stamp_ms
     }
 
-    /// Refuses, before it is proposed, a batch whose producer is fenced by a newer epoch. Sequence numbers are not
+    /// Rejects, before it is proposed, a batch whose producer is fenced by a newer epoch. Sequence numbers are not
     /// checked here: they depend on entries in flight, so apply checks them.
     pub fn check(&self, batch: &Header) -> Result<(), Refusal> {
         batch.producer().map_or(Ok(()), |producer| self.producers.fence(producer))
@@ -152,10 +153,9 @@ impl PartitionMachine {
         let batch = checked(&command.body)?;
         let records = batch.count();
         let max_timestamp = batch.header().max_timestamp;
-        if Bug::ProducersDropped.is_injected() && self.epochs.list().last().is_some_and(|(epoch, _)| *epoch < at.term) {
-            self.producers = Producers::default();
-        }
+
         let standing = match batch.producer() {
+            _ if Bug::ProducersDropped.is_injected() && self.forget_producers(at.term, &batch) => Standing::Next,
             Some(producer) if command.kind == RESUME && !self.producers.map().contains_key(&producer.id) => {
                 Standing::Next
             }
@@ -165,9 +165,11 @@ impl PartitionMachine {
         if let Standing::Duplicate(base_offset) = standing {
             return Ok(Reply::Produced { base_offset, records, max_timestamp, duplicate: true });
         }
+
         let base_offset = self.next_offset;
         let next_offset = base_offset.checked_add(u64::from(records)).filter(|next| i64::try_from(*next).is_ok());
         self.next_offset = next_offset.ok_or(Refusal::NoOffsets { next_offset: base_offset, records })?;
+
         self.epochs.note(at.term, base_offset);
         if let Some(producer) = batch.producer() {
             self.producers.note(producer, records, base_offset, self.stamp_ms);
@@ -193,6 +195,7 @@ impl PartitionMachine {
         if attach.version < self.queues_version {
             return Ok(Reply::Noted);
         }
+
         let queues = self.queues.len();
         match self.queues.get_mut(&attach.queue) {
             Some(cursor) => cursor.set(attach),
@@ -202,6 +205,7 @@ impl PartitionMachine {
                 self.queues.insert(attach.queue, Cursor::new(attach, self.log_start, self.next_offset));
             }
         }
+
         self.queues_version = attach.version;
         Ok(Reply::Noted)
     }
@@ -211,12 +215,15 @@ impl PartitionMachine {
     }
 
     fn steps(&mut self, Steps { queue, steps }: &Steps, effects: &mut Vec<Effect>) -> Result<Reply, Refusal> {
-        let (next_offset, stamp_ms) = (self.next_offset, self.stamp_ms);
+        let next_offset = self.next_offset;
+        let stamp_ms = self.stamp_ms;
         let cursor = self.queue(*queue)?;
-        let (mut records, mut missed) = (0_u64, Vec::new());
+
+        let mut records = 0_u64;
+        let mut missed = Vec::new();
         for step in steps {
             let became = cursor.step(step, next_offset, stamp_ms);
-            // Leases are never reported as missed: a renewal within the same millisecond changes nothing, yet has
+            // Leases are never reported as skipped: a renewal within the same millisecond changes nothing, yet has
             // succeeded.
             if !matches!(step.change, Change::Lease { .. }) {
                 let firsts = [step.first].into_iter().chain(became.iter().map(|(_, end, _)| *end));
@@ -226,6 +233,7 @@ impl PartitionMachine {
             records = became.iter().fold(records, |records, (first, end, _)| records.saturating_add(end - first));
             effects.extend(became.into_iter().map(|became| effect(*queue, became)));
         }
+
         Ok(Reply::Stepped { records, missed })
     }
 
@@ -233,6 +241,7 @@ impl PartitionMachine {
         self.stamp_ms = self.stamp_ms.max(at.stamp_ms);
         let malformed =
             |error: rmp_serde::decode::Error| Refusal::Malformed { kind: command.kind, why: error.to_string() };
+
         match command.kind {
             PRODUCE | RESUME => self.append(at, command),
             TRIM => self.trim(decode(&command.body).map_err(malformed)?, effects),
@@ -269,7 +278,8 @@ fn effect(queue: u64, (first, end, became): (u64, u64, Became)) -> Effect {
 fn checked(body: &Bytes) -> Result<Batch, BatchError> {
     let batch = Batch::trusted(body.clone())?;
     let header = batch.header();
-    let (count, last_offset_delta) = (header.records_count, header.last_offset_delta);
+    let count = header.records_count;
+    let last_offset_delta = header.last_offset_delta;
     if count < 1 || last_offset_delta.checked_add(1) != Some(count) {
         return Err(BatchError::Count { count, last_offset_delta });
     }

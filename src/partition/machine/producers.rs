@@ -4,26 +4,25 @@
 //!  sequences of a producer:  … 10‥14 │ 15‥15 │ 16‥30 │ 31‥40 │ 41‥47 │ expected: 48
 //!                                    └──────── remembered ───────────┘
 //! ```
-//! * the expected batch is appended; a remembered one gets its original offset; anything else is refused;
+//! * the expected batch is appended; a remembered one gets its original offset; anything else is rejected;
 //! * sequences wrap from `i32::MAX` to 0;
 //! * a higher epoch begins at 0 and fences the lower ones for good;
 //! * an unknown producer must begin at 0: a later sequence may be the retry of a batch that was forgotten. Only
-//!   [`resume`] accepts any sequence from an unknown producer.
+//!   [`resume_produce`] accepts any sequence from an unknown producer.
 //!
-//! **Invariant:** `recent` holds each producer exactly once, under the base offset of its last batch. Offsets rise, so
-//! `recent` is ordered by last append, and therefore by timestamp too.
+//! **Invariant:** `by_last_offset` holds each producer exactly once, under the base offset of its last batch. Offsets
+//! rise, so `by_last_offset` is ordered by last append, and therefore by timestamp too.
 
 use super::reply::Refusal;
 use crate::{batch::Producer, limits, types::ProducerId};
 use bytes::Bytes;
 use highwater_raft::machine::Command;
-use highwater_util::Bug;
 use std::collections::{BTreeMap, VecDeque};
 
 const REMEMBERED: usize = limits::PRODUCER_BATCHES_REMEMBERED as usize;
 const SEQUENCES: u64 = 1 << 31;
 
-/// Number that identifies the [`resume`] command in the log.
+/// Number that identifies the [`resume_produce`] command in the log.
 pub const RESUME: u8 = 8;
 
 /// Returns a command that appends one batch as [`produce`](super::produce) does, but accepts any sequence number from
@@ -52,7 +51,7 @@ pub(super) struct ProducerState {
 
 impl ProducerState {
     fn last(&self) -> &Appended {
-        self.batches.back().expect("a producer is known by its batches")
+        self.batches.back().expect("a producer has at least one batch")
     }
 
     fn expected(&self) -> u32 {
@@ -63,7 +62,7 @@ impl ProducerState {
 
 /// Returns `sequence + records`, wrapping from `i32::MAX` to 0.
 fn after(sequence: u32, records: u32) -> u32 {
-    u32::try_from((u64::from(sequence) + u64::from(records)) % SEQUENCES).expect("below 2^31")
+    u32::try_from((u64::from(sequence) + u64::from(records)) % SEQUENCES).expect("sequence numbers are below 2^31")
 }
 
 /// The result of checking a batch's sequence.
@@ -103,14 +102,15 @@ impl Producers {
     pub(super) fn list(&self) -> Vec<(Producer, u64)> {
         let last = |(id, state): (&ProducerId, &ProducerState)| {
             // The sequence before the one that is expected.
-            let sequence = after(state.expected(), u32::try_from(SEQUENCES - 1).expect("below 2^31"));
+            let sequence =
+                after(state.expected(), u32::try_from(SEQUENCES - 1).expect("sequence numbers are below 2^31"));
             (Producer { id: *id, epoch: state.epoch, sequence }, state.stamp_ms)
         };
         self.known.iter().map(last).collect()
     }
 
-    /// Refuses a producer that a newer epoch has fenced. This is the only check whose refusal entries in flight cannot
-    /// overturn.
+    /// Rejects a producer that a newer epoch has fenced. This is the only check whose rejection entries in flight
+    /// cannot overturn.
     pub(super) fn fence(&self, producer: Producer) -> Result<(), Refusal> {
         match self.known.get(&producer.id) {
             Some(state) if producer.epoch < state.epoch => {
@@ -124,7 +124,7 @@ impl Producers {
         self.fence(producer)?;
         let Producer { id, epoch, sequence: found } = producer;
         let expected = match self.known.get(&id) {
-            None if found == 0 || Bug::ProducersDropped.is_injected() => return Ok(Standing::Next),
+            None if found == 0 => return Ok(Standing::Next),
             None => return Err(Refusal::UnknownProducer { producer: id, found }),
             Some(state) if epoch > state.epoch => 0,
             Some(state) => {
@@ -135,11 +135,12 @@ impl Producers {
                 state.expected()
             }
         };
+
         if found == expected { Ok(Standing::Next) } else { Err(Refusal::OutOfOrder { producer: id, expected, found }) }
     }
 
-    /// Records a batch that [`standing`](Self::standing) found to be the next. Forgets the least recent producer when
-    /// there are too many.
+    /// Records a batch that [`check_sequence`](Self::check_sequence) found to be the next. Forgets the least recent
+    /// producer when there are too many.
     pub(super) fn note(&mut self, producer: Producer, records: u32, base_offset: u64, stamp_ms: u64) {
         let batch = Appended { sequence: producer.sequence, records, base_offset };
         let fresh = || ProducerState { epoch: producer.epoch, stamp_ms, batches: VecDeque::new() };
@@ -147,6 +148,7 @@ impl Producers {
         if let Some(last) = state.batches.back() {
             self.recent.remove(&last.base_offset);
         }
+
         if producer.epoch > state.epoch {
             state.batches.clear();
         } else if state.batches.len() == REMEMBERED {
@@ -155,6 +157,7 @@ impl Producers {
         state.batches.push_back(batch);
         (state.epoch, state.stamp_ms) = (producer.epoch, stamp_ms);
         self.recent.insert(base_offset, producer.id);
+
         if self.known.len() > limits::PRODUCERS_PER_PARTITION_MAX as usize {
             self.forget_least_recent();
         }

@@ -46,6 +46,7 @@ impl Ranges {
         let before = self.leaf_of(first).or_else(|| self.leaves.keys().next().copied());
         let mut ranges = before.map(|leaf| self.take(leaf)).unwrap_or_default();
         ranges.extend(self.take(end));
+
         ranges.insert(ranges.partition_point(|range| range.0 < first), (first, end));
         ranges.dedup_by(|next, range| {
             let touches = range.1 == next.0;
@@ -54,6 +55,7 @@ impl Ranges {
             }
             touches
         });
+
         self.put(&ranges);
     }
 
@@ -117,6 +119,7 @@ fn encode(mut at: u64, ranges: &[Range]) -> Box<[u8]> {
         }
         bytes.push(distance.to_le_bytes()[0]);
     };
+
     for (first, end) in ranges {
         push(*first);
         push(*end);
@@ -154,8 +157,10 @@ mod tests {
             count in 0..=600_usize,
             width in prop::sample::select(vec![1, 127, 128, 1_u64 << 53]),
         ) {
-            let (mut ranges, mut taken) = (Ranges::default(), order[..count].to_vec());
+            let mut ranges = Ranges::default();
+            let mut taken = order[..count].to_vec();
             taken.iter().for_each(|n| ranges.insert(n * width, (n + 1) * width));
+
             taken.sort_unstable();
             let runs = taken.chunk_by(|a, b| a + 1 == *b);
             let expected: Vec<_> = runs.map(|run| (run[0] * width, (run[run.len() - 1] + 1) * width)).collect();
@@ -163,6 +168,7 @@ mod tests {
             for offset in order.iter().map(|n| n * width) {
                 prop_assert_eq!(ranges.at_or_after(offset), expected.iter().copied().find(|range| range.1 > offset));
             }
+
             for (first, end) in expected {
                 prop_assert_eq!(ranges.pop_at(first), Some(end));
             }

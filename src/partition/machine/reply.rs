@@ -34,12 +34,12 @@ pub enum Reply {
     /// A work queue was attached, changed or detached, or got its dead-letter producer. Also the reply if the command
     /// was outdated.
     Noted,
-    /// A `Steps` command, which changes the states of ranges of a work queue's records, was applied.
+    /// A `UpdateRecords` command, which changes the states of ranges of a work queue's records, was applied.
     Stepped {
         /// The number of records that changed state.
         records: u64,
         /// The offset ranges `first .. end` whose state did not allow the requested change, in the command's order.
-        /// Steps that grant or renew a lease are never listed.
+        /// Updates that grant or renew a lease are never listed.
         missed: Vec<(u64, u64)>,
     },
     /// Nothing was changed.
@@ -50,7 +50,7 @@ pub enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// The batch's first sequence number does not follow the producer's last batch.
-    #[error("producer {producer} sent sequence {found}, expected {expected}")]
+    #[error("out-of-order sequence number {found} from producer {producer}, expected {expected}")]
     OutOfOrder {
         /// The producer's id.
         producer: ProducerId,
@@ -60,7 +60,7 @@ pub enum Refusal {
         found: u32,
     },
     /// A newer epoch of the producer has written.
-    #[error("producer {producer} has epoch {current} by now, the batch has {found}")]
+    #[error("producer {producer} is fenced: batch epoch {found} is older than current epoch {current}")]
     Fenced {
         /// The producer's id.
         producer: ProducerId,
@@ -70,7 +70,7 @@ pub enum Refusal {
         found: u16,
     },
     /// The partition does not know the producer, and the batch does not begin at sequence number 0.
-    #[error("producer {producer} is not known here (any more), and sequence {found} is not its first")]
+    #[error("producer {producer} is unknown or has expired, and its sequence number is {found} instead of 0")]
     UnknownProducer {
         /// The producer's id.
         producer: ProducerId,
@@ -81,7 +81,7 @@ pub enum Refusal {
     #[error(transparent)]
     BadBatch(#[from] BatchError),
     /// The batch's offsets would exceed `i64::MAX`.
-    #[error("{records} records behind offset {next_offset} would leave the range of offsets")]
+    #[error("appending {records} records at offset {next_offset} would exceed the maximum offset")]
     NoOffsets {
         /// The offset that the batch's first record would get.
         next_offset: u64,
@@ -89,7 +89,7 @@ pub enum Refusal {
         records: u32,
     },
     /// The requested log start is beyond the end of the log.
-    #[error("the log cannot start at {offset}: it ends at {next_offset}")]
+    #[error("cannot trim to offset {offset}: the log ends at {next_offset}")]
     TrimBeyondEnd {
         /// The requested log start.
         offset: u64,
@@ -97,19 +97,19 @@ pub enum Refusal {
         next_offset: u64,
     },
     /// The queue is not attached to the partition yet, or was detached.
-    #[error("the partition has no queue {queue} (any more)")]
+    #[error("queue {queue} not found in this partition")]
     UnknownQueue {
         /// The queue's id.
         queue: u64,
     },
     /// The partition has reached its limit of queues.
-    #[error("the partition has {queues} queues already")]
+    #[error("too many queues: the partition already has {queues}")]
     TooManyQueues {
         /// The current number of queues.
         queues: usize,
     },
     /// The bytes of a command do not decode.
-    #[error("command {kind} does not decode: {why}")]
+    #[error("failed to decode command of type {kind}: {why}")]
     Malformed {
         /// The number that identifies the command's type in the log.
         kind: u8,
@@ -117,7 +117,7 @@ pub enum Refusal {
         why: String,
     },
     /// The command is of a type that this release does not know.
-    #[error("command {kind} is not known to this version")]
+    #[error("command type {kind} is not supported by this version")]
     UnknownCommand {
         /// The number that identifies the command's type in the log.
         kind: u8,
@@ -136,18 +136,18 @@ impl Advice for Refusal {
     fn advice(&self) -> String {
         match self {
             Self::OutOfOrder { .. } => {
-                "send the batches that come before it first; if all of them are acknowledged, take a new producer id".into()
+                "send the earlier batches first; if all are acknowledged, get a new producer id".into()
             }
             Self::Fenced { .. } => "stop this producer: another one with the same id has taken over".into(),
             Self::UnknownProducer { .. } => {
-                "send again behind the batches that come before it; if all of them are acknowledged, take a new producer id".into()
+                "resend after the earlier batches; if all are acknowledged, get a new producer id".into()
             }
             Self::BadBatch(error) => error.advice(),
-            Self::NoOffsets { .. } => "make another topic: this partition is full".into(),
-            Self::TrimBeyondEnd { next_offset, .. } => format!("trim to {next_offset} at most"),
-            Self::UnknownQueue { .. } => "look whether the topic still has the queue (highwater topic describe)".into(),
-            Self::TooManyQueues { .. } => "wait until queues that were removed are gone, or use another topic".into(),
-            Self::Malformed { .. } | Self::UnknownCommand { .. } => "bring all nodes to the same version".into(),
+            Self::NoOffsets { .. } => "create another topic: this partition has run out of offsets".into(),
+            Self::TrimBeyondEnd { next_offset, .. } => format!("use an offset of at most {next_offset}"),
+            Self::UnknownQueue { .. } => "check that the queue still exists with `highwater topic describe`".into(),
+            Self::TooManyQueues { .. } => "wait until removed queues are cleaned up, or use another topic".into(),
+            Self::Malformed { .. } | Self::UnknownCommand { .. } => "run the same version on all nodes".into(),
         }
     }
 }

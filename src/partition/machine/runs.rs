@@ -18,8 +18,8 @@ pub(super) struct Run {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Runs {
-    /// The unsettled runs, by their first offset. After decoding it holds the settled ones too, until `Cursor::checked`
-    /// moves them out.
+    /// The unsettled runs, by their first offset. After decoding it holds the settled ones too, until
+    /// `QueueCursor::validate` moves them out.
     pub(super) open: BTreeMap<u64, Run>,
     pub(super) settled: Ranges,
 }
@@ -31,7 +31,8 @@ impl Runs {
 
     /// Iterates over all runs in offset order, as `(first, end, state)`.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, u64, &State)> {
-        let (mut open, mut settled) = (self.open.iter().peekable(), self.settled.iter().peekable());
+        let mut open = self.open.iter().peekable();
+        let mut settled = self.settled.iter().peekable();
         std::iter::from_fn(move || match settled.next_if(|range| open.peek().is_none_or(|run| range.0 < *run.0)) {
             Some((first, end)) => Some((first, end, &State::Settled)),
             None => open.next().map(|(first, run)| (*first, run.end, &run.state)),

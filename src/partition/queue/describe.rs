@@ -12,7 +12,8 @@ pub(super) fn describe(
     machine: &PartitionMachine,
     record: Option<u64>,
 ) -> QueuePartition {
-    let (end, counts) = (machine.next_offset(), cursor.counts());
+    let end = machine.next_offset();
+    let counts = cursor.counts();
     let mut said = QueuePartition {
         start: cursor.start(),
         end,
@@ -26,6 +27,7 @@ pub(super) fn describe(
         record: record.map(|offset| record_state(leases, cursor, end, offset)),
         ..QueuePartition::default()
     };
+
     for (first, end, state) in cursor.open_runs() {
         let failures = match state {
             State::Waiting { failures, .. } => {
@@ -41,6 +43,7 @@ pub(super) fn describe(
         };
         said.attempts = said.attempts.max(failures.attempts);
     }
+
     said
 }
 
@@ -54,6 +57,7 @@ fn record_state(leases: &Leases, cursor: &Cursor, end: u64, offset: u64) -> Reco
         not_before_ms,
         behind: leases.keys().head_before(offset),
     };
+
     match cursor.state(offset) {
         _ if offset >= end => RecordState { stage: Stage::Unborn, ..RecordState::default() },
         None => of(Stage::Fresh, &Default::default(), 0),

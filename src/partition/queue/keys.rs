@@ -1,7 +1,7 @@
 //! The order of records in a work queue of mode `keyed`, which delivers the records of each key one at a time.
 //!
 //! A key's *head* is its first record that is still to be processed; its later records are *parked* behind the head. A
-//! *stray* is a parked record that a worker holds all the same, because it was leased before the queue became keyed.
+//! parked record can be leased nevertheless, if its lease is from before the queue became keyed.
 
 use crate::{
     api::Blocked,
@@ -17,13 +17,13 @@ pub(super) struct Keys {
     /// The offsets parked behind each key's head, ascending, by key hash.
     parked: BTreeMap<u64, VecDeque<u64>>,
     parked_len: usize,
-    /// The key hash of each stray, by the stray's offset.
+    /// The key hash of each parked record that is leased, by the record's offset.
     strays: BTreeMap<u64, u64>,
-    /// The keys that have strays, by key hash.
+    /// The keys that have leased parked records, by key hash.
     withheld: BTreeMap<u64, Withheld>,
 }
 
-/// A key whose head is not delivered until the leases of its strays have ended.
+/// A key whose head is not delivered until the leases of its parked records have ended.
 #[derive(Default)]
 struct Withheld {
     strays: usize,
@@ -43,6 +43,7 @@ impl Keys {
             self.heads.insert(offset, key);
             return true;
         };
+
         // Grow by an eighth: doubling would cost up to 16 bytes per parked record.
         if parked.len() == parked.capacity() {
             parked.reserve_exact(parked.len() / 8 + 2);
@@ -52,7 +53,7 @@ impl Keys {
         false
     }
 
-    /// Records a stray: a parked record that is still leased to a worker.
+    /// Records that a parked record is still leased to a worker.
     pub(super) fn add_stray(&mut self, key: u64, offset: u64) {
         self.strays.insert(offset, key);
         self.withheld.entry(key).or_default().strays += 1;
@@ -62,8 +63,8 @@ impl Keys {
         self.strays.contains_key(&offset)
     }
 
-    /// Forgets a stray. If it was the last stray of its key, returns the offset of the head that was held back for it,
-    /// if any.
+    /// Records that the lease of a parked record has ended. If it was the last such lease of its key, returns the
+    /// offset of the head that was held back for it, if any.
     pub(super) fn end_stray(&mut self, offset: u64) -> Option<u64> {
         let key = self.strays.remove(&offset)?;
         let withheld = self.withheld.get_mut(&key)?;
@@ -71,7 +72,7 @@ impl Keys {
         if withheld.strays > 0 { None } else { self.withheld.remove(&key)?.head }
     }
 
-    /// Holds a head back from delivery if its key has strays. Returns whether the head is held back.
+    /// Holds a head back from delivery if its key has leased parked records. Returns whether the head is held back.
     pub(super) fn withhold(&mut self, head: u64) -> bool {
         let Some(withheld) = self.heads.get(&head).and_then(|key| self.withheld.get_mut(key)) else { return false };
         withheld.head = Some(head);
@@ -111,7 +112,9 @@ impl Keys {
         let failed = cursor.open_runs().filter(|(.., state)| {
             matches!(state, State::Waiting { failures, .. } | State::Leased { failures, .. } if failures.attempts > 0)
         });
-        let (mut blocked, mut most) = (Blocked::default(), 0);
+
+        let mut blocked = Blocked::default();
+        let mut most = 0;
         for (head, key) in failed.flat_map(|(first, end, _)| self.heads.range(first..end)) {
             let records = self.parked.get(key).map_or(0, VecDeque::len) as u64;
             blocked.keys += u64::from(records > 0);

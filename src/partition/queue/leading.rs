@@ -1,6 +1,6 @@
 //! The leader's side of a partition's work queues: it serves workers' requests and expires leases, for one term.
 //!
-//! A queue's *cursor* is its replicated state; a *step* is a logged change to a range of its records. A worker
+//! A queue's *cursor* is its replicated state; an *update* is a logged change to a range of its records. A worker
 //! *settles* a lease by sending its verdict on the records. A *watch* is a worker's request to be notified when records
 //! are available. A *turn* is one pass of the partition's actor over its pending messages.
 
@@ -14,13 +14,14 @@ use crate::{
     clock, limits,
     partition::{
         Unavailable, actor,
+        injected_bugs::reply_early,
         machine::{Attach, Change, Cursor, Detach, Effect, PartitionMachine, Reply, State, Step, Steps},
     },
     replica::{Outbox, Outcome, Status},
     runtime::Env,
     types::QueueMode,
 };
-use highwater_util::Bug;
+use highwater_util::{Backoff, Bug};
 use std::collections::BTreeMap;
 use tokio::time::{Duration, Instant};
 
@@ -35,8 +36,8 @@ pub(in crate::partition) struct Pending {
     then: Then,
 }
 
-/// Limit on the steps in a command that ends leases of silent or disconnected workers; more leases than that take
-/// several commands.
+/// Limit on the updates in a command that ends leases of unresponsive or disconnected workers; more leases than that
+/// take several commands.
 const STEPS_MAX: usize = 4_096;
 /// Delay after notifying some watches before further watches are notified, if records are still available by then.
 const NOTIFY_AGAIN: Duration = Duration::from_millis(20);
@@ -46,8 +47,8 @@ enum Then {
     /// Resumes deliveries, which pause while an entry that expires records is in flight: expiring a record that was
     /// delivered meanwhile would let the next record of its key out while a worker still processes the first.
     Resume(std::sync::Arc<()>),
-    /// Answers a settle or renew request. Holds the result for each lease, and for each of [`Pending::offsets`] the
-    /// index of its lease.
+    /// Responds to a settle or renew request. Holds the result for each lease, and for each of
+    /// [`PendingProposal::offsets`] the index of its lease.
     Settled(Slot<Vec<Standing>>, Vec<Standing>, Vec<usize>),
     Given(Slot<Grant>, Grant),
     Entered(Slot<u64>),
@@ -61,14 +62,15 @@ pub(in crate::partition) struct Undone {
 }
 
 impl Pending {
-    /// Answers the waiting request. If the proposal failed, returns the records whose leases must be rolled back.
+    /// Responds to the waiting request. If the proposal failed, returns the records whose leases must be rolled back.
     pub(in crate::partition) fn answer(
         self,
         outcome: Outcome<actor::PartitionLogic>,
         status: &Status,
     ) -> Option<Undone> {
         let Self { queue, offsets, then } = self;
-        let (mut changed, mut unchanged) = (0, Vec::new());
+        let mut changed = 0;
+        let mut unchanged = Vec::new();
         let failed = match outcome {
             Outcome::Applied(_, Reply::Refused(_)) | Outcome::Gone => Some(Unavailable::Gone),
             Outcome::Applied(_, Reply::Stepped { records, missed }) => {
@@ -81,12 +83,13 @@ impl Pending {
                 Some(Unavailable::NotLeader { leader: status.leader, epoch: status.term })
             }
         };
+
         let were_given = matches!(then, Then::Given(..));
         match then {
             Then::Nothing => {}
             Then::Resume(pause) => drop(pause),
             Then::Settled(slot, mut standing, lease_of) => {
-                // A lease is lost if its step missed a record: a purge or a trim earlier in the log has removed the
+                // A lease is lost if its update skipped a record: a purge or a trim earlier in the log has removed the
                 // record.
                 for (offset, lease) in offsets.iter().zip(lease_of) {
                     let range = unchanged.get(unchanged.partition_point(|(_, end)| end <= offset));
@@ -99,6 +102,7 @@ impl Pending {
             Then::Entered(slot) => slot.answer(failed.clone().map_or(Ok(changed), Err)),
             Then::Given(slot, grant) => slot.answer(failed.clone().map_or(Ok(grant), Err)),
         }
+
         failed.map(|_| Undone { queue, offsets, were_given })
     }
 }
@@ -115,7 +119,7 @@ pub(in crate::partition) struct Queues {
     /// last.
     stuck: BTreeMap<u64, (u64, String)>,
     stuck_said: u64,
-    /// The version of the cluster's metadata in the newest `Attach` command that this leader proposed.
+    /// The version of the cluster's metadata in the newest `AttachQueue` command that this leader proposed.
     attached: u64,
     time: Time,
 }
@@ -151,10 +155,11 @@ impl Moment<'_> {
     /// Returns when to redeliver a record that has failed `failures` times, in milliseconds since 1970. The back-off
     /// doubles with each failure, with a jitter of ±25% so that records that failed together do not return together.
     fn after(&self, cursor: &Cursor, failures: u32) -> u64 {
-        let first = cursor.backoff_ms();
-        let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(32));
-        let pause = doubled.min(limits::QUEUE_PAUSE_MS_MAX.max(first));
-        self.now_ms.saturating_add(pause - pause / 4).saturating_add(self.env.random_below(pause / 2 + 1))
+        let min = Duration::from_millis(cursor.backoff_ms());
+        let max = Duration::from_millis(limits::QUEUE_PAUSE_MS_MAX).max(min);
+        let delay = Backoff::new(min, max).delay(failures.saturating_sub(1));
+        let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+        self.now_ms.saturating_add(delay_ms - delay_ms / 4).saturating_add(self.env.random_below(delay_ms / 2 + 1))
     }
 }
 
@@ -208,7 +213,8 @@ impl Queues {
                     Some((leases, cursor)) => {
                         // Ask for more keys before the ready records run out: otherwise retries of failing keys could
                         // fill every request.
-                        let (end, plenty) = (machine.next_offset(), records_max.saturating_add(1));
+                        let end = machine.next_offset();
+                        let plenty = records_max.saturating_add(1);
                         let keys_from = leases.wants_keys(cursor, end).filter(|_| !has_learnt);
                         if keys_from.is_some() && leases.count(cursor, end, at.now_ms, plenty) < plenty {
                             return slot.answer(Ok(Grant { keys_from, ..Grant::default() }));
@@ -231,12 +237,13 @@ impl Queues {
             }
             Request::Settle { queue, owner, settled, slot } => {
                 let term = self.term;
-                let is_busy = |leases: &Leases| settled.iter().any(|(said, _)| leases.is_busy(said, owner));
+                let is_busy = |leases: &Leases| settled.iter().any(|(lease, _)| leases.is_busy(lease, owner));
                 if self.of(at, status, queue).is_some_and(|(leases, _)| is_busy(leases)) {
-                    // The verdict is a repeat, or its lease is just ending: defer it, so that the answer reflects the
+                    // The verdict is a repeat, or its lease is just ending: defer it, so that the response reflects the
                     // entry in flight.
                     return self.early.push(Request::Settle { queue, owner, settled, slot });
                 }
+
                 match self.of(at, status, queue) {
                     Some((leases, cursor)) => {
                         settle(queue, leases, cursor, at, (owner, term), settled, slot, out);
@@ -244,10 +251,10 @@ impl Queues {
                     None => slot.answer(Err(Unavailable::NotLeader { leader: None, epoch: status.term })),
                 }
             }
-            Request::Renew { queue, owner, leases: said, slot } => {
+            Request::Renew { queue, owner, leases: claimed, slot } => {
                 let term = self.term;
                 match self.of(at, status, queue) {
-                    Some((leases, cursor)) => renew(queue, leases, cursor, at, (owner, term), &said, slot, out),
+                    Some((leases, cursor)) => renew(queue, leases, cursor, at, (owner, term), &claimed, slot, out),
                     None => slot.answer(Err(Unavailable::NotLeader { leader: None, epoch: status.term })),
                 }
             }
@@ -268,20 +275,23 @@ impl Queues {
                         let settled = cursor.runs().filter(|(.., state)| **state == State::Settled);
                         said.settled = settled.map(|(first, end, _)| (first, end)).collect();
                     }
+
                     let stuck = self.stuck.get(&queue).filter(|_| said.dying > 0).map(|(_, why)| why.clone());
                     slot.answer(Ok(QueuePartition { stuck: stuck.unwrap_or_default(), ..said }));
                 }
                 None => slot.answer(Err(Unavailable::NotLeader { leader: None, epoch: status.term })),
             },
             Request::NextDying(slot) => {
-                self.stuck.retain(|queue, _| machine.queues().get(queue).is_some_and(|it| it.dying_len() > 0));
+                self.stuck.retain(|queue, _| machine.queues().get(queue).is_some_and(|cursor| cursor.dying_len() > 0));
                 let next = |(queue, cursor): (&u64, &Cursor)| {
                     Some(Burying { queue: *queue, dying: cursor.dying()?, burial: cursor.burial() })
                 };
+
                 let queues = machine.queues().iter().filter(|(_, cursor)| cursor.dying_len() > 0);
                 // A stuck queue must not block the other queues' dead letters.
                 let mut all: Vec<Burying> = queues.filter_map(next).collect();
-                all.sort_by_key(|burying| self.stuck.get(&burying.queue).map(|(said, _)| *said));
+                all.sort_by_key(|burying| self.stuck.get(&burying.queue).map(|(serial, _)| *serial));
+
                 match status.ready {
                     true => slot.answer(Ok(all.into_iter().next())),
                     false => slot.answer(Err(Unavailable::NotLeader { leader: None, epoch: status.term })),
@@ -330,11 +340,13 @@ impl Queues {
         if self.known.is_empty() && self.watches.is_empty() && machine.queues().is_empty() {
             return None;
         }
+
         let at = self.moment(machine, env);
         self.known.retain(|queue, _| machine.queues().contains_key(queue));
+
         for Undone { queue, offsets, were_given } in undone {
-            // Roll back even while this leader hears no majority: it may serve again later, and nothing else frees
-            // these records.
+            // Roll back even while this leader cannot reach a majority: it may serve again later, and nothing else
+            // frees these records.
             if let Some((leases, cursor)) = self.known.get_mut(&queue).zip(machine.queues().get(&queue)) {
                 match were_given {
                     true => leases.give_back(cursor, &offsets),
@@ -342,9 +354,11 @@ impl Queues {
                 }
             }
         }
+
         for request in std::mem::take(&mut self.early) {
             self.serve(machine, status, env, request, out);
         }
+
         let mut next: Option<Instant> = None;
         let mut look_at = |instant: Option<Instant>| next = next.into_iter().chain(instant).min();
         if status.ready {
@@ -358,6 +372,7 @@ impl Queues {
                 look_at(leases.next_deadline());
             }
         }
+
         for (queue, watches) in std::mem::take(&mut self.watches) {
             let end = machine.next_offset();
             let of = self.of(at, status, queue);
@@ -368,9 +383,11 @@ impl Queues {
                 let reserved = if count > 0 { leases.offer(cursor, at.now) } else { None };
                 (there, leases.next_ready_ms(at.now_ms), reserved)
             });
+
             // Notify the oldest watches first, one per available record: otherwise a thousand idle workers would ask
             // for one record.
-            let (mut waiting, mut notified) = (Vec::new(), 0);
+            let mut waiting = Vec::new();
+            let mut notified = 0;
             for watch in watches {
                 let is_notified = notified < there && reserved.is_none_or(|(owner, _)| owner == watch.owner);
                 notified += usize::from(is_notified);
@@ -379,28 +396,32 @@ impl Queues {
                     false => waiting.push(watch),
                 }
             }
+
             if waiting.is_empty() {
                 continue;
             }
+
             look_at((notified > 0).then(|| at.now + NOTIFY_AGAIN));
             look_at(reserved.map(|(_, until)| until));
             look_at(waiting.iter().map(|watch| watch.until).min());
             look_at(later.and_then(|later| at.now.checked_add(Duration::from_millis(later.saturating_sub(at.now_ms)))));
             self.watches.insert(queue, waiting);
         }
+
         next
     }
 }
 
-/// Proposes `Attach` and `Detach` commands so that the partition has the `queues` that its topic has in metadata
-/// `version`. Queues added by a later version stay.
+/// Proposes `AttachQueue` and `DetachQueue` commands so that the partition has the `queues` that its topic has in
+/// metadata `version`. Queues added by a later version stay.
 fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, attached: &mut u64, out: &mut Out) {
     // An earlier leader had newer metadata than this node.
     if version < machine.queues_version() {
         return;
     }
-    // An `Attach` of an older version that is still in flight may overwrite settings that match now, so propose them
-    // anyway.
+
+    // An `AttachQueue` of an older version that is still in flight may overwrite settings that match now, so propose
+    // them anyway.
     let is_changing = (machine.queues_version() + 1..version).contains(attached);
     for attach in queues {
         if is_changing || !machine.queues().get(&attach.queue).is_some_and(|cursor| cursor.is_as(attach)) {
@@ -408,6 +429,7 @@ fn want(machine: &PartitionMachine, queues: &[Attach], version: u64, attached: &
             out.propose(Attach { version, ..*attach }.command(), actor::Slot::Own);
         }
     }
+
     // A queue's id encodes the metadata version that added the queue.
     let was_known = |queue: u64| queue / (limits::QUEUES_PER_TOPIC_MAX as u64) <= version;
     for queue in machine.queues().keys().copied().filter(|queue| was_known(*queue)) {
@@ -437,6 +459,7 @@ fn acquire(
     if !are_logged(cursor) || grant.given.is_empty() {
         return slot.answer(Ok(grant));
     }
+
     let until_ms = at.now_ms.saturating_add(cursor.lease_ms());
     let step = |given: &Lease| {
         let change = Change::Lease { lease: given.lease, until_ms };
@@ -446,7 +469,7 @@ fn acquire(
     propose(queue, grant.given.iter().map(step).collect(), offsets, Then::Given(slot, grant), out);
 }
 
-#[expect(clippy::too_many_arguments, reason = "a request with what it is about")]
+#[expect(clippy::too_many_arguments, reason = "takes the request's fields and the queue's state")]
 fn settle(
     queue: u64,
     leases: &mut Leases,
@@ -457,7 +480,10 @@ fn settle(
     slot: Slot<Vec<Standing>>,
     out: &mut Out,
 ) {
-    let (mut steps, mut all, mut lease_of, mut standing) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut steps = Vec::new();
+    let mut all = Vec::new();
+    let mut lease_of = Vec::new();
+    let mut standing = Vec::new();
     for (said, verdict) in settled {
         let offsets = match leases.settle(cursor, &said, (owner, term, at.machine.next_offset()), at.now) {
             Ok(offsets) => offsets,
@@ -467,6 +493,7 @@ fn settle(
             }
         };
         standing.push(Standing::Done);
+
         let change = |attempt| match &verdict {
             Verdict::Accept => Change::Accept,
             Verdict::Reject { reason } => Change::Reject { reason: reason.as_str().into() },
@@ -479,7 +506,8 @@ fn settle(
                 Change::Release { not_before_ms, reason: reason.as_str().into() }
             }
         };
-        // Returning a record needs a step only if the log has its lease; the other returned records are `unknown`.
+
+        // Returning a record needs an update only if the log has its lease; the other returned records are `unlogged`.
         let is_known = |offset: &u64| matches!(cursor.state(*offset), Some(State::Leased { .. }));
         let (mut offsets, unknown): (Vec<_>, Vec<_>) =
             offsets.into_iter().partition(|offset| verdict != Verdict::Return || is_known(offset));
@@ -493,13 +521,16 @@ fn settle(
         } else {
             leases.give_back(cursor, &unknown);
         }
+
         all.extend(offsets);
         lease_of.resize(all.len(), standing.len() - 1);
     }
+
     if steps.is_empty() {
         return slot.answer(Ok(standing));
     }
-    // Workers settle record by record; merge adjacent equal steps into runs for the log.
+
+    // Workers settle record by record; merge adjacent equal updates into runs for the log.
     steps.sort_by_key(|step| step.first);
     steps.dedup_by(|next, step| {
         let goes_on = step.end == next.first && step.change == next.change;
@@ -508,14 +539,12 @@ fn settle(
         }
         goes_on
     });
-    if Bug::SettleNotAwaited.is_injected() {
-        slot.answer(Ok(standing));
-        return propose(queue, steps, all, Then::Nothing, out);
-    }
+
+    let slot = if Bug::SettleNotAwaited.is_injected() { reply_early(slot, &standing) } else { slot };
     propose(queue, steps, all, Then::Settled(slot, standing, lease_of), out);
 }
 
-#[expect(clippy::too_many_arguments, reason = "a request with what it is about")]
+#[expect(clippy::too_many_arguments, reason = "takes the request's fields and the queue's state")]
 fn renew(
     queue: u64,
     leases: &mut Leases,
@@ -528,6 +557,7 @@ fn renew(
 ) {
     let until = at.now + Duration::from_millis(cursor.lease_ms());
     let until_ms = at.now_ms.saturating_add(cursor.lease_ms());
+
     let mut steps = Vec::new();
     let who = (owner, term, at.machine.next_offset());
     let standing = said.iter().map(|said| match leases.renew(cursor, said, who, until) {
@@ -539,16 +569,17 @@ fn renew(
             });
             Standing::Done
         }
-        Err(standing) => standing,
+        Err(result) => result,
     });
     let standing: Vec<_> = standing.collect();
+
     if !are_logged(cursor) || steps.is_empty() {
         return slot.answer(Ok(standing));
     }
     propose(queue, steps, Vec::new(), Then::Settled(slot, standing, Vec::new()), out);
 }
 
-/// Proposes a failed attempt for records whose worker is silent or gone.
+/// Proposes a failed attempt for records whose worker is unresponsive or disconnected.
 fn fail(queue: u64, leases: &Leases, cursor: &Cursor, at: Moment<'_>, offsets: Vec<u64>, reason: &str, out: &mut Out) {
     let change = |attempt| Change::Release { not_before_ms: at.after(cursor, attempt), reason: reason.into() };
     for offsets in offsets.chunks(STEPS_MAX) {

@@ -1,13 +1,13 @@
 //! The leases and delivery order of one work queue, as the partition's leader tracks them for one term.
 //!
-//! A queue's *cursor* is its replicated state; a *step* is a logged change to a range of its records. A record is
+//! A queue's *cursor* is its replicated state; an *update* is a logged change to a range of its records. A record is
 //! *settled* once it has left the queue, and *given up* once it is due for the dead-letter topic. Mode `any` keeps no
 //! order. Of the *ordered* modes, `keyed` delivers one record per key at a time, and `exclusive` and `failover` one per
 //! partition; `failover` gives all of them to the same connection, the *active* one.
 //!
 //! **Invariants**
-//! - A record below `seen` that is neither settled nor given up is in exactly one place: with a worker (`leased`),
-//!   waiting for its delivery time (`ready`), or parked behind an earlier record of its key (`keys`).
+//! - A record below `scan_offset` that is neither settled nor given up is in exactly one place: with a worker
+//!   (`leased`), waiting for its delivery time (`ready`), or parked behind an earlier record of its key (`keys`).
 //! - A leased record is `busy` while an entry about it is in flight: nothing else is done to it until that is applied.
 //! - Only the first record of each key (in modes `exclusive` and `failover`: of the partition) is in `ready` or
 //!   `leased`. Leases from before a change of mode are the exception; no other record of their key is delivered until
@@ -50,8 +50,8 @@ enum Busy {
     Ending,
 }
 
-/// A connection's request for records: the connection's id, the id of the lease to grant, and the most records to
-/// lease.
+/// A connection's request for records: the connection's id, the id of the lease to grant, and the maximum number of
+/// records to lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     pub(super) owner: u64,
@@ -108,6 +108,7 @@ impl Leases {
             active: None,
             looked_ms: 0,
         };
+
         for (first, end, state) in cursor.open_runs() {
             match state {
                 State::Waiting { not_before_ms, .. } if cursor.mode() == QueueMode::Any => {
@@ -126,6 +127,7 @@ impl Leases {
                 State::Waiting { .. } | State::Settled | State::Dying { .. } => {}
             }
         }
+
         leases
     }
 
@@ -199,12 +201,14 @@ impl Leases {
         if !matches!(cursor.mode(), QueueMode::Exclusive | QueueMode::Failover) || !self.leased.is_empty() {
             return;
         }
+
         // Records waiting for their time may have been purged or have expired. Records leased in another mode are found
         // again in their order.
         self.ready.retain(|(_, offset)| *offset < self.seen && cursor.next_attempt(*offset).is_some());
         if !self.ready.is_empty() {
             return;
         }
+
         // Find the first record that can still be delivered.
         self.seen = self.seen.max(cursor.start());
         while self.seen < end {
@@ -217,8 +221,8 @@ impl Leases {
         }
     }
 
-    /// Returns the first range of never-delivered records from `seen` on, and advances `seen` to its start. `None` in
-    /// the ordered modes.
+    /// Returns the first range of never-delivered records from `scan_offset` on, and advances `scan_offset` to its
+    /// start. `None` in the ordered modes.
     fn fresh(&mut self, cursor: &Cursor, end: u64) -> Option<(u64, u64)> {
         if cursor.mode() != QueueMode::Any {
             return None;
@@ -242,7 +246,7 @@ impl Leases {
             || cursor.dying_len() >= limits::QUEUE_DYING_MAX
     }
 
-    /// Counts the records that can be delivered now, up to `most`.
+    /// Counts the records that can be delivered now, up to `records_max`.
     pub(super) fn count(&mut self, cursor: &Cursor, end: u64, now_ms: u64, most: usize) -> usize {
         self.look(cursor, end, now_ms);
         // A leased record whose key is not read yet may share it with any other.
@@ -250,6 +254,7 @@ impl Leases {
         if has_unknown_keys || self.is_paused(cursor) {
             return 0;
         }
+
         let ready = self.ready.range(..=(now_ms, u64::MAX)).take(most).count();
         let fresh = self.fresh(cursor, end).map_or(0, |(first, until)| until - first);
         ready.saturating_add(usize::try_from(fresh).unwrap_or(usize::MAX)).min(most)
@@ -282,15 +287,18 @@ impl Leases {
         if self.mode != QueueMode::Keyed {
             return;
         }
+
         self.seen = self.seen.max(cursor.start());
         for (offset, key) in (first..).zip(keys) {
             if offset != self.seen {
                 continue;
             }
             self.seen += 1;
+
             if cursor.next_attempt(offset).is_none() && !self.leased.contains_key(&offset) {
                 continue;
             }
+
             if key.is_none_or(|key| self.keys.push(key, offset)) {
                 self.be_ready(cursor, offset);
             } else if let Some(key) = key.filter(|_| self.has(offset)) {
@@ -305,13 +313,14 @@ impl Leases {
         }
     }
 
-    /// Leases records to the asking connection: first those awaiting redelivery, then new ones. Each lease carries its
-    /// attempt number.
+    /// Leases records to the requesting connection: first those awaiting redelivery, then new ones. Each lease carries
+    /// its attempt number.
     pub(super) fn take(&mut self, cursor: &Cursor, end: u64, asked: Asked, now: Instant, now_ms: u64) -> Vec<Lease> {
         if self.count(cursor, end, now_ms, 1) == 0 || self.offer(cursor, now).is_some_and(|(to, _)| to != asked.owner) {
             return Vec::new();
         }
         self.activate(asked.owner);
+
         let most = asked.records_max.min(limits::QUEUE_LEASED_MAX - self.leased.len());
         let mut taken: Vec<(u64, u32)> = Vec::new();
         while taken.len() < most
@@ -327,6 +336,7 @@ impl Leases {
                 taken.push((offset, attempt));
             }
         }
+
         while taken.len() < most
             && let Some((first, until)) = self.fresh(cursor, end)
         {
@@ -334,9 +344,11 @@ impl Leases {
             taken.extend((first..until).filter(|offset| !self.leased.contains_key(offset)).map(|offset| (offset, 1)));
             self.seen = until;
         }
+
         taken.sort_unstable();
         // A record returned by a worker of an earlier term may be both in `ready` and among the undelivered records.
         taken.dedup_by_key(|(offset, _)| *offset);
+
         let until = now + Duration::from_millis(cursor.lease_ms());
         let busy = are_logged(cursor).then_some(Busy::Granting);
         let mut given: Vec<Lease> = Vec::new();
@@ -349,10 +361,11 @@ impl Leases {
                 _ => given.push(Lease { first: offset, end: offset + 1, lease, attempt }),
             }
         }
+
         given
     }
 
-    /// Whether an entry about the records of the lease `said` is in flight, so that their state is unknown until the
+    /// Whether an entry about the records of the lease `claimed` is in flight, so that their state is unknown until the
     /// entry is applied.
     pub(super) fn is_busy(&self, said: &Lease, owner: u64) -> bool {
         let mut held = self.leased.range(said.first..said.end.max(said.first)).map(|(_, held)| held);
@@ -361,8 +374,8 @@ impl Leases {
         })
     }
 
-    /// Checks whether the lease `said`, which a worker settles or renews, still covers the record at `offset`. A lease
-    /// from before `term` is recognised by its attempt number.
+    /// Checks whether the lease `claimed`, which a worker settles or renews, still covers the record at `offset`. A
+    /// lease from before `term` is recognised by its attempt number.
     fn standing(&self, cursor: &Cursor, offset: u64, said: &Lease, term: u64) -> Standing {
         match self.leased.get(&offset) {
             Some(held) if held.lease == said.lease && held.busy.is_some() => Standing::Before,
@@ -398,12 +411,13 @@ impl Leases {
             if until < said.end {
                 return Err(Standing::Lost);
             }
-            let wrong = (said.first..until).map(|offset| self.standing(cursor, offset, said, term));
-            if let Some(wrong) = wrong.into_iter().find(|standing| *standing != Standing::Done) {
-                return Err(wrong);
+            let mut statuses = (said.first..until).map(|offset| self.standing(cursor, offset, said, term));
+            if let Some(status) = statuses.find(|status| *status != Standing::Done) {
+                return Err(status);
             }
             (said.first..until).collect()
         };
+
         if offsets.is_empty() {
             // The connection holds none of these records here: an earlier leader may have leased them, or the leases
             // have ended.
@@ -413,12 +427,15 @@ impl Leases {
                 Standing::Lost
             });
         }
+
         // Settling an earlier leader's lease shows which connection is the active one of mode `failover`.
         if self.leased.get(&offsets[0]).is_some_and(|held| held.owner != owner) {
             self.activate(owner);
         }
+
         for offset in &offsets {
-            let (lease, attempt) = (said.lease, said.attempt);
+            let lease = said.lease;
+            let attempt = said.attempt;
             let held = self.leased.entry(*offset).or_insert_with(|| {
                 self.deadlines.insert((now, *offset));
                 Held { lease, owner, attempt, until: now, length_ms: 0, busy: Some(Busy::Ending) }
@@ -440,6 +457,7 @@ impl Leases {
         if said.end > end {
             return Err(Standing::Lost);
         }
+
         for offset in said.first..said.end {
             match self.standing(cursor, offset, said, term) {
                 // In mode `any` a new leader learns of leases from their renewals; in the other modes it has them from
@@ -448,7 +466,9 @@ impl Leases {
                 Standing::Before => return Err(Standing::Before),
                 Standing::Done | Standing::Lost => return Err(Standing::Lost),
             }
-            let (lease, attempt) = (said.lease, said.attempt);
+
+            let lease = said.lease;
+            let attempt = said.attempt;
             let held = self.leased.entry(offset).or_insert(Held {
                 lease,
                 owner,
@@ -457,11 +477,13 @@ impl Leases {
                 length_ms: cursor.lease_ms(),
                 busy: None,
             });
+
             self.deadlines.remove(&(held.until, offset));
             let until = until + Duration::from_millis(held.length_ms.saturating_sub(cursor.lease_ms()));
             (held.until, held.owner) = (until, owner);
             self.deadlines.insert((until, offset));
         }
+
         self.activate(owner);
         Ok(())
     }
@@ -491,8 +513,8 @@ impl Leases {
         mine.map(busy).collect()
     }
 
-    /// Builds the steps that apply `change` to these records: one step for each range of consecutive records with the
-    /// same attempt number.
+    /// Builds the updates that apply `change` to these records: one update for each range of consecutive records with
+    /// the same attempt number.
     pub(super) fn steps(&self, offsets: &[u64], mut change: impl FnMut(u32) -> Change) -> Vec<Step> {
         let mut steps: Vec<(u32, Step)> = Vec::new();
         for offset in offsets {
@@ -542,13 +564,14 @@ impl Leases {
         let held = self.leased.range(first..end).map(|(offset, _)| *offset);
         let heads = self.keys.heads(first, end).filter(|head| !self.leased.contains_key(head));
         let touched: Vec<u64> = held.chain(heads).collect();
+
         for offset in touched {
             match became {
                 Became::Leased => {
                     // A renewal has this effect too, and may be applied while the lease's end is in flight.
                     if let Some(held) = self.leased.get_mut(&offset).filter(|held| held.busy == Some(Busy::Granting)) {
                         held.busy = None;
-                        // Restore the deadline: `expired` drops it if it passes while the grant is in flight.
+                        // Restore the deadline: `expire_leases` drops it if it passes while the grant is in flight.
                         self.deadlines.insert((held.until, offset));
                     }
                 }

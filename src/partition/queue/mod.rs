@@ -5,9 +5,9 @@
 //! is copied to a dead-letter topic.
 //!
 //! ```text
-//!  Acquire ─▶ leases (who has what, for one term) ─▶ records                    mode any: no entry
-//!                    │ other modes: an entry first, so that the next leader knows it too
-//!  Settle, expiry ───┴─▶ one entry with all else of the turn ─▶ cursor (what became of records) ─▶ answers, watches
+//!  Acquire ─▶ lease table (one term) ─▶ records                         mode any: no entry
+//!                    │ other modes: an entry first, so that the next leader knows the lease too
+//!  Settle, expiry ───┴─▶ one entry per turn ─▶ cursor (record states) ─▶ responses, watches
 //! ```
 //! The only way to wait for records is a [`Watch`]: a notification that some are available, after which the worker asks
 //! again. A watch that is not notified ends at its deadline, with the term, or when it is dropped.
@@ -35,7 +35,7 @@ use crate::{
 use highwater_raft::machine::Command;
 use tokio::time::Instant;
 
-/// The channel through which the leader answers a request.
+/// The channel through which the leader responds to a request.
 pub(super) type Slot<T> = ReplySlot<Result<T, Unavailable>>;
 
 /// Messages about queues to the partition's actor.
@@ -91,7 +91,7 @@ pub(super) enum Request {
         queue: u64,
         why: String,
     },
-    /// Proposes a command, and answers with the number of a queue's records that changed state once the command is
+    /// Proposes a command, and responds with the number of a queue's records that changed state once the command is
     /// applied.
     Enter(Command, Slot<u64>),
     /// Expires the records below offset `end`, which have outlived the queue's time to live.
@@ -106,7 +106,7 @@ pub(super) enum Request {
 pub struct Burying {
     /// The id of the queue that gave up on the record.
     pub queue: u64,
-    /// The record's offset and failed attempts, and its place among the queue's dead records.
+    /// The record's offset and failed attempts, and its ordinal among the queue's dead records.
     pub dying: Dying,
     /// The producer that writes the queue's dead letters, and its destination; `None` before the queue's first dead
     /// record.
@@ -133,7 +133,7 @@ pub struct Grant {
     pub is_ordered: bool,
     /// The leases, each on a range of records, in offset order.
     pub given: Vec<Lease>,
-    /// The offset from which the leader needs record keys ([`Handle::learn`]) before it can deliver more.
+    /// The offset from which the leader needs record keys ([`Handle::supply_keys`]) before it can deliver more.
     pub keys_from: Option<u64>,
 }
 
@@ -169,7 +169,7 @@ impl Handle {
         self.ask(|slot| handle::Request::Queue(request(slot))).await
     }
 
-    /// Tells the leader which queues the topic has as of metadata `version`.
+    /// Notifies the leader which queues the topic has as of metadata `version`.
     pub(crate) fn want_queues(&self, queues: impl Iterator<Item = QueueSpec>, version: u64) {
         let queues: Vec<_> = queues.map(|queue| Attach::from(&queue)).collect();
         if !queues.is_empty() || self.unsettled().is_some() {
@@ -179,7 +179,7 @@ impl Handle {
 
     /// Leases available records to a connection without waiting for more. In mode `keyed`, if few records with known
     /// keys are left, the grant asks for more keys instead (`keys_from`), unless the caller has just supplied some
-    /// (`has_learnt`).
+    /// (`keys_supplied`).
     pub async fn acquire(
         &self,
         queue: u64,
@@ -226,8 +226,8 @@ impl Handle {
         self.ask_queue(Request::Forsake { owner });
     }
 
-    /// Returns the next record to copy to a dead-letter topic. Queues for which `stuck` reported a failure to copy come
-    /// last.
+    /// Returns the next record to copy to a dead-letter topic. Queues for which `report_dead_letter_failure` reported a
+    /// failure to copy come last.
     pub(crate) async fn next_dying(&self) -> Result<Option<Burying>, Unavailable> {
         self.answer_of(Request::NextDying).await
     }

@@ -5,7 +5,7 @@
 //! and a large table is built on a thread that runs no actors. A node caches the newest tables, so that a batch is read
 //! and decompressed once and not for each of its records.
 //!
-//! A worker's *credit* is the number of bytes that it is prepared to receive in one answer.
+//! A worker's *credit* is the number of bytes that it is prepared to receive in one response.
 
 use crate::{
     api::{Code, EXPIRY_HEADER, Lease, Refused},
@@ -37,7 +37,7 @@ const SMALL_BYTES: usize = 256 << 10;
 #[derive(Clone, Default)]
 pub(crate) struct Tables {
     kept: Arc<Mutex<Kept>>,
-    /// Held while a large table is made, so that one batch at a time is decompressed.
+    /// Held while a large table is built, so that one batch at a time is decompressed.
     making: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -66,7 +66,8 @@ pub(crate) struct Packed {
 impl Tables {
     /// Returns the key hashes of consecutive records from offset `from` on, as many as one bounded read yields.
     pub(crate) async fn keys(&self, handle: &Handle, from: u64, env: &Env) -> Result<Vec<Option<u64>>, Refused> {
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         for served in read(handle, from, READ_BYTES).await? {
             let table = self.make(handle.partition(), served, env).await;
             keys.extend((from.max(table.first)..table.end).map(|offset| table.row(offset).key));
@@ -91,7 +92,9 @@ impl Tables {
         let now_ms = env.now_ms();
         let single = |lease: Lease| (lease.first..lease.end).map(move |first| Lease { first, end: first + 1, ..lease });
         let mut left: VecDeque<Lease> = given.iter().copied().flat_map(single).collect();
-        let (mut packed, mut ahead) = (Packed::default(), Vec::<Served>::new().into_iter());
+
+        let mut packed = Packed::default();
+        let mut ahead = Vec::<Served>::new().into_iter();
         while let Some(next) = left.front().map(|lease| lease.first) {
             let table = match self.find(handle.partition(), next) {
                 Some(table) => table,
@@ -100,12 +103,12 @@ impl Tables {
                         let run = left.iter().zip(next..).take_while(|(lease, offset)| lease.first == *offset).count();
                         ahead = read(handle, next, (run * RECORD_BYTES).min(READ_BYTES)).await?.into_iter();
                     }
-                    let early =
-                        || Refused::new(Code::NotReady, "the partition is about to have these records: try again");
+                    let early = || Refused::new(Code::NotReady, "the records are not readable yet; retry shortly");
                     let served = ahead.find(|served| served.offset_end > next).ok_or_else(early)?;
                     self.make(handle.partition(), served, env).await
                 }
             };
+
             let before = left.len();
             let has_room = table.pack(&mut left, &mut packed, bytes_max, now_ms);
             if ((before - left.len()) as u64) < table.end - table.first {
@@ -115,6 +118,7 @@ impl Tables {
                 break;
             }
         }
+
         left.into_iter().for_each(|lease| append(&mut packed.surplus, lease));
         Ok(packed)
     }
@@ -123,11 +127,13 @@ impl Tables {
         if is_small(&served) {
             return Arc::new(Table::of(&served));
         }
+
         let turn = self.making.clone().lock_owned().await;
         // Other workers may have waited for the same batch.
         if let Some(table) = self.find(partition, served.base_offset) {
             return table;
         }
+
         // The lock guard moves into the job, which runs to its end even if this future is dropped.
         let (table, _turn) = env.compute(move || (Arc::new(Table::of(&served)), turn)).await;
         self.keep(partition, table.clone());
@@ -141,16 +147,19 @@ impl Tables {
     }
 
     fn keep(&self, partition: TopicPartition, table: Arc<Table>) {
-        let (mut kept, place) = (self.kept.lock(), (partition, table.first));
+        let mut kept = self.kept.lock();
+        let place = (partition, table.first);
         if kept.tables.contains_key(&place) {
             return;
         }
+
         kept.bytes += table.bytes;
         while kept.bytes > limits::QUEUE_TABLES_BYTES_MAX
             && let Some(oldest) = kept.oldest_first.pop_front()
         {
             kept.bytes -= kept.tables.remove(&oldest).map_or(0, |table| table.bytes);
         }
+
         kept.tables.insert(place, table);
         kept.oldest_first.push_back(place);
     }
@@ -220,17 +229,22 @@ impl Row {
 impl Table {
     fn of(served: &Served) -> Self {
         let batch: Bytes = [&served.prefix[..], &served.rest[..]].concat().into();
-        let (first, end, bytes) = (served.base_offset, served.offset_end, size_of::<Self>() + batch.len());
+        let first = served.base_offset;
+        let end = served.offset_end;
+        let bytes = size_of::<Self>() + batch.len();
         let mut table = Self { first, end, epoch: 0, batch, rows: Vec::new(), records: Vec::new(), bytes };
+
         let Ok(batch) = Batch::trusted(table.batch.clone()) else { return table };
         table.epoch = u32::try_from(batch.header().partition_leader_epoch).unwrap_or(0);
         let is_compressed = batch.header().compression() != Ok(Compression::None);
+
         for record in batch.records() {
             let Ok(record) = record else {
                 // The records decoded so far would keep the whole decompressed buffer alive.
                 table.records.clear();
                 break;
             };
+
             let row = Row::of(&record);
             table.rows.push(row);
             table.bytes += size_of::<Row>() + if is_compressed { row.bytes } else { 0 };
@@ -239,6 +253,7 @@ impl Table {
                 table.records.push(record);
             }
         }
+
         table.rows.shrink_to_fit();
         table.records.shrink_to_fit();
         table
@@ -254,9 +269,10 @@ impl Table {
         self.rows.get(self.index(offset)).copied().unwrap_or(Row { key: None, expires_ms: u64::MAX, bytes: 0 })
     }
 
-    /// Moves this batch's records from the front of `left` to `packed`, and returns whether there is room for more.
+    /// Moves this batch's records from the front of `remaining` to `packed`, and returns whether more records fit.
     fn pack(&self, left: &mut VecDeque<Lease>, packed: &mut Packed, bytes_max: usize, now_ms: u64) -> bool {
-        let (mut wanted, mut bytes) = (Vec::new(), 0);
+        let mut wanted = Vec::new();
+        let mut bytes = 0;
         while let Some(lease) = left.front().copied().filter(|lease| lease.first < self.end) {
             let row = self.row(lease.first);
             let is_first = packed.leased.is_empty() && wanted.is_empty();
@@ -270,12 +286,14 @@ impl Table {
             }
             left.pop_front();
         }
+
         let parts = self.cut(&wanted).unwrap_or_else(|| vec![self.batch.clone()]);
         let bytes = bytes.max(parts.iter().map(Bytes::len).sum());
         if !packed.leased.is_empty() && packed.bytes + bytes > bytes_max {
             packed.surplus.extend(wanted);
             return false;
         }
+
         packed.bytes += bytes;
         packed.body.extend(parts);
         wanted.into_iter().for_each(|lease| append(&mut packed.leased, lease));
@@ -283,13 +301,15 @@ impl Table {
     }
 
     /// Builds one batch from each range of `wanted` records. `None` if all records are wanted, or if the new batches
-    /// cannot be built or would exceed the batch size limit: the whole batch is sent then, and the client picks its
+    /// cannot be built or would exceed the batch size limit: the complete batch is sent then, and the client picks its
     /// leased records out of it.
     fn cut(&self, wanted: &[Lease]) -> Option<Vec<Bytes>> {
         if wanted.iter().map(|lease| lease.end - lease.first).sum::<u64>() == self.end - self.first {
             return None;
         }
-        let (mut parts, mut bytes) = (Vec::new(), 0);
+
+        let mut parts = Vec::new();
+        let mut bytes = 0;
         for Lease { first, end, .. } in wanted {
             let mut builder = batch::Builder::new(Compression::None);
             for record in self.records.get(self.index(*first)..self.index(*end))? {
@@ -326,13 +346,16 @@ mod tests {
     #[tokio::test]
     async fn a_small_table_is_made_at_once_and_a_compressed_one_once_for_all_who_wait() {
         use futures_util::FutureExt as _;
-        let (tables, env) = (Tables::default(), Env::real());
+        let tables = Tables::default();
+        let env = Env::real();
         let partition = TopicPartition { topic: crate::types::TopicId([1; 16]), partition: 0 };
         let make = |compression| tables.make(partition, served(0, compression), &env);
+
         let other = tables.making.lock().await;
         assert!(make(Compression::None).now_or_never().is_some());
         assert!(make(Compression::Zstd).now_or_never().is_none());
         drop(other);
+
         let (first, second) = tokio::join!(make(Compression::Zstd), make(Compression::Zstd));
         assert!(Arc::ptr_eq(&first, &second) && first.rows.len() == 1_000);
     }
@@ -345,6 +368,7 @@ mod tests {
             assert_eq!(table.cut(&[lease(100, 1_100)]), None);
             let parts = table.cut(&[lease(103, 105), lease(900, 901)]).unwrap().concat();
             assert!(parts.len() < 300, "{} bytes", parts.len());
+
             let batches: Vec<_> = batch::split(parts.into()).map(Result::unwrap).collect();
             let records = batches.iter().flat_map(|batch| batch.records().map(Result::unwrap));
             let found: Vec<_> = records.map(|record| (record.offset, record.value.unwrap())).collect();
@@ -356,11 +380,13 @@ mod tests {
 
     #[test]
     fn the_oldest_tables_make_room() {
-        let (tables, bytes) = (Tables::default(), limits::QUEUE_TABLES_BYTES_MAX / 2);
+        let tables = Tables::default();
+        let bytes = limits::QUEUE_TABLES_BYTES_MAX / 2;
         let partition = |partition| TopicPartition { topic: crate::types::TopicId([1; 16]), partition };
         for first in [0, 1_000, 2_000, 2_000] {
             tables.keep(partition(0), Arc::new(Table { bytes, ..table(first, Compression::None) }));
         }
+
         let found = [999, 1_000, 2_999, 3_000].map(|offset| tables.find(partition(0), offset).map(|table| table.first));
         assert_eq!(found, [None, Some(1_000), Some(2_000), None]);
         assert!(tables.find(partition(1), 2_000).is_none());

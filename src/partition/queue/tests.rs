@@ -41,6 +41,7 @@ impl World {
         let attach = Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms, version: 0 };
         let at = At { index: 1, term: 1, stamp_ms: 1_000 };
         machine.apply(at, &attach.command(), &mut Vec::new());
+
         let leases = Leases::new(&machine.queues()[&QUEUE], clock::now());
         Self {
             mode,
@@ -74,8 +75,8 @@ impl World {
         Some(offset * 7 / 3 % 4).filter(|key| *key < 3)
     }
 
-    /// Returns the record's chain: a number shared by records that must not be leased at the same time. `None` if no
-    /// order applies.
+    /// Returns the record's ordering key: a number shared by records that must not be leased at the same time. `None`
+    /// if no order applies.
     fn chain(&self, offset: u64) -> Option<u64> {
         match self.judge {
             QueueMode::Any | QueueMode::Schedule => None,
@@ -88,7 +89,8 @@ impl World {
         self.given += 1;
         let asked = Asked { owner: 5, lease: (self.term << 32) | self.given, records_max };
         loop {
-            let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
+            let cursor = &self.machine.queues()[&QUEUE];
+            let end = self.machine.next_offset();
             let given = self.leases.take(cursor, end, asked, self.now, self.now_ms);
             if given.is_empty() {
                 let Some(from) = self.leases.wants_keys(cursor, end) else { return 0 };
@@ -96,12 +98,14 @@ impl World {
                 self.leases.learn(cursor, from, &keys);
                 continue;
             }
+
             if self.mode != QueueMode::Any {
                 let until_ms = self.now_ms + u64::try_from(LEASE.as_millis()).unwrap();
                 let change = Change::Lease { lease: asked.lease, until_ms };
                 let step = |it: &Lease| Step { first: it.first, end: it.end, change: change.clone() };
                 self.apply(&Steps { queue: QUEUE, steps: given.iter().map(step).collect() }.command());
             }
+
             let mut count = 0;
             for it in given {
                 for first in it.first..it.end {
@@ -117,13 +121,17 @@ impl World {
     /// Asserts that a record may be delivered: no record that it is ordered with is leased, and the earlier ones among
     /// those have left the queue or are due for the dead-letter topic.
     fn begins(&self, offset: u64) {
-        assert!(!self.held.iter().any(|held| held.first == offset), "{offset} is given to two");
+        assert!(!self.held.iter().any(|held| held.first == offset), "record {offset} delivered to two workers");
         let Some(chain) = self.chain(offset) else { return };
         let same = |other: u64| self.chain(other) == Some(chain);
-        assert!(!self.held.iter().any(|held| same(held.first)), "{offset} is given beside another one of its key");
+        assert!(
+            !self.held.iter().any(|held| same(held.first)),
+            "record {offset} delivered while another of its key is leased"
+        );
+
         let cursor = &self.machine.queues()[&QUEUE];
         let is_left = |other: u64| !matches!(cursor.state(other), Some(State::Settled | State::Dying { .. }));
-        assert!(!(0..offset).any(|other| same(other) && is_left(other)), "{offset} is given before others of its key");
+        assert!(!(0..offset).any(|other| same(other) && is_left(other)), "record {offset} delivered out of key order");
     }
 
     /// Ends the lease of the `nth` leased record with `change`, as its worker's verdict would.
@@ -132,8 +140,10 @@ impl World {
             return;
         }
         let said = self.held.swap_remove(nth % self.held.len());
-        let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
-        let offsets = self.leases.settle(cursor, &said, (5, self.term, end), self.now).expect("it has it");
+        let cursor = &self.machine.queues()[&QUEUE];
+        let end = self.machine.next_offset();
+        let offsets =
+            self.leases.settle(cursor, &said, (5, self.term, end), self.now).expect("the worker holds the lease");
         let steps = self.leases.steps(&offsets, |_| change.clone());
         match (&change, cursor.state(said.first)) {
             (Change::Return, None | Some(State::Waiting { .. })) => self.leases.give_back(cursor, &offsets),
@@ -146,7 +156,7 @@ impl World {
         let offsets: BTreeSet<u64> = self.leases.expired(self.now).into_iter().collect();
         self.held.retain(|held| !offsets.contains(&held.first));
         let offsets: Vec<u64> = offsets.into_iter().collect();
-        let change = Change::Release { not_before_ms: self.now_ms, reason: "silent".into() };
+        let change = Change::Release { not_before_ms: self.now_ms, reason: "lease expired".into() };
         let steps = self.leases.steps(&offsets, |_| change.clone());
         self.apply(&Steps { queue: QUEUE, steps }.command());
     }
@@ -225,18 +235,21 @@ impl World {
             }
             self.settle(0, Change::Accept);
         }
+
         let cursor = &self.machine.queues()[&QUEUE];
         assert_eq!(cursor.unsettled(self.machine.next_offset()), cursor.dying_len());
     }
 
     /// Submits a worker's verdict to the lease table only, without applying an entry.
     fn says(&mut self, said: &Lease) -> Result<Vec<u64>, Standing> {
-        let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
+        let cursor = &self.machine.queues()[&QUEUE];
+        let end = self.machine.next_offset();
         self.leases.settle(cursor, said, (5, self.term, end), self.now)
     }
 
     fn renew(&mut self, said: &Lease) -> Result<(), Standing> {
-        let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
+        let cursor = &self.machine.queues()[&QUEUE];
+        let end = self.machine.next_offset();
         self.leases.renew(cursor, said, (5, self.term, end), self.now + LEASE)
     }
 
@@ -258,7 +271,7 @@ fn a_lease_that_is_renewed_behind_its_end_is_nobodys() {
     let said = world.held.pop().unwrap();
     assert_eq!(world.renew(&said), Ok(()));
     world.says(&said).unwrap();
-    assert_eq!(world.renew(&said), Err(Standing::Before), "an entry ends it");
+    assert_eq!(world.renew(&said), Err(Standing::Before), "an entry in flight ends the lease");
     world.release(0, 0);
     assert_eq!(world.renew(&said), Err(Standing::Lost));
     assert_eq!(world.take(1), 1);
@@ -296,17 +309,20 @@ fn a_new_leader_learns_from_workers_who_has_what() {
     world.produce(4);
     world.take(3);
     let before = std::mem::take(&mut world.held);
+
     world.elect();
     assert_eq!(world.renew(&before[0]), Ok(()));
     let unborn = Lease { first: 4, end: 5, ..before[0] };
     assert_eq!(world.renew(&unborn), Err(Standing::Lost));
+
     // A second worker returns a record that the new leader has not delivered yet.
     let back = world.says(&before[1]).unwrap();
     world.leases.give_back(&world.machine.queues()[&QUEUE], &back);
+
     world.take(9);
     let given: Vec<_> = world.held.iter().map(|held| held.first).collect();
-    assert_eq!(given, [1, 2, 3], "each once, and not what is worked on");
-    assert_eq!(world.renew(&before[2]), Err(Standing::Lost), "another worker has it");
+    assert_eq!(given, [1, 2, 3], "each record once, except the renewed one");
+    assert_eq!(world.renew(&before[2]), Err(Standing::Lost), "the record is leased to another worker");
 }
 
 #[test]
@@ -316,7 +332,7 @@ fn what_waits_for_its_time_and_is_purged_holds_up_nothing() {
     world.take(1);
     world.held.clear();
     world.release(0, 3_600_000);
-    assert_eq!(world.take(1), 0, "the first one first");
+    assert_eq!(world.take(1), 0, "the delayed first record blocks the second");
     world.step(0, Change::Purge);
     assert_eq!((world.take(1), world.held[0].first), (1, 1));
 }
@@ -330,9 +346,11 @@ fn what_failed_is_given_again_by_the_rules_that_came_since() {
         world.apply(&attach.command());
         (world.mode, world.judge) = (mode, QueueMode::Any);
     };
+
     world.produce(3);
     world.take(3);
     (0..3).for_each(|_| world.settle(0, Change::Release { not_before_ms: 0, reason: "x".into() }));
+
     alter(&mut world, QueueMode::Exclusive);
     world.elect();
     alter(&mut world, QueueMode::Any);
@@ -347,13 +365,16 @@ fn records_outlive_a_change_of_mode() {
         world.produce(20);
         assert_eq!(world.take(2), 2);
         world.settle(0, Change::Release { not_before_ms: 0, reason: "x".into() });
+
         let attach =
             Attach { queue: QUEUE, start: 0, mode: to, attempts_max: 3, backoff_ms: 0, lease_ms: 10_000, version: 0 };
         world.apply(&attach.command());
         (world.mode, world.judge) = (to, QueueMode::Any);
         world.leases.follow(&world.machine.queues()[&QUEUE], world.now);
+
         let said = world.held[0];
-        assert!(world.leases.has(said.first), "its worker keeps it");
+        assert!(world.leases.has(said.first), "the lease must survive the mode change");
+
         for _ in 0..30 {
             world.settle(0, Change::Accept);
             world.take(1);
@@ -363,7 +384,7 @@ fn records_outlive_a_change_of_mode() {
 }
 
 #[test]
-#[should_panic(expected = "is given beside another one of its key")]
+#[should_panic(expected = "delivered while another of its key is leased")]
 fn a_queue_without_an_order_is_caught() {
     let mut world = World::new(QueueMode::Any);
     world.judge = QueueMode::Keyed;
@@ -376,15 +397,18 @@ fn records_that_are_out_keep_the_length_of_their_lease_and_come_back_in_the_orde
     let mut world = World::new(QueueMode::Any);
     world.produce(3);
     world.take(3);
+
     let mode = QueueMode::Exclusive;
     world.apply(
         &Attach { queue: QUEUE, start: 0, mode, attempts_max: 3, backoff_ms: 0, lease_ms: 1_000, version: 0 }.command(),
     );
     (world.mode, world.judge) = (mode, mode);
+
     let cursor = &world.machine.queues()[&QUEUE];
     world.leases.follow(cursor, world.now);
     world.leases.renew(cursor, &world.held[0], (5, 1, 3), world.now + Duration::from_secs(1)).unwrap();
     assert_eq!(world.leases.next_deadline(), Some(world.now + LEASE));
+
     for given in [0, 0, 1] {
         world.settle(0, Change::Release { not_before_ms: 0, reason: "x".into() });
         assert_eq!(world.take(9), given);

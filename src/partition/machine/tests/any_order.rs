@@ -4,7 +4,7 @@ use super::*;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
-/// A test step. In `Send`, a negative `off` retries the batch that many batches back, and a positive one skips that
+/// A test step. In `Send`, a negative `shift` retries the batch that many batches back, and a positive one skips that
 /// many sequences.
 #[derive(Clone, Debug)]
 enum Step {
@@ -23,7 +23,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (1i32..5).prop_map(|records| Step::Anonymous { records }),
         1 => (0u64..60).prop_map(|offset| Step::Trim { offset }),
         1 => (0u64..80).prop_map(|before_ms| Step::Expire { before_ms }),
-        1 => (any::<u8>(), prop::collection::vec(any::<u8>(), 0..90)).prop_map(|(kind, body)| Step::Garbage { kind, body }),
+        1 => (any::<u8>(), prop::collection::vec(any::<u8>(), 0..90))
+            .prop_map(|(kind, body)| Step::Garbage { kind, body }),
     ]
 }
 
@@ -56,16 +57,22 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn each_batch_is_appended_once_and_in_order(steps in prop::collection::vec((step(), 0u64..4), 1..80), cut in 0usize..80) {
+    fn each_batch_is_appended_once_and_in_order(
+        steps in prop::collection::vec((step(), 0u64..4), 1..80),
+        cut in 0usize..80,
+    ) {
         let mut machine = PartitionMachine::default();
         let mut late = PartitionMachine::default();
         let mut appended = Appends::new();
         let mut at = At { index: 0, term: 1, stamp_ms: 0 };
+
         for (i, (step, passed)) in steps.iter().enumerate() {
             at = At { index: at.index + 1, term: at.term + passed / 3, stamp_ms: at.stamp_ms + passed };
             let (command, sent) = command(step, &appended);
-            let (start, next) = (machine.log_start(), machine.next_offset());
+            let start = machine.log_start();
+            let next = machine.next_offset();
             let known = sent.and_then(|(id, ..)| machine.producers.map().get(&ProducerId(id))).map(|state| state.epoch);
+
             let reply = machine.apply(at, &command, &mut Vec::new());
             if i == cut {
                 late = restored(&late);
@@ -75,11 +82,12 @@ proptest! {
             prop_assert!(machine.log_start() >= start && machine.log_start() <= machine.next_offset());
             match reply {
                 Reply::Produced { base_offset, records, duplicate: false, .. } => {
-                    prop_assert_eq!(base_offset, next, "dense");
+                    prop_assert_eq!(base_offset, next, "offsets must be contiguous");
                     prop_assert_eq!(machine.next_offset(), next + u64::from(records));
                     if let Some((producer, epoch, sequence, records)) = sent {
                         let log = appended.entry(producer).or_default();
-                        let last = log.last().map(|a| (a.0, (u64::from(a.1) + u64::from(a.2.unsigned_abs())) % (1 << 31)));
+                        let last =
+                            log.last().map(|a| (a.0, (u64::from(a.1) + u64::from(a.2.unsigned_abs())) % (1 << 31)));
                         let fresh = known.is_none_or(|known| u16::try_from(epoch).unwrap() > known);
                         prop_assert!(
                             if fresh { sequence == 0 } else { last == Some((epoch, u64::from(sequence))) },
@@ -89,17 +97,20 @@ proptest! {
                     }
                 }
                 Reply::Produced { base_offset, duplicate: true, .. } => {
-                    prop_assert_eq!(machine.next_offset(), next, "a duplicate takes no offset");
+                    prop_assert_eq!(machine.next_offset(), next, "a duplicate must not consume offsets");
                     let (producer, epoch, sequence, records) = sent.unwrap();
-                    let first = appended[&producer].iter().rev().find(|a| (a.0, a.1, a.2) == (epoch, sequence, records));
+                    let first =
+                        appended[&producer].iter().rev().find(|a| (a.0, a.1, a.2) == (epoch, sequence, records));
                     prop_assert_eq!(first.map(|a| a.3), Some(base_offset));
                 }
                 _ => prop_assert_eq!(machine.next_offset(), next),
             }
+
             for epoch in machine.epochs() {
                 prop_assert_eq!(machine.epoch_of(epoch.1), Some(epoch.0));
             }
         }
+
         prop_assert_eq!(late.checkpoint(), machine.checkpoint());
         restored(&machine);
     }

@@ -45,6 +45,7 @@ fn run(script: &str) -> String {
     let mut machine = PartitionMachine::default();
     let mut at = At { index: 0, term: 1, stamp_ms: 0 };
     let mut out = String::new();
+
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let words: Vec<_> = line.split_whitespace().collect();
         let argument = words.get(1).and_then(|word| word.parse().ok()).unwrap_or(0);
@@ -72,8 +73,9 @@ fn run(script: &str) -> String {
             }
             "trim" => Trim { offset: argument }.command(),
             "expire" => ExpireProducers { before_ms: argument }.command(),
-            other => panic!("no such command: {other}"),
+            other => panic!("unknown script command: {other}"),
         };
+
         at.index += 1;
         let reply = match machine.apply(at, &command, &mut Vec::new()) {
             Reply::Produced { base_offset, records, duplicate, .. } => {
@@ -83,9 +85,10 @@ fn run(script: &str) -> String {
             Reply::Trimmed { log_start } => format!("starts at {log_start}"),
             Reply::Expired { producers } => format!("{producers} forgotten"),
             Reply::Stepped { records, .. } => format!("{records} changed"),
-            Reply::Noted => "noted".into(),
-            Reply::Refused(refusal) => format!("refused: {refusal}"),
+            Reply::Noted => "applied".into(),
+            Reply::Refused(refusal) => format!("rejected: {refusal}"),
         };
+
         writeln!(out, "{line}: {reply}").unwrap();
         machine = restored(&machine);
     }
@@ -126,7 +129,7 @@ fn a_retry_gets_the_offset_of_the_first_time() {
         produce p7 s5 n1: 7..8
         produce p7 s0 n5: 0..5 duplicate
         produce p7 s5 n1: 7..8 duplicate
-        produce p7 s5 n2: refused: producer 7 sent sequence 5, expected 6
+        produce p7 s5 n2: rejected: out-of-order sequence number 5 from producer 7, expected 6
           0..8 epochs [(1, 0)]
           p7 e0 0+5@0 5+1@7
         ");
@@ -142,9 +145,9 @@ fn what_does_not_follow_is_refused_and_takes_no_offset() {
         produce p7 s2 n1
         state
     ", @"
-        produce p7 s3 n1: refused: producer 7 is not known here (any more), and sequence 3 is not its first
+        produce p7 s3 n1: rejected: producer 7 is unknown or has expired, and its sequence number is 3 instead of 0
         produce p7 s0 n1: 0..1
-        produce p7 s2 n1: refused: producer 7 sent sequence 2, expected 1
+        produce p7 s2 n1: rejected: out-of-order sequence number 2 from producer 7, expected 1
         produce p7 s1 n1: 1..2
         produce p7 s2 n1: 2..3
           0..3 epochs [(1, 0)]
@@ -171,7 +174,7 @@ fn five_batches_are_remembered() {
         produce p1 s4 n1: 4..5
         produce p1 s5 n1: 5..6
         produce p1 s1 n1: 1..2 duplicate
-        produce p1 s0 n1: refused: producer 1 sent sequence 0, expected 6
+        produce p1 s0 n1: rejected: out-of-order sequence number 0 from producer 1, expected 6
         ");
 }
 
@@ -189,7 +192,7 @@ fn sequences_wrap_at_the_largest_i32() {
         produce p1 s2147483647 n3: 2147483647..2147483650
         produce p1 s2 n1: 2147483650..2147483651
         produce p1 s2147483647 n3: 2147483647..2147483650 duplicate
-        produce p1 s4 n1: refused: producer 1 sent sequence 4, expected 3
+        produce p1 s4 n1: rejected: out-of-order sequence number 4 from producer 1, expected 3
           0..2147483651 epochs [(1, 0)]
           p1 e0 0+2147483647@0 2147483647+3@2147483647 2+1@2147483650
         ");
@@ -207,10 +210,10 @@ fn a_higher_epoch_begins_at_zero_and_fences_the_lower() {
         state
     ", @"
         produce p1 e0 s0 n4: 0..4
-        produce p1 e1 s4 n1: refused: producer 1 sent sequence 4, expected 0
+        produce p1 e1 s4 n1: rejected: out-of-order sequence number 4 from producer 1, expected 0
         produce p1 e1 s0 n1: 4..5
-        produce p1 e0 s4 n1: refused: producer 1 has epoch 1 by now, the batch has 0
-        produce p1 e0 s0 n4: refused: producer 1 has epoch 1 by now, the batch has 0
+        produce p1 e0 s4 n1: rejected: producer 1 is fenced: batch epoch 0 is older than current epoch 1
+        produce p1 e0 s0 n4: rejected: producer 1 is fenced: batch epoch 0 is older than current epoch 1
         produce p1 e1 s0 n1: 4..5 duplicate
           0..5 epochs [(1, 0)]
           p1 e1 0+1@4
@@ -240,7 +243,7 @@ fn silent_producers_expire_by_stamps() {
         expire 200: 0 forgotten
         produce p2 s1 n1: 3..4
         expire 300: 1 forgotten
-        produce p1 s2 n1: refused: producer 1 is not known here (any more), and sequence 2 is not its first
+        produce p1 s2 n1: rejected: producer 1 is unknown or has expired, and its sequence number is 2 instead of 0
         produce p1 s0 n1: 4..5
           0..5 epochs [(1, 0)]
           p1 e0 0+1@4
@@ -281,7 +284,7 @@ fn the_log_start_only_rises_and_epochs_follow() {
         end-of 9: Some((4, 30))
         trim 15: starts at 15
         trim 3: starts at 15
-        trim 31: refused: the log cannot start at 31: it ends at 30
+        trim 31: rejected: cannot trim to offset 31: the log ends at 30
           15..30 epochs [(3, 15), (4, 20)]
         end-of 1: Some((1, 15))
         trim 30: starts at 30
@@ -301,10 +304,12 @@ fn bytes_that_are_no_batch_of_a_producer_are_refused() {
         Reply::Refused(refusal) => refusal.to_string(),
         other => panic!("{other:?}"),
     };
+
     let mut marker = batch(None, 1).to_vec();
     marker[22] = 1 << 5;
     let half = batch(Some((7, 0, 0)), 1).slice(..60);
     let bodies = [Bytes::new(), half, batch(None, 0), batch(None, -3), marker.into(), batch(Some((7, -1, 0)), 1)];
+
     let refusals: Vec<_> = bodies.into_iter().map(|body| refused(body, &mut machine)).collect();
     insta::assert_snapshot!(refusals.join("\n"), @"
         the record batch ends after 0 bytes, 61 were announced
@@ -335,14 +340,16 @@ fn the_least_recent_producer_makes_room() {
         let at = At { index: 1, term: 1, stamp_ms: 0 };
         machine.apply(at, &produce(batch(Some((id, 0, sequence)), 1)), &mut Vec::new())
     };
+
     for id in 0..most {
         say(id, 0);
     }
     say(0, 1);
     say(most, 0);
+
     assert!(
         matches!(say(0, 2), Reply::Produced { duplicate: false, .. }),
-        "spoke again, so it is not the least recent"
+        "producer 0 appended again, so it must not be evicted"
     );
     let forgotten = Refusal::UnknownProducer { producer: ProducerId(1), found: 1 };
     assert_eq!(say(1, 1), Reply::Refused(forgotten));
@@ -350,7 +357,7 @@ fn the_least_recent_producer_makes_room() {
     restored(&machine);
 }
 
-/// Restoring refuses a checkpoint that decodes well but holds offsets that are inconsistent or would overflow later.
+/// Restoring rejects a checkpoint that decodes well but holds offsets that are inconsistent or would overflow later.
 #[test]
 fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
     let refused = |change: fn(&mut PartitionMachine)| {
@@ -359,9 +366,11 @@ fn a_checkpoint_with_numbers_that_cannot_be_is_refused() {
         let why = PartitionMachine::default().restore(&machine.checkpoint()).unwrap_err();
         why.to_string()
     };
+
     let producer = Producer { id: ProducerId(4), epoch: 0, sequence: 0 };
-    assert!(refused(|machine| machine.next_offset = u64::MAX).contains("beyond the range of offsets"));
-    assert!(refused(|machine| machine.log_start = 10).contains("log start 10 above next offset 9"));
+    assert!(refused(|machine| machine.next_offset = u64::MAX).contains("is out of range"));
+    assert!(refused(|machine| machine.log_start = 10).contains("log start 10 is above next offset 9"));
+
     let beyond = |base_offset| {
         let mut machine = PartitionMachine { next_offset: 9, ..Default::default() };
         machine.producers.note(producer, 2, base_offset, 1);
@@ -382,8 +391,8 @@ fn a_damaged_checkpoint_says_what_is_wrong() {
         .map(|bytes| machine.restore(&bytes).unwrap_err().to_string())
         .into();
     insta::assert_snapshot!(errors.join("\n"), @"
-        partition checkpoint: it is empty
-        partition checkpoint: format 9 is of another release, this one reads up to 2: run the release that wrote it
+        partition checkpoint: no data
+        partition checkpoint: unsupported format version 9 (this release reads up to 2): run the release that wrote it
         partition checkpoint: wrong msgpack marker Reserved
         ");
 }

@@ -28,7 +28,7 @@ enum Step {
         records: i32,
     },
     Anonymous,
-    /// Expires producers that were idle for longer than `silent_ms` milliseconds.
+    /// Expires producers that were idle for longer than `idle_ms` milliseconds.
     Expire {
         silent_ms: u64,
     },
@@ -47,6 +47,7 @@ fn step() -> impl Strategy<Value = Step> {
     ];
     let records = prop_oneof![6 => 1i32..4, 2 => Just(i32::MAX), 1 => Just(i32::MAX / 2 + 1)];
     let epoch_up = prop_oneof![8 => Just(0u16), 1 => 1u16..3];
+
     prop_oneof![
         12 => (0i64..3, epoch_up, prop::bool::weighted(0.05), sequence, records)
             .prop_map(|(id, epoch_up, stale, sequence, records)| Step::Send { id, epoch_up, stale, sequence, records }),
@@ -105,6 +106,7 @@ impl Model {
                 if found == expected { Ok(()) } else { Err(Refusal::OutOfOrder { producer, expected, found }) }
             }
         };
+
         match verdict {
             Err(refusal) => Reply::Refused(refusal),
             Ok(()) => {
@@ -136,6 +138,7 @@ impl Model {
         let epoch = if stale { newest.saturating_sub(1) } else { newest + epoch_up };
         let next = if epoch == newest { log.last().map_or(0, Self::following) } else { 0 };
         let past = |back: usize| log.len().checked_sub(back + 1).map(|at| (log[at].sequence, log[at].records));
+
         let (sequence, records) = match sequence {
             Sequence::Next => (next, records),
             Sequence::Again(back) => past(back).unwrap_or((next, records)),
@@ -153,8 +156,10 @@ proptest! {
 
     #[test]
     fn verdicts_are_those_of_a_table_that_forgets_nothing(steps in prop::collection::vec((step(), 0u64..3), 1..150)) {
-        let (mut machine, mut model) = (PartitionMachine::default(), Model::default());
+        let mut machine = PartitionMachine::default();
+        let mut model = Model::default();
         let mut at = At { index: 0, term: 1, stamp_ms: 10 };
+
         for (step, passed) in steps {
             at = At { index: at.index + 1, stamp_ms: at.stamp_ms + passed, ..at };
             model.stamp_ms = at.stamp_ms;
@@ -178,6 +183,7 @@ proptest! {
                     continue;
                 }
             };
+
             prop_assert_eq!(machine.apply(at, &command, &mut Vec::new()), expected);
             prop_assert_eq!(machine.next_offset(), model.next_offset);
             prop_assert_eq!(machine.producers_len(), model.log.len());

@@ -37,9 +37,11 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
         1 => Just(Change::Cancel),
         1 => Just(Change::Expire),
     ];
+
     let operation = prop_oneof![
         2 => (1..9u8).prop_map(Operation::Produce),
-        8 => (0..40u64, 0..12u64, change).prop_map(|(first, len, change)| Operation::Change(first, first + len, change)),
+        8 => (0..40u64, 0..12u64, change)
+            .prop_map(|(first, len, change)| Operation::Change(first, first + len, change)),
         1 => (0..40u64).prop_map(Operation::Trim),
         1 => (1..4u32).prop_map(Operation::Attempts),
     ];
@@ -62,7 +64,8 @@ struct List {
 
 impl List {
     fn change(&mut self, first: u64, end: u64, change: &Change) {
-        let (first, end) = (usize::try_from(first).unwrap(), usize::try_from(end).unwrap().min(self.records.len()));
+        let first = usize::try_from(first).unwrap();
+        let end = usize::try_from(end).unwrap().min(self.records.len());
         for n in first..end {
             let old = self.records[n].clone();
             let failures = match old {
@@ -79,6 +82,7 @@ impl List {
                     continue;
                 }
             };
+
             let mut die = |failures| {
                 self.counts.dying += 1;
                 Known::Dying(failures, self.counts.dying - 1)
@@ -139,12 +143,14 @@ proptest! {
 
     #[test]
     fn runs_say_what_a_list_of_records_does(operations in operations()) {
-        let (mut machine, mut one_by_one) = (PartitionMachine::default(), PartitionMachine::default());
+        let mut machine = PartitionMachine::default();
+        let mut one_by_one = PartitionMachine::default();
         let mut list = List { attempts_max: 3, ..List::default() };
         let at = At { index: 1, term: 1, stamp_ms: 7 };
         for machine in [&mut machine, &mut one_by_one] {
             machine.apply(at, &attach(3), &mut Vec::new());
         }
+
         for operation in operations {
             let command = match &operation {
                 Operation::Produce(records) => {
@@ -153,7 +159,8 @@ proptest! {
                 }
                 Operation::Change(first, end, change) => {
                     list.change(*first, *end, change);
-                    Steps { queue: 64, steps: vec![Step { first: *first, end: *end, change: change.clone() }] }.command()
+                    let steps = vec![Step { first: *first, end: *end, change: change.clone() }];
+                    Steps { queue: 64, steps }.command()
                 }
                 Operation::Trim(offset) => {
                     list.trim(*offset);
@@ -164,6 +171,7 @@ proptest! {
                     attach(*attempts)
                 }
             };
+
             machine.apply(at, &command, &mut Vec::new());
             match operation {
                 Operation::Change(first, end, change) => {
@@ -172,6 +180,7 @@ proptest! {
                 }
                 _ => drop(one_by_one.apply(at, &command, &mut Vec::new())),
             }
+
             let cursor = &machine.queues()[&64];
             let said: Vec<_> = (0..list.records.len() as u64).map(|offset| known(cursor, offset)).collect();
             prop_assert_eq!(&said, &list.records);
@@ -179,10 +188,13 @@ proptest! {
             prop_assert_eq!(cursor.start(), list.records.iter().take_while(settled).count() as u64);
             let unsettled = list.records.iter().filter(|known| **known != Known::Settled).count() as u64;
             prop_assert_eq!(cursor.unsettled(machine.next_offset()), unsettled);
+
             prop_assert_eq!(cursor.counts(), list.counts);
             let Counts { accepted, dead, expired, purged, .. } = list.counts;
-            prop_assert_eq!(accepted + dead + expired + purged + unsettled, machine.next_offset(), "one of four ways");
-            prop_assert_eq!(&restored(&machine), &one_by_one, "equal states are equal bytes");
+            let total = accepted + dead + expired + purged + unsettled;
+            prop_assert_eq!(total, machine.next_offset(), "each record must be counted exactly once");
+            prop_assert_eq!(&restored(&machine), &one_by_one, "range and per-record updates must give the same state");
+
             let next = list.records.iter().zip(0..).filter_map(|(known, offset)| match known {
                 Known::Dying(_, n) => Some((*n, offset)),
                 _ => None,
@@ -201,10 +213,12 @@ fn what_happens_to_a_million_records_takes_as_much_room_as_it_has_parts() {
     machine.apply(at, &attach(3), &mut Vec::new());
     machine.apply(at, &produce(batch(None, 1_000_000)), &mut Vec::new());
     let empty = machine.checkpoint().len();
+
     for n in 1..50_000 {
         let steps = vec![Step { first: n, end: n + 1, change: Change::Accept }];
         machine.apply(at, &Steps { queue: 64, steps }.command(), &mut Vec::new());
     }
+
     assert_eq!(machine.queues()[&64].runs_len(), 1);
     assert!(machine.checkpoint().len() < empty + 50);
 }

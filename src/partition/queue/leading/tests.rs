@@ -27,11 +27,14 @@ impl Leader {
         let env = Env::simulated(1, 1_000_000, TaskSet::default());
         let status = Status { leading: true, ready: true, term: 1, ..Status::default() };
         let mut leader = Self { machine: PartitionMachine::default(), queues: Queues::new(1), status, env };
+
         let mut batch = Builder::new(Compression::None);
         (0..records).for_each(|_| batch.push(0, None, None, &[]).unwrap());
         leader.apply(&produce(batch.build().unwrap().into_bytes()));
+
         for queue in QUEUE..QUEUE + queues {
-            let (mode, lease_ms) = (QueueMode::Any, 30_000);
+            let mode = QueueMode::Any;
+            let lease_ms = 30_000;
             let attach = Attach { queue, start: 0, mode, attempts_max: 5, backoff_ms: 1_000, lease_ms, version: 0 };
             leader.apply(&attach.command());
         }
@@ -86,9 +89,10 @@ impl Leader {
 async fn what_is_said_twice_is_answered_when_the_log_has_it() {
     let mut leader = Leader::new(1, 1);
     let said = leader.acquire();
-    let (_first, mut again) = (leader.accept(said), Box::pin(leader.accept(said)));
+    let _first = leader.accept(said);
+    let mut again = Box::pin(leader.accept(said));
     leader.turn(Vec::new());
-    assert!((&mut again).now_or_never().is_none(), "no majority has it");
+    assert!((&mut again).now_or_never().is_none(), "the first settle is not committed yet");
     leader.step(QUEUE, 0, Change::Accept);
     leader.turn(Vec::new());
     assert_eq!(again.await, Ok(vec![Standing::Before]));
@@ -101,7 +105,7 @@ async fn what_came_to_nothing_is_undone_also_while_no_majority_is_heard() {
     drop(leader.accept(said));
     leader.status.ready = false;
     leader.turn(vec![Undone { queue: QUEUE, offsets: vec![0], were_given: false }]);
-    assert!(!leader.queues.known[&QUEUE].is_busy(&said, 5), "it can be settled again, and its lease ends");
+    assert!(!leader.queues.known[&QUEUE].is_busy(&said, 5), "the lease must not stay busy after rollback");
 }
 
 #[tokio::test]
@@ -112,7 +116,7 @@ async fn what_an_entry_gave_an_entry_takes_back_also_in_another_mode() {
     let said = Lease { first: 0, end: 1, lease: 7, attempt: 1 };
     let (slot, _standing) = ReplySlot::channel();
     leader.serve(Request::Settle { queue: QUEUE, owner: 5, settled: vec![(said, Verdict::Return)], slot });
-    assert!(leader.queues.known[&QUEUE].is_busy(&said, 5), "the cursor says that a worker has it");
+    assert!(leader.queues.known[&QUEUE].is_busy(&said, 5), "returning a logged lease must propose an entry");
 }
 
 #[tokio::test]
@@ -126,10 +130,12 @@ async fn one_record_wakes_one_worker_and_the_next_one_soon() {
             Box::pin(heard)
         })
         .collect();
+
     let next = leader.turn(Vec::new()).unwrap();
     let mut heard = || watches.iter_mut().filter_map(|watch| watch.now_or_never()).count();
     assert_eq!(heard(), 1);
-    assert!(next <= clock::now() + NOTIFY_AGAIN, "who heard it may not come");
+    assert!(next <= clock::now() + NOTIFY_AGAIN, "the notified worker may never acquire the record");
+
     // Once the record is taken, the other watches need no turn before their own deadlines.
     leader.acquire();
     let next = leader.turn(Vec::new()).unwrap();
@@ -144,13 +150,15 @@ async fn a_queue_that_cannot_bury_its_dead_keeps_no_other_from_it() {
         leader.step(queue, 0, Change::Reject { reason: "x".into() });
         leader.serve(Request::Stuck { queue, why: "no leader".into() });
     }
+
     for _ in 0..6 {
         let (slot, next) = ReplySlot::channel();
         leader.serve(Request::NextDying(slot));
         let queue = next.await.unwrap().unwrap().queue;
         *buried.entry(queue).or_insert(0) += 1;
-        leader.serve(Request::Stuck { queue, why: "it is full".into() });
+        leader.serve(Request::Stuck { queue, why: "disk full".into() });
     }
+
     assert_eq!(buried, BTreeMap::from([(QUEUE, 3), (QUEUE + 1, 3)]));
 }
 
@@ -169,19 +177,22 @@ fn what_waits_for_its_time_does_not_wait_for_the_nodes_clock() {
 
 #[tokio::test]
 async fn nothing_is_given_while_an_expiry_is_on_its_way() {
-    let (mut leader, mut proposed) = (Leader::new(1, 2), Out::default());
+    let mut leader = Leader::new(1, 2);
+    let mut proposed = Out::default();
     let expire = Request::Expire { queue: QUEUE, end: 1 };
     leader.queues.serve(&leader.machine, &leader.status, &leader.env, expire, &mut proposed);
+
     let (slot, grant) = ReplySlot::channel();
     leader.serve(Request::Acquire { queue: QUEUE, owner: 5, records_max: 1, has_learnt: true, slot });
     assert!(grant.await.unwrap().given.is_empty());
+
     leader.step(QUEUE, 0, Change::Expire);
     drop(proposed);
     assert_eq!(leader.acquire().first, 1);
 }
 
-/// Returns a `Wanted` request from a node whose metadata, at `version`, has the queue in `mode`; with `None` it has no
-/// queue.
+/// Returns a `Reconcile` request from a node whose metadata, at `version`, has the queue in `mode`; with `None` it has
+/// no queue.
 fn wanted(mode: Option<QueueMode>, version: u64) -> Request {
     let attach =
         |mode| Attach { queue: QUEUE, start: 0, mode, attempts_max: 5, backoff_ms: 0, lease_ms: 30_000, version: 0 };
@@ -195,10 +206,12 @@ async fn stale_metadata_brings_back_neither_old_settings_nor_a_removed_queue() {
         // A new leader may propose before it has applied the entries of its predecessor.
         let stale = leader.proposals(wanted(Some(QueueMode::Exclusive), 2));
         leader.commit(wanted(mode, 3));
+
         leader.machine.restore(&leader.machine.checkpoint()).unwrap();
         leader.apply(&stale[0]);
         assert_eq!(leader.machine.queues().get(&QUEUE).map(Cursor::mode), mode);
         assert!(leader.proposals(wanted(Some(QueueMode::Exclusive), 2)).is_empty());
+
         leader.commit(wanted(Some(QueueMode::Failover), 4));
         assert_eq!(leader.machine.queues()[&QUEUE].mode(), QueueMode::Failover);
     }
@@ -209,7 +222,10 @@ async fn a_record_is_given_back_also_while_its_first_logged_renewal_is_in_flight
     let mut leader = Leader::new(1, 1);
     let said = leader.acquire();
     leader.commit(wanted(Some(QueueMode::Exclusive), 2));
-    let (queue, owner, slot) = (QUEUE, 5, || ReplySlot::channel().0);
+
+    let queue = QUEUE;
+    let owner = 5;
+    let slot = || ReplySlot::channel().0;
     let mut log = leader.proposals(Request::Renew { queue, owner, leases: vec![said], slot: slot() });
     log.extend(leader.proposals(Request::Settle {
         queue,
@@ -217,6 +233,7 @@ async fn a_record_is_given_back_also_while_its_first_logged_renewal_is_in_flight
         settled: vec![(said, Verdict::Return)],
         slot: slot(),
     }));
+
     log.iter().for_each(|command| leader.apply(command));
     assert_eq!(leader.machine.queues()[&QUEUE].next_attempt(0), Some((1, 0)));
     assert!(!leader.queues.known[&QUEUE].has(0));
@@ -236,12 +253,16 @@ async fn a_record_is_given_back_also_behind_a_renewal_of_the_former_mode() {
     let mut leader = Leader::new(1, 1);
     let said = leader.acquire();
     leader.commit(wanted(Some(QueueMode::Exclusive), 2));
-    let (queue, owner, slot) = (QUEUE, 5, || ReplySlot::channel().0);
+
+    let queue = QUEUE;
+    let owner = 5;
+    let slot = || ReplySlot::channel().0;
     let attach = leader.proposals(wanted(Some(QueueMode::Any), 3));
     let mut log = leader.proposals(Request::Renew { queue, owner, leases: vec![said], slot: slot() });
     leader.apply(&attach[0]);
     let settled = vec![(said, Verdict::Return)];
     log.extend(leader.proposals(Request::Settle { queue, owner, settled, slot: slot() }));
+
     log.iter().for_each(|command| leader.apply(command));
     assert_eq!(leader.machine.queues()[&QUEUE].next_attempt(0), Some((1, 0)));
 }

@@ -69,7 +69,7 @@ fn a_record_that_comes_back_waits_for_others_of_its_key_that_are_still_out() {
             world.settle_at(back, change);
             assert_eq!(world.take(9), 0);
             world.settle_at(1, failure());
-            assert_eq!(world.take(9), 1, "other keys go on");
+            assert_eq!(world.take(9), 1, "other keys must not be blocked");
             world.settle_at(out, Change::Accept);
             assert_eq!(world.take(9), 1);
         }

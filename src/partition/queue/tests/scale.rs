@@ -16,7 +16,8 @@ impl World {
 
     fn lease(&mut self, records_max: usize) -> Vec<u64> {
         let asked = Asked { owner: 5, lease: self.term << 32, records_max };
-        let (cursor, end) = (&self.machine.queues()[&QUEUE], self.machine.next_offset());
+        let cursor = &self.machine.queues()[&QUEUE];
+        let end = self.machine.next_offset();
         let given = self.leases.take(cursor, end, asked, self.now, self.now_ms);
         given.iter().flat_map(|it| it.first..it.end).collect()
     }
@@ -32,7 +33,8 @@ impl World {
 
     /// Restores the machine from its checkpoint and starts a new term on it. Returns the checkpoint's size in bytes.
     fn elect_new_replica(&mut self) -> u64 {
-        let (checkpoint, mut machine) = (self.machine.checkpoint(), PartitionMachine::default());
+        let checkpoint = self.machine.checkpoint();
+        let mut machine = PartitionMachine::default();
         machine.restore(&checkpoint).unwrap();
         assert!(machine == self.machine);
         self.machine = machine;
@@ -47,11 +49,13 @@ fn blocked(parked: u64) -> (World, Vec<Option<u64>>) {
     let mut world = World::filled(QueueMode::Keyed, 2 * parked);
     let keys: Vec<_> = (0..2 * parked).map(|n| Some(if n.is_multiple_of(2) { 0 } else { n % 2_000 })).collect();
     world.leases.learn(&world.machine.queues()[&QUEUE], 0, &keys);
+
     assert_eq!(world.lease(1), [0]);
     world.release(0, u64::MAX);
+
     for _ in 0..parked / 1_000 {
         let offsets = world.lease(2_000);
-        assert_eq!(offsets.len(), 1_000, "one of each healthy key, in every round");
+        assert_eq!(offsets.len(), 1_000, "each round must lease one record per unblocked key");
         world.change(&offsets, &Change::Accept);
     }
     (world, keys)
@@ -62,11 +66,13 @@ fn a_key_that_fails_holds_up_itself_alone_at_16_bytes_a_record() {
     let parked = records(100_000);
     let (mut world, keys) = blocked(parked);
     let before = world.heap_bytes();
+
     let checkpoint = world.elect_new_replica();
     world.leases.learn(&world.machine.queues()[&QUEUE], 0, &keys);
     let after = world.heap_bytes();
     println!("{parked} parked: {before} B, with a new leader {after} B; checkpoint {checkpoint} B");
     assert!(before.max(after) <= 16 * parked);
+
     let blocked = world.leases.keys().blocked(&world.machine.queues()[&QUEUE]).unwrap();
     assert_eq!((blocked.keys, blocked.records, blocked.worst), (1, parked - 1, 0));
     world.step(0, Change::Purge);
@@ -88,24 +94,31 @@ fn ten_times_as_many_unsettled_records_cost_ten_times_as_much_at_most() {
             let offsets = world.lease(100);
             world.change(&offsets, &Change::Release { not_before_ms: 2_000 + n % 2, reason: "x".into() });
         }
+
         let checkpoint = world.elect_new_replica();
         assert_eq!(world.machine.queues()[&QUEUE].unsettled(records), records);
+
         world.wait(2_000);
-        let (bytes, begun) = (world.heap_bytes(), clock::now());
+        let bytes = world.heap_bytes();
+        let begun = clock::now();
         for _ in 0..50 {
             let offsets = world.lease(64);
             assert_eq!(offsets.len(), 64);
             world.change(&offsets, &Change::Accept);
         }
+
         let time = (clock::now() - begun) / 50;
         println!(
-            "{records} unsettled, failed: {have_failed}: {bytes} B, checkpoint {checkpoint} B, 64 leased and accepted in {time:?}"
+            "{records} unsettled, failed: {have_failed}: {bytes} B, checkpoint {checkpoint} B, \
+             64 leased and accepted in {time:?}"
         );
         (bytes, checkpoint)
     };
+
     let records = records(5_000);
     for have_failed in [false, true] {
-        let (few, many) = (cost(records, have_failed), cost(10 * records, have_failed));
+        let few = cost(records, have_failed);
+        let many = cost(10 * records, have_failed);
         // Larger offsets take more bytes in a checkpoint.
         assert!(many.0 <= 10 * few.0 && many.1 <= 11 * few.1, "{few:?} {many:?}");
     }

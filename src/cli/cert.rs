@@ -15,36 +15,41 @@ use std::{
 /// Subcommands of `highwater cert`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Make the certificate authority that signs all other certificates; keep its key off the nodes
+    /// Create the certificate authority (CA) that signs all other certificates; do not store its key on the nodes
     Ca {
         #[command(flatten)]
         place: Place,
     },
-    /// Make certificates for nodes
+    /// Create node certificates
     Node {
         #[command(flatten)]
         place: Place,
-        /// A node's id; may be given many times
-        #[arg(long = "node", value_name = "ID", required = true, value_parser = clap::value_parser!(u32).range(1..NODE_ID_END))]
+        /// Node id; can be repeated
+        #[arg(
+            long = "node",
+            value_name = "ID",
+            required = true,
+            value_parser = clap::value_parser!(u32).range(1..NODE_ID_END)
+        )]
         nodes: Vec<u32>,
-        /// A host name or IP address by which clients reach the node (localhost and 127.0.0.1 always work); may be
-        /// given many times
+        /// Host name or IP address that clients use to reach the node (localhost and 127.0.0.1 are always included);
+        /// can be repeated
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
     },
-    /// Make a certificate for a client
+    /// Create a client certificate
     Client {
         #[command(flatten)]
         place: Place,
-        /// The client's name
+        /// Client name
         #[arg(long, value_name = "NAME")]
         name: String,
     },
-    /// Revoke certificates: writes revoked.pem, for `revoked` in [tls] of the nodes' configs
+    /// Revoke certificates; writes revoked.pem, to be set as `revoked` in [tls] of the nodes' config files
     Revoke {
         #[command(flatten)]
         place: Place,
-        /// The certificates to revoke; earlier revocations stay
+        /// Certificates to revoke; earlier revocations are kept
         #[arg(value_name = "FILE.pem", required = true)]
         certificates: Vec<PathBuf>,
     },
@@ -53,16 +58,16 @@ pub(super) enum Command {
 /// The cluster name in the config files that come with the program.
 const CLUSTER_NAME: &str = "highwater";
 
-/// Options of all `cert` subcommands: the folder, the cluster's name and the validity.
+/// Options of all `cert` subcommands: the directory, the cluster's name and the validity.
 #[derive(clap::Args)]
 pub(super) struct Place {
-    /// The cluster's name, as in [cluster] of its config files
+    /// Cluster name, as in [cluster] of the config files
     #[arg(long, default_value = CLUSTER_NAME, value_name = "NAME")]
     cluster_name: String,
-    /// The folder of the certificates
+    /// Certificate directory
     #[arg(long, default_value = "highwater-certs", value_name = "DIR")]
     out: PathBuf,
-    /// Days for which the certificates are valid [default: ten years; one year for clients]
+    /// Validity period in days [default: ten years; one year for clients]
     #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(1..))]
     days: Option<u32>,
 }
@@ -75,7 +80,7 @@ impl Place {
         self.days.unwrap_or(default)
     }
 
-    /// Returns the command to suggest next, with this folder and cluster name.
+    /// Returns the command to suggest next, with this directory and cluster name.
     fn next(&self) -> String {
         let mut words = format!("highwater cert node --out {}", output::quoted(&self.out.display().to_string()));
         if self.cluster_name != CLUSTER_NAME {
@@ -97,6 +102,7 @@ pub(super) fn run(output: Output, command: Command) -> anyhow::Result<ExitCode> 
 fn make(command: Command) -> Result<Vec<Made>, TlsError> {
     let mut made = Vec::new();
     let now_ms = Env::real().now_ms();
+
     match command {
         Command::Ca { place } => {
             let written =
@@ -110,7 +116,8 @@ fn make(command: Command) -> Result<Vec<Made>, TlsError> {
                 let issued = authority.issue_node(NodeId(node), &hosts, place.days(FOR_DAYS_DEFAULT))?;
                 made.push(Made::from(issued.write(&place.out, &format!("node-{node}"))?));
                 super::output::tell(format!(
-                    "on another machine node {node} needs ca.pem, node-{node}.pem and node-{node}.key, and no other key"
+                    "to run node {node} on another machine, copy ca.pem, node-{node}.pem and node-{node}.key there, \
+                     but no other key"
                 ));
             }
         }
@@ -131,7 +138,7 @@ fn make(command: Command) -> Result<Vec<Made>, TlsError> {
 /// `host` gives the name by which clients reach a node, in addition to this machine's own names.
 ///
 /// # Errors
-/// When the folder cannot be written, or the CA in it belongs to another cluster.
+/// When the directory cannot be written, or the CA in it belongs to another cluster.
 pub fn make_certificates(
     directory: &Path,
     cluster: &str,
@@ -146,6 +153,7 @@ pub fn make_certificates(
         made.write(directory).map_err(super::advise)?;
         made
     };
+
     for node in 1..=u32::from(nodes) {
         let hosts: Vec<String> = host(node).into_iter().collect();
         let issued = authority.issue_node(NodeId(node), &hosts, FOR_DAYS_DEFAULT).map_err(super::advise)?;
@@ -191,10 +199,12 @@ mod tests {
         let next = place.next();
         let end = next.strip_prefix("highwater cert node --out ").unwrap();
         let end = end.strip_prefix(&format!("'{}'", place.out.display())).unwrap();
+
         make(Command::Ca { place }).unwrap();
         let out = folder.path().join("of prod");
         let words = ["cert", "node", "--out"].into_iter().chain([out.to_str().unwrap()]).chain(end.split_whitespace());
         assert_eq!(make(Line::try_parse_from(words).unwrap().command).unwrap().len(), 3);
+
         assert!(
             Place { cluster_name: CLUSTER_NAME.into(), out: "certs".into(), days: None }
                 .next()
@@ -208,6 +218,7 @@ mod tests {
             let words = ["cert", "node", "--node", "1"].into_iter().chain(words);
             assert!(Line::try_parse_from(words.clone()).is_err(), "{words:?}");
         }
+
         let out = tempfile::tempdir().unwrap();
         make(Command::Ca { place: Place { days: Some(u32::MAX), ..place(out.path(), "a") } }).unwrap();
         let place = Place { days: Some(u32::MAX), ..place(out.path(), "a") };
@@ -225,7 +236,7 @@ mod tests {
             let revoked = make(Command::Revoke { place: place(folder.path(), "a"), certificates }).unwrap();
             assert_eq!(revoked[0].certificate, folder.path().join("revoked.pem"));
             let kept = std::fs::read_dir(folder.path().join("revoked")).unwrap().count();
-            assert!(kept >= lists, "{kept} certificates are shut out");
+            assert!(kept >= lists, "{kept} certificates are revoked");
         }
     }
 
@@ -240,20 +251,24 @@ mod tests {
             hosts: vec![host.into()],
         };
         let refused = |command| run(Output::Json, command).unwrap_err().to_string();
-        let said = |command, what: &str, advice: &str| {
+        let assert_error = |command, what: &str, advice: &str| {
             let said = refused(command);
             assert!(said.contains(what) && said.contains(advice), "{said}");
         };
-        said(node("a", "b"), "certs/ca.pem", "`highwater cert` makes it");
-        said(ca("A"), "\"A\"", "1 to 40 of a-z");
+
+        assert_error(node("a", "b"), "certs/ca.pem", "`highwater cert` makes it");
+        assert_error(ca("A"), "\"A\"", "1 to 40 of a-z");
+
         run(Output::Json, ca("a")).unwrap();
-        said(ca("a"), "certs/ca.pem is there already", "use the CA that is there");
-        said(node("b", "b"), "named \"b\"", "give the cluster's name");
-        said(node("a", "b c"), "\"b c\"", "give a host name");
-        said(Command::Client { place: place(&out, "a"), name: "B".into() }, "\"B\"", "choose a client name");
-        // A folder below a regular file cannot be created.
+        assert_error(ca("a"), "certs/ca.pem is there already", "use the CA that is there");
+        assert_error(node("b", "b"), "named \"b\"", "give the cluster's name");
+        assert_error(node("a", "b c"), "\"b c\"", "give a host name");
+        assert_error(Command::Client { place: place(&out, "a"), name: "B".into() }, "\"B\"", "choose a client name");
+
+        // A directory below a regular file cannot be created.
         let below = place(&out.join("ca.pem/below"), "a");
-        said(Command::Ca { place: below }, "ca.pem/below", "may be written");
+        assert_error(Command::Ca { place: below }, "ca.pem/below", "may be written");
+
         let said = make_certificates(&out, "b", 1, |_| None).unwrap_err().to_string();
         assert!(said.contains("give the cluster's name"), "{said}");
         let said = make_certificates(&out, "a", 1, |_| Some("b c".into())).unwrap_err().to_string();

@@ -20,7 +20,7 @@ pub(super) fn run(context: Context, args: real::Args) -> anyhow::Result<ExitCode
     let report = match tokio::task::LocalSet::new().block_on(&runtime, real::run(args))? {
         Ok(report) => report,
         Err(stopped) => {
-            output::tell("stopped by a signal: there is no verdict");
+            output::tell("interrupted by a signal before the check completed");
             return Ok(ExitCode::from(stopped.code));
         }
     };

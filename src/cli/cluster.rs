@@ -14,7 +14,7 @@ use std::process::ExitCode;
 /// Subcommands of `highwater cluster`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Show nodes, leaders, and replicas that are missing or under repair; exit code 1 when anything is wrong
+    /// Show nodes, leaders, and replicas that are missing or under repair; exits with 1 if the cluster is unhealthy
     Status,
 }
 
@@ -30,13 +30,13 @@ struct NodeRow {
 }
 
 impl Row for NodeRow {
-    const COLUMNS: &'static [&'static str] = &["NODE", "CLIENTS", "STATE", "LEADERS", "REPLICAS", ""];
+    const COLUMNS: &'static [&'static str] = &["NODE", "ADDRESS", "STATE", "LEADERS", "REPLICAS", ""];
     fn cells(&self) -> Vec<String> {
         vec![
             self.node.to_string(),
             self.address.clone(),
             match (self.alive, self.full) {
-                (false, _) => "silent",
+                (false, _) => "unreachable",
                 (true, true) => "full",
                 (true, false) => "alive",
             }
@@ -72,15 +72,15 @@ impl From<ReplicaStatus> for ReplicaRow {
         let of = match (&status.topic, status.group) {
             (Some(topic), _) => format!("{topic}/{}", status.partition),
             (None, limits::CONTROLLER_GROUP) => "controller".into(),
-            (None, group) => format!("consumer groups, home {group}"),
+            (None, group) => format!("group coordinator {group}"),
         };
         let (state, note) = match status.state {
-            ReplicaState::Learner => ("learner", "copies the log from its peers"),
-            ReplicaState::Ready => ("learner", "has the log; is about to vote"),
-            ReplicaState::Faulty => ("faulty", "damaged or gone: does not vote or serve any more"),
-            ReplicaState::Failed => ("failed", "is opened again after a pause: the node's log says why"),
-            ReplicaState::Mending => ("voter", "fetches a damaged segment from a peer"),
-            ReplicaState::Other => ("other", "a later release knows more"),
+            ReplicaState::Learner => ("learner", "copying the log from its peers"),
+            ReplicaState::Ready => ("learner", "caught up; about to become a voter"),
+            ReplicaState::Faulty => ("faulty", "damaged or lost; no longer votes or serves requests"),
+            ReplicaState::Failed => ("failed", "will be restarted after a delay; see the node's log for the cause"),
+            ReplicaState::Mending => ("voter", "fetching a damaged segment from a peer"),
+            ReplicaState::Other => ("other", "state unknown to this release"),
         };
         Self { of, group: status.group, node: status.node.0, replica: status.replica, state, note }
     }
@@ -103,9 +103,11 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
     let answer = context.ask(async |client| client.admin().cluster_status().await.map_err(super::advise)).await?;
     anyhow::ensure!(
         !answer.nodes.is_empty(),
-        "the node that answered has not found its cluster yet (start the other nodes; if they run, read its log before you \
-         empty any directory: after a restored backup it may alone have acknowledged records)"
+        "the responding node has not joined its cluster yet (start the other nodes; if they are running, read this \
+         node's log before clearing any data directory: after a restore from backup it may hold the only copy of \
+         acknowledged records)"
     );
+
     let nodes = answer.nodes.into_iter().map(|node| NodeRow {
         node: node.node.0,
         address: node.address,
@@ -125,6 +127,7 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
         offline: answer.offline,
         under_repair: answer.replicas.into_iter().map(ReplicaRow::from).collect(),
     };
+
     context.output.value(&status, || {
         let mut text = format!(
             "cluster {} ({}): {}, {}",
@@ -136,6 +139,7 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
         if status.leaderless + status.offline > 0 {
             text += &format!("; {} without a leader, {} offline", status.leaderless, status.offline);
         }
+
         text += &format!("\n\n{}", output::table(NodeRow::COLUMNS, status.nodes.iter().map(Row::cells)));
         if !status.under_repair.is_empty() {
             let rows = status.under_repair.iter().map(Row::cells);
@@ -143,25 +147,30 @@ pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<Ex
         }
         text
     })?;
+
     for node in status.nodes.iter().filter(|node| !node.alive) {
-        context.hint(|| format!("node {} is not heard: start it, or read its log", node.node));
+        context.hint(|| format!("node {} is unreachable; start it, or check its log", node.node));
     }
     for node in status.nodes.iter().filter(|node| node.alive && node.full) {
         context.hint(|| {
-            let what = "has too little free space and takes no records: free some, or shorten retention";
-            format!("node {} {what}", node.node)
+            format!("node {} is low on disk space and rejects writes; free up space, or shorten retention", node.node)
         });
     }
     if status.leaderless > 0 {
         context.hint(|| {
-            "partitions without a leader wait for a majority of their nodes: highwater topic describe TOPIC".into()
+            "partitions without a leader are waiting for a majority of their nodes; \
+             see `highwater topic describe TOPIC`"
+                .into()
         });
     }
     if status.offline > 0 {
         context.hint(|| {
-            "offline partitions lost a majority of their replicas: `highwater topic describe` says what to do".into()
+            "offline partitions have lost a majority of their replicas; \
+             see `highwater topic describe TOPIC` for recovery steps"
+                .into()
         });
     }
+
     let well = status.leaderless + status.offline == 0
         && status.under_repair.is_empty()
         && status.nodes.iter().all(|node| node.alive && !node.full);

@@ -19,17 +19,17 @@ use std::{
 /// Subcommands of `highwater config`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Report the problems of config files, by line; exit code 1 when there are any
+    /// Validate config files and report problems by line; exits with 1 if there are any
     Check {
-        /// The config files to check
+        /// Config files to check
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
-    /// Print a config file that explains every key, with its default
+    /// Print a config file that documents every key and its default
     Template,
 }
 
-/// Free disk space, in bytes, below which the nodes of `dev` refuse produce requests.
+/// Free disk space, in bytes, below which the nodes of `dev` reject produce requests.
 const DEV_FREE_BYTES_MIN: u64 = 128 << 20;
 
 /// The result of checking a file.
@@ -47,8 +47,8 @@ struct Checked {
 /// Returns the warnings for a valid file, given the valid files checked before it.
 fn remarks(file: &Path, config: &Config, before: &[(PathBuf, Config)]) -> Vec<String> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
-    let nameless = (!Config::names_its_node(&text))
-        .then(|| "it does not say which node it is for, so it is for node 1: give [node] an id".to_owned());
+    let nameless =
+        (!Config::names_its_node(&text)).then(|| "node id is not set and defaults to 1; set `id` in [node]".to_owned());
     nameless.into_iter().chain(config.remarks()).chain(between(config, before)).collect()
 }
 
@@ -58,13 +58,12 @@ fn between(config: &Config, before: &[(PathBuf, Config)]) -> Vec<String> {
     for (file, other) in before.iter().filter(|(_, other)| other.cluster.name == config.cluster.name) {
         let file = file.display();
         if other.node.id == config.node.id {
-            said.push(format!("it is for node {}, and so is {file}: give each node an id of its own", config.node.id));
+            said.push(format!("node id {} is also used by {file}; give each node a unique id", config.node.id));
         }
+
         let sections = [("cluster", other.cluster != config.cluster), ("raft", other.raft != config.raft)];
         let differ = sections.iter().filter(|(_, differs)| *differs);
-        said.extend(
-            differ.map(|(name, _)| format!("its [{name}] differs from that of {file}: all nodes have the same")),
-        );
+        said.extend(differ.map(|(name, _)| format!("[{name}] differs from {file}; it must be the same on all nodes")));
     }
     said
 }
@@ -79,12 +78,14 @@ pub(super) fn run(output: Output, command: Command) -> anyhow::Result<ExitCode> 
 }
 
 fn check(output: Output, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
-    let (mut good, mut checked) = (Vec::new(), Vec::new());
+    let mut good = Vec::new();
+    let mut checked = Vec::new();
     for file in files {
         checked.push(match Config::load(&file) {
             Ok(config) => {
                 let remarks = remarks(&file, &config, &good);
-                let (node, cluster) = (Some(config.node.id.0), Some(config.cluster.name.clone()));
+                let node = Some(config.node.id.0);
+                let cluster = Some(config.cluster.name.clone());
                 good.push((file.clone(), config));
                 Checked { file, node, cluster, problems: Vec::new(), remarks }
             }
@@ -94,6 +95,7 @@ fn check(output: Output, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
             }
         });
     }
+
     if output == Output::Json {
         output.value(&checked, String::new)?;
     } else {
@@ -105,6 +107,7 @@ fn check(output: Output, files: Vec<PathBuf>) -> anyhow::Result<ExitCode> {
             remarks.iter().for_each(|remark| super::output::tell(format!("{}: {remark}", file.display())));
         }
     }
+
     Ok(if good.len() == checked.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -119,7 +122,7 @@ pub(super) fn cluster_of(path: &Path) -> anyhow::Result<ClusterFile> {
     let config = load(path)?;
     let node = cluster_node(&config, path.to_owned());
     if node.native.is_empty() {
-        bail!("{} has no native listener: name the config of a node that has one", path.display());
+        bail!("{} has no native listener; use the config file of a node that has one", path.display());
     }
     Ok(ClusterFile { name: config.cluster.name, ca: config.tls.ca, nodes: vec![node], from_dev: false })
 }
@@ -161,7 +164,8 @@ pub(super) fn dev_config(config: &Config) -> String {
 /// Builds the config of node `id` in a `dev` cluster whose first port is `port`.
 pub(super) fn dev(port: u16, nodes: u16, id: u16) -> anyhow::Result<Config> {
     let last = port.checked_add(nodes * limits::PORT_STEP);
-    last.with_context(|| format!("there are not enough ports above {port} for {nodes} nodes"))?;
+    last.with_context(|| format!("not enough ports above {port} for {nodes} nodes"))?;
+
     let mut config = Config::local(id, nodes);
     let shift = |p: u16| p - limits::PORT_NATIVE + port;
     config.cluster.name = "dev".into();
@@ -169,16 +173,19 @@ pub(super) fn dev(port: u16, nodes: u16, id: u16) -> anyhow::Result<Config> {
         seed.peer = loopback(shift(seed.peer.port()));
         seed.control = loopback(shift(seed.control.port()));
     }
+
     config.node.id = NodeId(id.into());
     config.node.peer_bind.set_port(shift(config.node.peer_bind.port()));
     config.node.control_bind.set_port(shift(config.node.control_bind.port()));
     for listener in &mut config.listeners.0 {
         listener.bind.set_port(shift(listener.bind.port()));
     }
+
     config.node.data_dir = format!("node-{id}").into();
     config.tls.ca = "certs/ca.pem".into();
     config.tls.certificate = format!("certs/node-{id}.pem").into();
     config.tls.key = format!("certs/node-{id}.key").into();
+
     config.log.wal_file_bytes = limits::WAL_FILE_BYTES_DEV;
     config.log.free_bytes_min = DEV_FREE_BYTES_MIN;
     Ok(config)
@@ -200,9 +207,9 @@ mod tests {
         let mut twin = dev(17420, 3, 1).unwrap();
         twin.raft.heartbeat_ms += 1;
         insta::assert_snapshot!(between(&twin, &before).join("\n"), @r"
-        it is for node 1, and so is one.toml: give each node an id of its own
-        its [cluster] differs from that of one.toml: all nodes have the same
-        its [raft] differs from that of one.toml: all nodes have the same
+        node id 1 is also used by one.toml; give each node a unique id
+        [cluster] differs from one.toml; it must be the same on all nodes
+        [raft] differs from one.toml; it must be the same on all nodes
         ");
         twin.cluster.name = "another".into();
         assert_eq!(between(&twin, &before), Vec::<String>::new());

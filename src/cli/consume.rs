@@ -1,5 +1,5 @@
-//! `highwater consume`: prints records to stdout, with or without a consumer group. Ends at the high watermarks that it
-//! found at its start, after `--count` records, or never (`--follow`).
+//! `highwater consume`: prints records to stdout, with or without a consumer group. Stops at the high watermarks that
+//! it found at its start, after `--count` records, or never (`--follow`).
 
 mod member;
 mod print;
@@ -36,27 +36,27 @@ use unseen::Unseen;
 /// Arguments of `consume`: the records to read, and their output format.
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// The topic
+    /// Topic to consume from
     topic: TopicName,
-    /// Read as a member of this group: members share the partitions and resume at its committed offsets. A record
-    /// counts as consumed once printed, unless the next program exits and leaves it in the pipe; `highwater work`
-    /// confirms each record
+    /// Consume as a member of this consumer group: members share the partitions and resume from the committed offsets.
+    /// A record counts as consumed once printed, unless the downstream program exits and leaves it in the pipe; use
+    /// `highwater work` to acknowledge each record
     #[arg(short, long, value_name = "GROUP")]
     group: Option<GroupName>,
-    /// Where to begin: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970) or
-    /// an age (2h, 7d). An existing group resumes where it stopped
+    /// Start position: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970) or
+    /// an age (2h, 7d). An existing consumer group resumes from its committed offsets
     #[arg(long, value_name = "POSITION", value_parser = super::time::position, allow_hyphen_values = true)]
     from: Option<Position>,
-    /// Only this partition (not with a group)
+    /// Consume only this partition (cannot be used with --group)
     #[arg(long, conflicts_with = "group")]
     partition: Option<u32>,
-    /// End after this many records, waiting for them if needed
+    /// Exit after this many records, waiting for them if needed
     #[arg(long)]
     count: Option<u64>,
     /// Keep waiting for new records instead of stopping at the topic's current end
     #[arg(long)]
     follow: bool,
-    /// Print each record's key and this text before its value; \t is a tab
+    /// Print each record's key and this separator before its value; \t is a tab
     #[arg(long, value_name = "TEXT")]
     key_separator: Option<Separator>,
 }
@@ -66,7 +66,7 @@ const POLL: Duration = Duration::from_millis(500);
 /// Interval between queries of the group's committed offsets: other members may hold some of the partitions.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// The time without records after which the user is told about the wait.
+/// The time without records after which the user is notified of the wait.
 const QUIET: Duration = Duration::from_secs(1);
 /// Timeout of each step of shutting down after a signal: printing the last lines, waiting for the pipe's reader,
 /// committing the offsets.
@@ -78,9 +78,10 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
     let mut signals = Signals::heard()?;
     // A signal is the normal end of `--follow` without `--count`; any other run was cut short by it.
     let stopped = |code| if args.follow && args.count.is_none() { ExitCode::SUCCESS } else { ExitCode::from(code) };
+
     let begun = async {
         let client = context.client().await?;
-        let what = || Some(format!("waits for what the nodes know of {}", args.topic));
+        let what = || Some(format!("waiting for metadata of topic {}", args.topic));
         let reader = told(what, Reader::begin(&context, &client, &args)).await?;
         Ok::<_, anyhow::Error>((client, reader))
     };
@@ -89,17 +90,20 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
         code = signals.next() => return Ok(stopped(code)),
         begun = begun => begun?,
     };
-    let (bar, quiet) = (reader.bar.clone(), reader.quiet.clone());
+
+    let bar = reader.bar.clone();
+    let quiet = reader.quiet.clone();
     let mut ended = told_beside(&bar, || quiet.said(&args), reader.read(&mut signals)).await;
     reader.bar.finish_and_clear();
     let is_cut_short = args.group.is_some() && reader.leave_unread(&mut ended, &mut signals).await;
+
     let Reader { consumer, given, .. } = reader;
     let was_stopped = matches!(ended, Ok(Some(_)));
     let closed = async {
-        let what = || Some("waits for the group to take how far it was read".to_owned());
+        let what = || Some("waiting for the offset commit".to_owned());
         let closed = told(what, consumer.close());
         let patience = if was_stopped { PATIENCE } else { Duration::MAX };
-        let untold = || anyhow::anyhow!("the group does not answer: what was read last may come again");
+        let untold = || anyhow::anyhow!("offset commit not confirmed: the last records may be delivered again");
         tokio::select! {
             biased;
             _ = signals.next() => Err(untold()),
@@ -109,9 +113,11 @@ pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode
     };
     let closed = closed.await;
     client.disconnect().await;
+
     if is_cut_short {
         output::tell(
-            "the reader has ended: the group goes on with the first lines that it may not have seen (--count N gives so many)",
+            "output pipe closed early; the consumer group will resume from the first records that may not have been \
+             read (use --count N to consume exactly N)",
         );
     } else if !ended.as_ref().is_err_and(super::is_broken_pipe) {
         output::tell(output::counted(given, "record"));
@@ -143,22 +149,25 @@ struct Quiet {
 }
 
 impl Quiet {
-    /// Returns the notice that tells the user what is awaited, once no record has come for `QUIET`.
+    /// Returns a notice of what the command is waiting for, once no record has arrived for `IDLE_NOTICE_DELAY`.
     fn said(&self, args: &Args) -> Option<String> {
         self.since.get().filter(|since| since.elapsed() >= QUIET)?;
         Some(match (args.count, args.follow) {
             (Some(count), _) => {
-                format!("waits for more until there are {} (Ctrl-C ends)", output::counted(count, "record"))
+                format!("waiting for a total of {} (Ctrl-C to stop)", output::counted(count, "record"))
             }
-            (None, true) => "waits for new records (Ctrl-C ends)".into(),
+            (None, true) => "waiting for new records (Ctrl-C to stop)".into(),
             (None, false) => {
                 let left = self.left.borrow();
                 let shown: Vec<_> =
                     left.iter().take(5).map(|partition| format!("{}/{partition}", args.topic)).collect();
                 let more = if left.len() > shown.len() { " and others" } else { "" };
-                let others =
-                    if args.group.is_some() { ": other members may have them, or nobody gives them" } else { "" };
-                format!("waits for records of {}{more} that are there{others} (Ctrl-C ends)", shown.join(", "))
+                let others = if args.group.is_some() {
+                    ": the partitions may be assigned to other members, or unavailable"
+                } else {
+                    ""
+                };
+                format!("waiting for the remaining records of {}{more}{others} (Ctrl-C to stop)", shown.join(", "))
             }
         })
     }
@@ -173,8 +182,8 @@ struct Reader<'a> {
     /// End offset of each partition that is not fully read yet, as found when the command started. Empty with
     /// `--follow` or `--count`.
     left: BTreeMap<u32, u64>,
-    /// Counts, by topic and partition, of records that retention removed unread and that the user was told of when the
-    /// group was joined.
+    /// Counts, by topic and partition, of unread records removed by retention that were already reported when the
+    /// consumer group was joined.
     reported: BTreeMap<(String, u32), u64>,
     quiet: Rc<Quiet>,
     unseen: Unseen,
@@ -186,6 +195,7 @@ impl<'a> Reader<'a> {
         // Fails early for an unknown topic: a group may subscribe to one, and would wait until it is created.
         let topic = client.topic(&args.topic).await.map_err(super::advise)?;
         let admin = client.admin();
+
         let mut left: BTreeMap<u32, u64> = match args.follow || args.count.is_some() {
             true => BTreeMap::new(),
             false => admin.list_offsets(&args.topic, Position::Latest).await.map_err(super::advise)?,
@@ -193,6 +203,7 @@ impl<'a> Reader<'a> {
         if let Some(ahead) = args.from.and_then(time::ahead) {
             output::tell(ahead);
         }
+
         let (consumer, reported) = match &args.group {
             Some(group) => member::join(client, args, group, &topic, &mut left).await?,
             None => {
@@ -212,6 +223,7 @@ impl<'a> Reader<'a> {
             }
         };
         left.retain(|_, end| *end > 0);
+
         let printer = Printer::start(Form { output: context.output, separator: args.key_separator.clone() })?;
         let quiet = Rc::new(Quiet { since: Cell::new(Some(clock::now())), left: RefCell::default() });
         Ok(Self {
@@ -234,11 +246,13 @@ impl<'a> Reader<'a> {
         let bounded = !args.follow && args.count.is_none();
         let group = args.group.as_ref().filter(|_| bounded);
         let mut reached = pin!(reached(admin, group, &args.topic, left.clone()));
+
         loop {
             let is_enough = args.count.is_some_and(|count| self.given >= count);
             if is_enough || (bounded && is_done(consumer, &args.topic, left)) {
                 return Ok(None);
             }
+
             self.quiet.left.replace(left.keys().copied().collect());
             let records = tokio::select! {
                 biased;
@@ -247,6 +261,7 @@ impl<'a> Reader<'a> {
                 records = consumer.poll(POLL) => records,
             };
             report_removed(consumer, &mut self.reported);
+
             let mut records = match records {
                 Ok(records) if records.is_empty() => continue,
                 Ok(records) => records,
@@ -257,10 +272,12 @@ impl<'a> Reader<'a> {
                 }
                 Err(error) => return Err(super::advise(error)),
             };
+
             let wanted =
                 args.count.map_or(usize::MAX, |count| usize::try_from(count - self.given).unwrap_or(usize::MAX));
             let unwanted = records.split_off(wanted.min(records.len()));
             let records: Arc<[Delivery]> = records.into();
+
             self.quiet.since.set(None);
             let mut printing = pin!(self.printer.print(records.clone()));
             let (printed, code) = tokio::select! {
@@ -268,6 +285,7 @@ impl<'a> Reader<'a> {
                 printed = &mut printing => (Some(printed), None),
                 code = signals.next() => (tokio::time::timeout(PATIENCE, printing).await.ok(), Some(code)),
             };
+
             // Records count as consumed only if printed: the reader of stdout may be gone or stalled.
             let consumed = if matches!(printed, Some(Ok(_))) { &records[..] } else { &[] };
             for record in consumed {
@@ -278,6 +296,7 @@ impl<'a> Reader<'a> {
             self.given += consumed.len() as u64;
             self.bar.inc(consumed.len() as u64);
             self.quiet.since.set(Some(clock::now()));
+
             if args.group.is_some() {
                 // Unprinted records were not consumed: the group resumes after the last printed line.
                 for first in firsts(records[consumed.len()..].iter().chain(&unwanted)) {
@@ -289,6 +308,7 @@ impl<'a> Reader<'a> {
                     lines.for_each(|(record, bytes)| self.unseen.printed(record.partition, record.offset, *bytes));
                 }
             }
+
             match (printed, code) {
                 (Some(Err(error)), _) => return Err(error),
                 (_, Some(code)) => return Ok(Some(code)),
@@ -297,8 +317,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Seeks a group member back to the records left unread in the stdout pipe. Returns whether the pipe's reader quit
-    /// early.
+    /// Seeks a group member back to the records left unread in the stdout pipe. Returns whether the pipe's reader
+    /// exited early.
     async fn leave_unread(&mut self, ended: &mut anyhow::Result<Option<u8>>, signals: &mut Signals) -> bool {
         let unread = match ended {
             Err(error) if super::is_broken_pipe(error) => unseen::PIPE_BYTES,
@@ -310,21 +330,22 @@ impl<'a> Reader<'a> {
                     if let Ok(stopped) = ended {
                         *stopped = Some(code);
                     }
-                    // Ctrl-C also ends the pipe's reader, a moment later.
+                    // Ctrl-C also stops the pipe's reader, a moment later.
                     tokio::time::timeout(PATIENCE, unseen::abandoned(PATIENCE)).await.unwrap_or(0)
                 }
                 unread = unseen::abandoned(PATIENCE) => unread,
             },
         };
+
         for (partition, offset) in self.unseen.firsts(unread) {
-            // The seek fails if the partition was reassigned meanwhile; its new owner goes on with it.
+            // The seek fails if the partition was reassigned meanwhile; its new owner takes over.
             let _ = self.consumer.seek(&self.args.topic, partition, Position::Offset(offset));
         }
         unread > 0
     }
 }
 
-/// Reports records that retention removed before this reader got to them, except those that are `reported` already.
+/// Reports records that retention removed before they were read, except those already in `reported_removals`.
 fn report_removed(consumer: &Consumer, reported: &mut BTreeMap<(String, u32), u64>) {
     for notice in consumer.notices() {
         if let Notice::Removed { topic, partition, offsets } = &notice
@@ -357,7 +378,8 @@ async fn check_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::
     let starts = admin.list_offsets(&args.topic, Position::Earliest).await.map_err(super::advise)?;
     let ends = admin.list_offsets(&args.topic, Position::Latest).await.map_err(super::advise)?;
     for &partition in partitions {
-        let (start, end) = (starts.get(&partition).copied(), ends.get(&partition).copied());
+        let start = starts.get(&partition).copied();
+        let end = ends.get(&partition).copied();
         let nearest = start.filter(|start| offset < *start).or(end.filter(|end| offset > *end));
         if let Some(nearest) = nearest {
             let topic = args.topic.clone();
@@ -367,7 +389,7 @@ async fn check_range(admin: &Admin, args: &Args, partitions: &[u32]) -> anyhow::
     Ok(())
 }
 
-/// Whether all partitions are read up to the end offsets in `left`. Removes the finished partitions from `left`.
+/// Whether all partitions are read up to the end offsets in `remaining`, from which finished partitions are removed.
 fn is_done(consumer: &Consumer, topic: &TopicName, left: &mut BTreeMap<u32, u64>) -> bool {
     left.retain(|partition, end| consumer.position(topic, *partition).is_none_or(|next| next < *end));
     left.is_empty()

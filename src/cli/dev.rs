@@ -1,11 +1,11 @@
-//! `highwater dev`: a cluster of real node processes on this machine. Makes certificates and config files, starts and
-//! supervises `highwater serve` for each node, and says what to type next. Ctrl-C stops all cleanly; however the
-//! supervisor ends, its nodes end with it.
+//! `highwater dev`: a cluster of real node processes on this machine. Creates certificates and config files, starts and
+//! supervises `highwater serve` for each node, and prints example commands. Ctrl-C stops all nodes cleanly; however the
+//! supervisor exits, its nodes stop with it.
 //!
 //! ```text
 //! highwater-dev/
 //!   dev.toml               where clients find the cluster
-//!   certs/                 the authority and one certificate per node
+//!   certs/                 the CA and one certificate per node
 //!   node-1.toml …          each node's config
 //!   node-1/ …              each node's data; node-1.log its log
 //! ```
@@ -38,20 +38,20 @@ use tokio::{
 /// Arguments of `dev`.
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Nodes in the cluster
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: u16,
-    /// Where certificates, configs, data and logs go
+    /// Directory for certificates, config files, data and logs
     #[arg(long, default_value = "highwater-dev", value_name = "DIR")]
     data_dir: PathBuf,
-    /// First port of a new cluster; each node takes four, starting ten above the previous node's [default: 7420]
+    /// First port of a new cluster; each node uses four ports, starting ten above the previous node's [default: 7420]
     #[arg(long)]
     port: Option<u16>,
-    /// First Kafka port of a new cluster; each further node takes the next one [default: 9092, or if taken 9192, 9292,
-    /// …; with --port the port after each node's four]
+    /// First Kafka port of a new cluster; each further node uses the next port [default: 9092, or 9192, 9292, … if that
+    /// is in use; with --port, the port after each node's four]
     #[arg(long)]
     kafka_port: Option<u16>,
-    /// Do not restart nodes that die
+    /// Do not restart nodes that exit
     #[arg(long)]
     no_restart: bool,
 }
@@ -72,6 +72,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let mut terminate = signal(SignalKind::terminate())?;
     let cluster = prepare(&args)?;
     let path = args.data_dir.join("dev.toml");
+
     let mut nodes: Vec<Node> = Vec::new();
     let ended = tokio::select! {
         biased;
@@ -79,6 +80,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         _ = terminate.recv() => Ok(()),
         failed = keep(&args, &cluster, &path, &mut nodes) => failed,
     };
+
     // The nodes are stopped after a signal and after an error alike: no node outlives its supervisor.
     output::tell(format!("stopping {}", output::counted(nodes.len() as u64, "node")));
     let clean = stop(nodes).await;
@@ -94,11 +96,14 @@ async fn keep(args: &Args, cluster: &ClusterFile, path: &Path, nodes: &mut Vec<N
         let child = Some(start(&args.data_dir, node)?);
         nodes.push(Node { child, died: None, node: node.clone(), trouble: Trouble::default() });
     }
+
     write(path, cluster, nodes)?;
     wait_ready(&args.data_dir, nodes).await?;
     // A closed stdout must not stop the cluster.
     let _ = say_hello(args, cluster, begun.elapsed());
-    let (mut is_written, mut trouble) = (true, Trouble::default());
+
+    let mut is_written = true;
+    let mut trouble = Trouble::default();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         is_written &= !supervise(args, nodes);
@@ -122,7 +127,7 @@ struct Trouble(String);
 
 impl Trouble {
     fn told<T>(&mut self, outcome: anyhow::Result<T>) -> Option<T> {
-        let trouble = outcome.as_ref().err().map(|error| format!("{error:#}; it is tried again")).unwrap_or_default();
+        let trouble = outcome.as_ref().err().map(|error| format!("{error:#}; retrying")).unwrap_or_default();
         if !trouble.is_empty() && trouble != self.0 {
             output::tell(&trouble);
         }
@@ -131,8 +136,8 @@ impl Trouble {
     }
 }
 
-/// Creates the folder, certificates and configs, where missing. Writes nothing until all ports are found free. Writes
-/// `dev.toml` last, so that a half-made folder lacks that file and is set up again.
+/// Creates the directory, certificates and configs, where missing. Writes nothing until all ports are found free.
+/// Writes `dev.toml` last, so that a partly created directory lacks that file and is set up again.
 fn prepare(args: &Args) -> anyhow::Result<ClusterFile> {
     let dir = &args.data_dir;
     let path = dir.join("dev.toml");
@@ -146,43 +151,50 @@ fn prepare(args: &Args) -> anyhow::Result<ClusterFile> {
                 before.nodes.len()
             );
         }
+
         let configs: Vec<Config> =
             before.nodes.iter().map(|node| super::config::load(&node.config)).collect::<Result<_, _>>()?;
         let first = configs.first().and_then(|config| config.listeners.0.first()).map(|listener| listener.bind.port());
         if let Some((port, first)) = args.port.zip(first).filter(|(port, first)| port != first) {
             // The nodes know each other by these ports.
             bail!(
-                "the cluster in {} has the ports from {first} on, which stay: leave out --port {port}, or make another \
-                 cluster there with --data-dir",
+                "the cluster in {} uses ports starting at {first}, which cannot be changed; omit --port {port}, or \
+                 create another cluster with --data-dir",
                 dir.display()
             );
         }
+
         are_free(&configs, &in_use(&before))?;
-        return toml::from_str(&std::fs::read_to_string(&path)?).with_context(|| format!("in {}", path.display()));
+        return toml::from_str(&std::fs::read_to_string(&path)?)
+            .with_context(|| format!("failed to parse {}", path.display()));
     }
+
     let port = args.port.unwrap_or(limits::PORT_NATIVE);
     let mut configs: Vec<Config> =
         (1..=args.nodes).map(|id| super::config::dev(port, args.nodes, id)).collect::<Result<_, _>>()?;
     for (config, port) in configs.iter_mut().zip(kafka_ports(args)?) {
         config.listeners.0.push(Listener::new(ListenerKind::Kafka, ([127, 0, 0, 1], port).into()));
     }
+
     if let Some(data) = configs.iter().map(|config| dir.join(&config.node.data_dir)).find(|data| data.exists()) {
         bail!(
-            "{} is there, but {} that belongs to it is not: remove the data, or choose another --data-dir",
+            "data directory {} exists, but its cluster file {} does not; remove the data, or choose another --data-dir",
             data.display(),
             path.display()
         );
     }
     are_free(&configs, "choose other ports with --port")?;
-    std::fs::create_dir_all(dir).with_context(|| format!("could not make {}", dir.display()))?;
+
+    std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let nodes = configs.iter().map(super::config::dev_node).collect();
     let cluster = ClusterFile { name: "dev".into(), ca: "certs/ca.pem".into(), nodes, from_dev: true };
     super::cert::make_certificates(&dir.join("certs"), &cluster.name, args.nodes, |_| None)?;
     for (config, node) in configs.iter().zip(&cluster.nodes) {
         let path = dir.join(&node.config);
         let written = std::fs::write(&path, super::config::dev_config(config));
-        written.with_context(|| format!("could not write {}", path.display()))?;
+        written.with_context(|| format!("failed to write {}", path.display()))?;
     }
+
     cluster.write(&path)?;
     Ok(cluster)
 }
@@ -201,7 +213,7 @@ fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
             all.into_iter().find(is_free).or_else(|| next_to_each_other(limits::PORT_KAFKA))
         }
     };
-    ports.with_context(|| format!("there are not enough ports for {} nodes", args.nodes))
+    ports.with_context(|| format!("not enough ports for {} nodes", args.nodes))
 }
 
 /// Returns advice for when the cluster's ports are in use: another `dev` may be running, and paused nodes outlive
@@ -209,12 +221,12 @@ fn kafka_ports(args: &Args) -> anyhow::Result<Vec<u16>> {
 fn in_use(before: &ClusterFile) -> String {
     let running = before.nodes.iter().filter_map(|node| node.pid.filter(|pid| runs(*pid, node)));
     let running: Vec<_> = running.map(|pid| pid.to_string()).collect();
-    let other = "make another cluster with --data-dir and --port";
+    let other = "create another cluster with --data-dir and --port";
     match running.is_empty() {
-        true => format!("stop what uses it, or {other}"),
+        true => format!("stop the process that uses the port, or {other}"),
         false => format!(
-            "its own nodes may run still, of another `highwater dev` or left behind by one that was killed: stop that one, or \
-             kill {}; or {other}",
+            "the cluster's nodes may still be running, under another `highwater dev` or orphaned by one that was \
+             killed: stop that `highwater dev`, or kill {}; or {other}",
             running.join(" ")
         ),
     }
@@ -224,8 +236,8 @@ fn pid_of(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }
 
-/// Checks that a process is this node, by its folder and arguments: the id of one that ended may be another program's
-/// by now. Without `/proc` the result is always false.
+/// Checks that a process is this node, by its working directory and arguments: the id of a process that exited may have
+/// been reused. Without `/proc` the result is always false.
 fn runs(pid: u32, node: &ClusterNode) -> bool {
     let Some(name) = node.config.file_name() else { return false };
     let Ok(config) = Path::new(&format!("/proc/{pid}/cwd")).join(name).canonicalize() else { return false };
@@ -245,7 +257,7 @@ fn are_free(configs: &[Config], advice: &str) -> anyhow::Result<()> {
                 Some(error) if error.kind() == ErrorKind::AddrInUse => {
                     bail!("{address} ({protocol}) is in use: is another cluster running? ({advice})")
                 }
-                Some(error) => bail!("cannot listen on {address} ({protocol}): {error} ({advice})"),
+                Some(error) => bail!("failed to listen on {address} ({protocol}): {error} ({advice})"),
                 None => {}
             }
         }
@@ -256,10 +268,11 @@ fn are_free(configs: &[Config], advice: &str) -> anyhow::Result<()> {
 fn start(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
     let path = dir.join(format!("node-{}.log", node.id));
     let log = std::fs::File::options().create(true).append(true).mode(0o600).open(&path);
-    let log = log.with_context(|| format!("could not write {}", path.display()))?;
-    let config = node.config.file_name().context("a config file has a name")?;
+    let log = log.with_context(|| format!("failed to open {}", path.display()))?;
+    let config = node.config.file_name().context("the config path has no file name")?;
+
     // The node gets its own process group, so that Ctrl-C in the terminal reaches only the supervisor. Its stdin pipe
-    // closes when the supervisor ends, even by SIGKILL, and the node then stops.
+    // closes when the supervisor exits, even by SIGKILL, and the node then stops.
     Command::new(std::env::current_exe()?)
         .arg("serve")
         .arg("--config")
@@ -271,7 +284,7 @@ fn start(dir: &Path, node: &ClusterNode) -> anyhow::Result<Child> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .with_context(|| format!("could not start node {}", node.id))
+        .with_context(|| format!("failed to start node {}", node.id))
 }
 
 /// Restarts nodes that died. Returns whether a process id changed.
@@ -281,19 +294,21 @@ fn supervise(args: &Args, nodes: &mut [Node]) -> bool {
         if let Some(child) = &mut node.child
             && let Ok(Some(status)) = child.try_wait()
         {
-            output::tell(format!("node {} died ({status})", node.node.id));
+            output::tell(format!("node {} exited ({status})", node.node.id));
             node.child = None;
             node.died = Some(clock::now());
             changed = true;
         }
+
         if node.child.is_none() && !args.no_restart && node.died.is_some_and(|died| died.elapsed() >= RESTART_AFTER) {
             node.child = node.trouble.told(start(&args.data_dir, &node.node));
             if node.child.is_none() {
                 node.died = Some(clock::now());
                 continue;
             }
+
             node.died = None;
-            output::tell(format!("node {} started again", node.node.id));
+            output::tell(format!("node {} restarted", node.node.id));
             changed = true;
         }
     }
@@ -318,18 +333,19 @@ async fn wait_ready(dir: &Path, nodes: &mut [Node]) -> anyhow::Result<()> {
             {
                 let id = node.node.id;
                 let log = dir.join(format!("node-{id}.log"));
-                bail!("node {id} stopped at once ({status}); the end of {}:\n{}", log.display(), tail(&log));
+                bail!("node {id} exited during startup ({status}); last lines of {}:\n{}", log.display(), tail(&log));
             }
             if !is_ready(&node.node.http).await {
                 waiting.push(node.node.id.to_string());
             }
         }
+
         if waiting.is_empty() {
             return Ok(());
         }
         if start.elapsed() > READY_MAX {
             bail!(
-                "node {} is not ready after {} s; see {}",
+                "node {} did not become ready within {} s; see {}",
                 waiting.join(" and "),
                 READY_MAX.as_secs(),
                 dir.join("node-*.log").display()
@@ -367,12 +383,14 @@ async fn stop(nodes: Vec<Node>) -> bool {
     for (_, child) in &children {
         send(child.id(), Signal::INT);
     }
+
     let start = clock::now();
     let mut clean = true;
     while !children.is_empty() && start.elapsed() < STOP_MAX {
         children.retain_mut(|(_, child)| matches!(child.try_wait(), Ok(None)));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     for (id, mut child) in children {
         output::tell(format!("node {id} did not stop within {} s and was killed", STOP_MAX.as_secs()));
         clean = child.kill().is_err() && clean;
@@ -392,28 +410,31 @@ fn say_hello(args: &Args, cluster: &ClusterFile, took: Duration) -> anyhow::Resu
         .nodes
         .iter()
         .map(|node| vec![format!("node {}", node.id), node.native.clone(), format!("http://{}/metrics", node.http)]);
-    let table = output::table(&["", "CLIENTS", "METRICS"], rows);
+    let table = output::table(&["", "ADDRESS", "METRICS"], rows);
+
     let kafka: Vec<_> = cluster.nodes.iter().map(|node| node.kafka.as_str()).filter(|it| !it.is_empty()).collect();
     // Comma-separated, as Kafka's `bootstrap.servers` takes it.
     let kafka = if kafka.is_empty() { String::new() } else { format!("\nkafka {}", kafka.join(",")) };
+
     let flag = if args.data_dir == Path::new("highwater-dev") {
         String::new()
     } else {
         format!(" --cluster {}", output::quoted(&args.data_dir.join("dev.toml").display().to_string()))
     };
+
     output::say(format!(
         "A cluster of {} is ready after {:.2} s.
 
 {table}{kafka}
 
-Try, in another terminal:
+Try these commands in another terminal:
   highwater{flag} topic create orders --partitions 3
   seq 1000 | highwater{flag} produce orders
   highwater{flag} consume orders -g billing --count 1000
   highwater{flag} cluster status
 
-Programs in Rust connect with the CA {}.
-Ctrl-C stops it; the data stays in {}.",
+Rust clients connect with the CA certificate {}.
+Press Ctrl-C to stop; the data is kept in {}.",
         output::counted(cluster.nodes.len() as u64, "node"),
         took.as_secs_f64(),
         args.data_dir.join(&cluster.ca).display(),
@@ -449,8 +470,10 @@ mod tests {
 
     #[test]
     fn a_port_in_use_leaves_nothing_behind() {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free());
+        let folder = tempfile::tempdir().unwrap();
+        let port = free();
         let args = args(folder.path(), Some(port));
+
         for n in 0..3 {
             let taken = UdpSocket::bind(("127.0.0.1", port + n)).unwrap();
             let said = refused(&args);
@@ -460,29 +483,34 @@ mod tests {
             );
             drop(taken);
         }
+
         let taken = TcpListener::bind(("127.0.0.1", port + 3)).unwrap();
         assert!(refused(&args).contains("(TCP) is in use"));
         drop(taken);
+
         assert!(!args.data_dir.exists());
         assert_eq!(prepare(&args).unwrap().nodes.len(), 1);
     }
 
     #[test]
     fn a_half_made_folder_is_made_anew() {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free());
+        let folder = tempfile::tempdir().unwrap();
+        let port = free();
         let args = args(folder.path(), Some(port));
         super::super::cert::make_certificates(&args.data_dir.join("certs"), "dev", 1, |_| None).unwrap();
         std::fs::write(args.data_dir.join("node-1.toml"), "half").unwrap();
+
         prepare(&args).unwrap();
         let config = super::super::config::load(&args.data_dir.join("node-1.toml")).unwrap();
         assert_eq!(config.node.peer_bind.port(), port + 1);
-        // A folder that has node data but no `dev.toml` is refused.
+
+        // A directory that has node data but no `dev.toml` is rejected.
         std::fs::remove_file(args.data_dir.join("dev.toml")).unwrap();
         std::fs::create_dir(args.data_dir.join("node-1")).unwrap();
         assert!(refused(&args).contains("remove the data"));
     }
 
-    /// A failed restart (full disk, no file descriptors) is retried after a pause and does not end the supervisor.
+    /// A failed restart (full disk, no file descriptors) is retried after a delay and does not stop the supervisor.
     #[tokio::test(start_paused = true)]
     async fn a_node_that_cannot_be_started_again_takes_no_other_along() {
         let folder = tempfile::tempdir().unwrap();
@@ -490,29 +518,34 @@ mod tests {
         let config = super::super::config::dev(14_000, 1, 1).unwrap();
         let node = super::super::config::dev_node(&config);
         let mut nodes = [Node { node, child: None, died: Some(clock::now()), trouble: Trouble::default() }];
+
         for _ in 0..3 {
             tokio::time::sleep(RESTART_AFTER).await;
             assert!(!supervise(&args, &mut nodes));
             let waits = nodes[0].died.is_some_and(|died| died.elapsed() < RESTART_AFTER);
-            assert!(waits, "it is tried again, and not all the time");
+            assert!(waits, "each failed restart starts a new delay");
         }
     }
 
     #[test]
     fn a_cluster_keeps_its_ports() {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free());
+        let folder = tempfile::tempdir().unwrap();
+        let port = free();
         prepare(&args(folder.path(), Some(port))).unwrap();
+
         let said = refused(&args(folder.path(), Some(port + 100)));
-        assert!(said.contains(&format!("ports from {port} on")) && said.contains("--data-dir"), "{said}");
+        assert!(said.contains(&format!("ports starting at {port}")) && said.contains("--data-dir"), "{said}");
         assert_eq!(prepare(&args(folder.path(), Some(port))).unwrap(), prepare(&args(folder.path(), None)).unwrap());
+
         let _taken = TcpListener::bind(("127.0.0.1", port + 3)).unwrap();
-        assert!(refused(&args(folder.path(), None)).contains("stop what uses it"));
-        // A supervisor that was killed left a process id behind, which is of another program by now.
+        assert!(refused(&args(folder.path(), None)).contains("stop the process"));
+
+        // A supervisor that was killed left a process id behind, which another program has reused.
         let path = folder.path().join("dev/dev.toml");
         let mut left = ClusterFile::read(&path).unwrap();
         left.nodes[0].pid = Some(std::process::id());
         left.write(&path).unwrap();
         let said = refused(&args(folder.path(), None));
-        assert!(said.contains("stop what uses it") && !said.contains("kill"), "{said}");
+        assert!(said.contains("stop the process") && !said.contains("kill"), "{said}");
     }
 }

@@ -1,5 +1,5 @@
-//! `highwater dlq`: lists, shows, replays and purges *dead* records: those that a work queue gave up and copied to its
-//! dead-letter topic. The *list* holds the dead records that are not yet replayed or purged.
+//! `highwater dlq`: lists, shows, replays and purges dead letters: records that a work queue gave up on and copied to
+//! its dead-letter topic. Only dead letters that are not yet replayed or purged are listed.
 
 use super::{
     Context,
@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, io::Write as _, process::ExitCode};
 
 /// Name of the work queue on a dead-letter topic that tracks which of its records are not yet replayed or purged.
 pub(super) const DLQ: &str = "dlq";
-/// The prefix of the headers that describe a dead record's history.
+/// The prefix of the headers that describe a dead letter's history.
 const PREFIX: &str = "dead-letter-";
 /// The number of characters that a table shows of a key.
 const KEY_CHARS: usize = 60;
@@ -26,25 +26,25 @@ const KEY_CHARS: usize = 60;
 /// Subcommands of `highwater dlq`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// List a queue's dead records, with the reason for each
+    /// List a queue's dead letters, with the failure reason of each
     #[command(alias = "ls")]
     List(Which),
-    /// Print the values of dead records
+    /// Print the values of dead letters
     Show(Which),
-    /// Produce dead records again, to their topic or another one, and take them off the list
+    /// Replay dead letters to their original topic or another one, and remove them from the list
     ///
-    /// The copies are new records: every group that reads that topic gets them.
+    /// Replayed records are new records: every consumer group and work queue that reads the topic receives them.
     Replay {
         #[command(flatten)]
         which: Which,
-        /// To this topic [default: where they came from]
+        /// Destination topic [default: the original topic]
         #[arg(long, value_name = "TOPIC")]
         to: Option<TopicName>,
         /// Only list the records; change nothing
         #[arg(long)]
         dry_run: bool,
     },
-    /// Take dead records off the list for good
+    /// Permanently remove dead letters from the list
     Purge {
         #[command(flatten)]
         which: Which,
@@ -54,12 +54,12 @@ pub(super) enum Command {
     },
 }
 
-/// Options that select dead records.
+/// Options that select dead letters.
 #[derive(clap::Args)]
 pub(super) struct Which {
-    /// The topic that the dead records came from
+    /// Original topic of the dead letters
     topic: TopicName,
-    /// The group whose queue gave them up [default: the topic's only queue]
+    /// Work queue that dead-lettered the records [default: the topic's only queue]
     #[arg(short, long, value_name = "GROUP")]
     group: Option<GroupName>,
     /// Only these records, by the numbers that `dlq list` shows [default: all]
@@ -96,13 +96,13 @@ pub(super) struct Letter {
     group: String,
     key: Option<String>,
     pub(super) attempts: u32,
-    /// Time at which the queue gave the record up.
+    /// Time at which the record was dead-lettered.
     died: String,
     pub(super) reason: String,
 }
 
 impl Letter {
-    /// Whether the record was given up by the queue of `group` on `topic`: several queues may share a dead-letter
+    /// Whether the record was dead-lettered by the queue of `group` on `topic`: several queues may share a dead-letter
     /// topic.
     pub(super) fn is_from(&self, topic: &TopicName, group: &GroupName) -> bool {
         self.group == group.as_str() && self.from.split('/').next() == Some(topic.as_str())
@@ -114,7 +114,7 @@ impl Letter {
 }
 
 impl Row for Letter {
-    const COLUMNS: &'static [&'static str] = &["N", "FROM", "KEY", "ATTEMPTS", "DIED", "REASON"];
+    const COLUMNS: &'static [&'static str] = &["N", "FROM", "KEY", "ATTEMPTS", "DEAD SINCE", "REASON"];
     fn cells(&self) -> Vec<String> {
         let key = match self.key.as_deref().unwrap_or("-") {
             key if key.chars().count() > KEY_CHARS => key.chars().take(KEY_CHARS).chain(['…']).collect::<String>(),
@@ -159,7 +159,7 @@ pub(super) async fn topic_of(
     let admin = client.admin();
     let queues = admin.queues_of(group).await.map_err(super::advise)?;
     let queue = queues.get(topic).with_context(|| {
-        format!("topic {topic} has no queue {group}; `highwater topic describe {topic}` shows those that it has")
+        format!("queue {group} not found in topic {topic}; list its queues with `highwater topic describe {topic}`")
     })?;
     let dead = queue.dead_letter_of(topic, group)?;
     Ok(admin.topics().await.map_err(super::advise)?.into_iter().map(|topic| topic.name).find(|name| *name == dead))
@@ -171,7 +171,7 @@ async fn only_queue_of(client: &Client, topic: &TopicName) -> anyhow::Result<Gro
     match groups.collect::<Vec<_>>()[..] {
         [] => anyhow::bail!("topic {topic} has no work queue"),
         [group] => Ok(group.parse()?),
-        ref groups => anyhow::bail!("topic {topic} has the queues {}: say which with -g", groups.join(", ")),
+        ref groups => anyhow::bail!("topic {topic} has several queues ({}); select one with -g", groups.join(", ")),
     }
 }
 
@@ -182,13 +182,15 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
         Some(group) => group.clone(),
         None => only_queue_of(client, &which.topic).await?,
     };
-    let like = if which.is_all() { "" } else { " like that" };
-    let nothing = format!("queue {group} of topic {} has no dead records{like}", which.topic);
+
+    let like = if which.is_all() { "" } else { " that match the filter" };
+    let nothing = format!("queue {group} of topic {} has no dead letters{like}", which.topic);
     let browse = match topic_of(client, &which.topic, &group).await? {
         Some(dead) => Some(client.browse(&DLQ.parse()?, &dead).await.map_err(super::advise)?),
         None => None,
     };
     let mut left = Pages { browse, which, group: &group, unseen: which.numbers.clone(), count: 0 };
+
     match &command {
         Command::List(_) | Command::Replay { dry_run: true, .. } | Command::Purge { dry_run: true, .. } => {
             let mut letters = Vec::new();
@@ -200,6 +202,7 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
                 }
                 letters.extend(page.into_iter().map(|(letter, _)| letter));
             }
+
             if !letters.is_empty() {
                 context.output.rows(&letters, "")?;
             }
@@ -211,9 +214,10 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
                         output::say(serde_json::to_string(&Consumed::from(&record))?)?;
                         continue;
                     }
+
                     let Letter { n, from, attempts, died, reason, .. } = letter;
                     let attempts = output::counted(attempts.into(), "attempt");
-                    context.hint(|| format!("{n}: {from}, {attempts} until {died}: {reason}"));
+                    context.hint(|| format!("{n}: {from}, dead-lettered at {died} after {attempts}: {reason}"));
                     let mut out = std::io::stdout();
                     out.write_all(record.value.as_deref().unwrap_or_default())?;
                     out.write_all(b"\n")?;
@@ -231,43 +235,47 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
                 for receipt in receipts {
                     receipt.await.map_err(super::advise)?;
                 }
+
                 // Records leave the list only after their copies are acknowledged, so that a crash loses none.
                 forget(client, &page).await?;
             }
-            let said = || format!("{} produced to {to} again", output::counted(left.count, "record"));
+
+            let said = || format!("{} replayed to {to}", output::counted(left.count, "record"));
             context.output.value(&serde_json::json!({ "replayed": left.count, "to": to.as_str() }), said)?;
             if left.count > 0 {
-                context.hint(|| format!("every group that reads {to} gets them as new records"));
+                context.hint(|| format!("every consumer group and queue that reads {to} receives them as new records"));
             }
         }
         Command::Purge { .. } => {
             while let Some(page) = left.read().await? {
                 forget(client, &page).await?;
             }
-            let said = || format!("{} removed", output::counted(left.count, "dead record"));
+            let said = || format!("{} purged", output::counted(left.count, "dead letter"));
             context.output.value(&serde_json::json!({ "purged": left.count }), said)?;
         }
     }
+
     let unseen: Vec<_> = left.unseen.iter().map(u64::to_string).collect();
     anyhow::ensure!(
         unseen.is_empty(),
-        "not on the list: {}; `highwater dlq list {} -g {group}` shows what is",
+        "dead letters not found: {}; list the available ones with `highwater dlq list {} -g {group}`",
         unseen.join(", "),
         which.topic
     );
+
     if left.count == 0 {
         context.hint(|| nothing);
     }
     Ok(())
 }
 
-/// Reader that returns, page by page, the dead records that a command's options select.
+/// Reader that returns, page by page, the dead letters that a command's options select.
 struct Pages<'a> {
-    /// Cursor over the dead-letter topic; absent if that topic does not exist yet (the first dead record creates it).
+    /// Cursor over the dead-letter topic; absent if that topic does not exist yet (the first dead letter creates it).
     browse: Option<Browse>,
     which: &'a Which,
     group: &'a GroupName,
-    /// Numbers of requested dead records that have not been found yet.
+    /// Numbers of requested dead letters that have not been found yet.
     unseen: Vec<u64>,
     /// Number of records returned so far.
     count: u64,
@@ -299,6 +307,7 @@ async fn forget(client: &Client, page: &[(Letter, Delivery)]) -> anyhow::Result<
             _ => records.push((record.offset, record.offset + 1)),
         }
     }
+
     for ((dead, partition), records) in by_partition {
         let purged = client.admin().purge_queue(&DLQ.parse()?, dead, partition, records).await;
         purged.map_err(super::advise)?;

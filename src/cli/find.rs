@@ -44,10 +44,11 @@ pub struct ClusterNode {
 }
 
 impl ClusterFile {
-    /// Reads a file that `dev` wrote, and resolves the paths `ca` and `config` against the file's folder.
+    /// Reads a file that `dev` wrote, and resolves the paths `ca` and `config` against the file's directory.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))?;
-        let mut file: Self = toml::from_str(&text).with_context(|| format!("{} is no cluster file", path.display()))?;
+        let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+        let mut file: Self =
+            toml::from_str(&text).with_context(|| format!("invalid cluster file {}", path.display()))?;
         let folder = path.parent().unwrap_or(Path::new("."));
         file.from_dev = true;
         file.ca = folder.join(&file.ca);
@@ -62,8 +63,8 @@ impl ClusterFile {
         let text =
             format!("# Written by `highwater dev`; commands read it to find the cluster.\n{}", toml::to_string(self)?);
         let new = path.with_extension("toml.new");
-        std::fs::write(&new, text).with_context(|| format!("could not write {}", new.display()))?;
-        std::fs::rename(&new, path).with_context(|| format!("could not write {}", path.display()))
+        std::fs::write(&new, text).with_context(|| format!("failed to write {}", new.display()))?;
+        std::fs::rename(&new, path).with_context(|| format!("failed to write {}", path.display()))
     }
 
     /// Whether the file was written by a `highwater dev` that has stopped since.
@@ -86,22 +87,26 @@ pub fn find(given: Option<&Path>) -> anyhow::Result<ClusterFile> {
             None => (PathBuf::from(DEV_FILE), "default"),
         },
     };
+
     if !path.exists() {
         if how == "default" {
             bail!(
-                "no cluster here: {DEV_FILE} does not exist. Start one with `highwater dev`, or name one with --cluster FILE or $HIGHWATER_CLUSTER"
+                "no cluster found: {DEV_FILE} does not exist; start one with `highwater dev`, or select one with \
+                 --cluster FILE or $HIGHWATER_CLUSTER"
             );
         }
         bail!(
-            "{} (from {how}) does not exist: name the dev.toml of a `highwater dev` or a node's config file",
+            "{} (from {how}) does not exist; specify the dev.toml of a `highwater dev` cluster or a node's config file",
             path.display()
         );
     }
-    let text = std::fs::read_to_string(&path).with_context(|| format!("could not read {}", path.display()))?;
-    let table: toml::Table = text.parse().with_context(|| format!("{} is not TOML", path.display()))?;
+
+    let text = std::fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
+    let table: toml::Table = text.parse().with_context(|| format!("invalid TOML in {}", path.display()))?;
     if !table.contains_key("cluster") {
         return ClusterFile::read(&path);
     }
+
     let mut cluster = super::config::cluster_of(&path)?;
     cluster.ca = authority(&cluster.ca, &path)?;
     Ok(cluster)
@@ -114,11 +119,14 @@ fn authority(ca: &Path, config: &Path) -> anyhow::Result<PathBuf> {
     if let Some(found) = [ca, &beside].into_iter().find(|path| path.exists()) {
         return Ok(found.to_owned());
     }
-    let (ca, beside, config) = (ca.display().to_string(), beside.display().to_string(), config.display());
-    let places = if ca == beside { ca } else { format!("{ca} nor {beside}") };
+
+    let ca = ca.display().to_string();
+    let beside = beside.display().to_string();
+    let config = config.display();
+    let places = if ca == beside { ca } else { format!("{ca} or {beside}") };
     bail!(
-        "no file {places}: it is the certificate of the cluster's authority that {config} names. Run this in the folder that \
-         the node runs in, or bring that file here; a new one would not fit"
+        "CA certificate not found at {places} (set in {config}); run this command in the node's working directory, or \
+         copy that file here (a newly created CA would not match the cluster)"
     )
 }
 
@@ -141,6 +149,7 @@ mod tests {
         ClusterFile { name: "dev".into(), ca: "ca.pem".into(), nodes: vec![node], from_dev: false }
             .write(&path)
             .unwrap();
+
         let file = find(Some(&path)).unwrap();
         assert_eq!(file.ca, folder.path().join("ca.pem"));
         assert_eq!(file.nodes[0].config, folder.path().join("node-1.toml"));
@@ -153,9 +162,11 @@ mod tests {
         let path = folder.path().join("node-1.toml");
         let config = super::super::config::dev(17420, 1, 1).unwrap();
         std::fs::write(&path, super::super::config::dev_config(&config)).unwrap();
+
         let said = find(Some(&path)).unwrap_err().to_string();
         let beside = folder.path().join("certs/ca.pem");
-        assert!(said.contains(&format!("no file certs/ca.pem nor {}", beside.display())), "{said}");
+        assert!(said.contains(&format!("not found at certs/ca.pem or {}", beside.display())), "{said}");
+
         std::fs::create_dir(folder.path().join("certs")).unwrap();
         std::fs::write(&beside, "a certificate").unwrap();
         assert_eq!(find(Some(&path)).unwrap().ca, beside);
@@ -166,7 +177,8 @@ mod tests {
         let error = find(Some(Path::new("/nowhere/x.toml"))).unwrap_err().to_string();
         assert_eq!(
             error,
-            "/nowhere/x.toml (from --cluster) does not exist: name the dev.toml of a `highwater dev` or a node's config file"
+            "/nowhere/x.toml (from --cluster) does not exist; specify the dev.toml of a `highwater dev` cluster or a \
+             node's config file"
         );
     }
 }

@@ -5,8 +5,11 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 /// Commands of other tools, with their equivalents here.
 const COMMANDS: [(&[&str], &str); 11] = [
     (&["status", "health", "info"], "highwater cluster status"),
-    (&["start", "up", "run", "server"], "highwater dev (a cluster on this machine) or highwater serve (one node)"),
-    (&["stop", "down", "restart"], "Ctrl-C where `highwater dev` runs, or SIGTERM to the process of a node"),
+    (&["start", "up", "run", "server"], "highwater dev (a local cluster) or highwater serve (one node)"),
+    (
+        &["stop", "down", "restart"],
+        "press Ctrl-C in the terminal of `highwater dev`, or send SIGTERM to a node's process",
+    ),
     (&["version"], "highwater --version"),
     (&["create", "new"], "highwater topic create NAME"),
     (&["list", "ls"], "highwater topic list"),
@@ -19,19 +22,22 @@ const COMMANDS: [(&[&str], &str); 11] = [
 
 /// Options of other tools, with their equivalents here.
 const OPTIONS: [(&[&str], &str); 8] = [
-    (&["--topic", "-t"], "the topic stands by itself, as in `highwater consume orders`"),
+    (&["--topic", "-t"], "the topic is a positional argument, as in `highwater consume orders`"),
     (&["-n", "-c", "--max-messages", "--limit", "--max"], "use --count N"),
     (
         &["--offset", "--from-beginning", "--begin", "--since", "--start"],
         "use --from, as in `--from earliest` or `--from 2h`",
     ),
     (&["-f", "--tail"], "use --follow"),
-    (&["-K", "--key", "--delimiter", "--property"], "use --key-separator TEXT: keys stand in front of it in each line"),
+    (
+        &["-K", "--key", "--delimiter", "--property"],
+        "use --key-separator TEXT: each line has the key, the separator, then the value",
+    ),
     (
         &["-b", "--bootstrap-server", "--broker", "--brokers", "--server", "--url"],
-        "name the cluster with --cluster FILE",
+        "select the cluster with --cluster FILE",
     ),
-    (&["--config", "--conf"], "settings are given as --set NAME=VALUE"),
+    (&["--config", "--conf"], "pass settings with --set NAME=VALUE"),
     (&["--format", "--json"], "use -o json"),
 ];
 
@@ -42,6 +48,7 @@ pub(super) fn explained(mut error: clap::Error) -> clap::Error {
         ErrorKind::UnknownArgument => (ContextKind::InvalidArg, &OPTIONS[..]),
         _ => return error,
     };
+
     let Some(ContextValue::String(typed)) = error.get(kind) else { return error };
     let typed = typed.split(['=', ' ']).next().unwrap_or_default();
     if let Some((_, meant)) = words.iter().find(|(all, _)| all.contains(&typed)) {
@@ -60,7 +67,8 @@ mod tests {
     use clap::Parser as _;
 
     fn said(words: &str) -> String {
-        let error = crate::cli::Args::try_parse_from(words.split(' ')).err().expect("these words make no sense");
+        let error =
+            crate::cli::Args::try_parse_from(words.split(' ')).err().expect("the command line should be invalid");
         let text = explained(error).to_string();
         text.lines().filter(|line| line.contains("error") || line.contains("tip")).collect::<Vec<_>>().join("\n")
     }
@@ -74,17 +82,18 @@ mod tests {
             "topic describe orders --topic x",
             "produce x -b y",
         ];
+
         insta::assert_snapshot!(all.map(|words| said(&format!("highwater {words}"))).join("\n"), @r"
         error: unrecognized subcommand 'status'
           tip: highwater cluster status
         error: unexpected argument '-t' found
-          tip: the topic stands by itself, as in `highwater consume orders`
+          tip: the topic is a positional argument, as in `highwater consume orders`
         error: unexpected argument '--offset' found
           tip: use --from, as in `--from earliest` or `--from 2h`
         error: unexpected argument '--topic' found
-          tip: the topic stands by itself, as in `highwater consume orders`
+          tip: the topic is a positional argument, as in `highwater consume orders`
         error: unexpected argument '-b' found
-          tip: name the cluster with --cluster FILE
+          tip: select the cluster with --cluster FILE
         ");
     }
 

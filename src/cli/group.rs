@@ -25,33 +25,33 @@ const NAMESAKE_WAIT: Duration = Duration::from_secs(3);
 /// Subcommands of `highwater group`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// List all groups and work queues
+    /// List all consumer groups and work queues
     #[command(alias = "ls")]
     List,
-    /// Show a group's members, committed offsets and lag, or a work queue's remaining, failed and blocked records
+    /// Show a consumer group's members, offsets and lag, or a work queue's remaining, failed and blocked records
     Describe {
-        /// The group's name
+        /// Name of the consumer group or work queue
         group: GroupName,
     },
-    /// Move the committed offsets of a group that has no members now
+    /// Reset the committed offsets of a consumer group that has no active members
     Reset {
-        /// The group's name
+        /// Consumer group name
         group: GroupName,
         /// New position: earliest, latest, an offset, a time (2026-01-31T10:00Z; UTC by default; @SECONDS since 1970)
         /// or an age (2h, 7d)
         #[arg(long, value_name = "POSITION", value_parser = time::position, allow_hyphen_values = true)]
         to: Position,
-        /// Only this topic; may be given many times [default: all topics of the group]
+        /// Reset only this topic; can be repeated [default: all topics of the consumer group]
         #[arg(long = "topic", value_name = "TOPIC")]
         topics: Vec<TopicName>,
-        /// Only this partition of the topics; may be given many times [default: all]
+        /// Reset only this partition of the topics; can be repeated [default: all]
         #[arg(long = "partition", value_name = "N", requires = "topics")]
         partitions: Vec<u32>,
     },
-    /// Remove a group that has no members now, with its offsets
+    /// Delete a consumer group that has no active members, and its committed offsets
     #[command(alias = "rm")]
     Delete {
-        /// The group's name
+        /// Consumer group name
         group: GroupName,
     },
 }
@@ -98,15 +98,15 @@ fn work_queues(topics: &[TopicMetadata]) -> BTreeSet<String> {
 }
 
 /// Returns the topics of the consumer group that has a work queue's name; `None` if there is none, or its coordinator
-/// does not answer soon.
+/// does not respond in time.
 pub(super) async fn namesake(admin: &Admin, queue: &GroupName) -> Option<BTreeSet<String>> {
     let group = timeout(NAMESAKE_WAIT, admin.group_description(queue)).await.ok()?.ok()?;
     Some(group.partitions.into_iter().map(|partition| partition.name).collect())
 }
 
-/// Returns the result of a group's reset `to` a position, or of its deletion. Neither affects a work queue, which is a
-/// topic's setting: if a queue has that name (in one of the topics of `only`, unless that is empty), the user is told
-/// the commands that do the same to it.
+/// Returns the result of a consumer group's reset `to` a position, or of its deletion. Neither affects a work queue,
+/// which is a topic setting: if a queue has that name (in one of the topics of `topic_filter`, unless that is empty),
+/// the equivalent commands for the queue are suggested.
 async fn explained<T>(
     admin: &Admin,
     group: &GroupName,
@@ -117,7 +117,8 @@ async fn explained<T>(
     if result.as_ref().is_err_and(|error| error.code() != Some(Code::UnknownGroup)) {
         return result.map_err(super::advise);
     }
-    // A success is not kept waiting for a notice; an error is worth the client's whole patience.
+
+    // A success is not delayed long for a notice; an error is worth the client's full request timeout.
     let wait = if result.is_ok() { NAMESAKE_WAIT } else { Duration::MAX };
     let mut topics = timeout(wait, admin.topics()).await.ok().and_then(Result::ok).unwrap_or_default();
     let is_listed = work_queues(&topics).contains(group.as_str());
@@ -125,30 +126,34 @@ async fn explained<T>(
     let queue =
         topics.iter().find_map(|topic| Some((&topic.name, queues_in(topic).find(|(name, _)| name == group)?.1)));
     let Some((topic, queue)) = queue else { return result.map_err(super::advise) };
-    let (alter, setting) = (format!("highwater topic alter {topic}"), format!("{QUEUE_SETTING}{group}"));
+
+    let alter = format!("highwater topic alter {topic}");
+    let setting = format!("{QUEUE_SETTING}{group}");
     let then = match to {
         None => String::new(),
-        Some(Position::Time(_)) => "; a new one can start at earliest, latest or an offset, not at a time".into(),
+        Some(Position::Time(_)) => "; a new queue can start at earliest, latest or an offset, not at a time".into(),
         Some(start) => {
-            format!(", then `{alter} --set {setting}='{}'` starts it there", QueueSpec { id: 0, start, ..queue })
+            format!(", then recreate it there with `{alter} --set {setting}='{}'`", QueueSpec { id: 0, start, ..queue })
         }
     };
-    let said = format!("a work queue of topic {topic}: `{alter} --unset {setting}` removes that queue{then}");
+    let said = format!("a work queue of topic {topic}; delete the queue with `{alter} --unset {setting}`{then}");
+
     let done = result.map_err(|_| anyhow::anyhow!("{group} is {said}"))?;
-    output::tell(format!("this changes the consumer group alone; {group} is also {said}"));
+    output::tell(format!("only the consumer group was changed: {group} is also {said}"));
     Ok(done)
 }
 
-/// Lists the consumer groups, and tells the user if the list may be incomplete.
+/// Lists the consumer groups, and warns if the list may be incomplete.
 pub(super) async fn listed(admin: &Admin) -> anyhow::Result<Vec<GroupSummary>> {
     let found = admin.groups().await.map_err(super::advise)?;
     for (node, why) in &found.missing {
-        output::tell(format!("groups may be missing, if node {node} still coordinates any: {why}"));
+        output::tell(format!("consumer groups coordinated by node {node} may be missing from the list: {why}"));
     }
     if !found.homes_missing.is_empty() {
         let coordinators: Vec<_> = found.homes_missing.iter().map(u64::to_string).collect();
         output::tell(format!(
-            "groups of these coordinators are missing, as no leader of them answers: {}; start the nodes that are down",
+            "the list omits the consumer groups of coordinators without a responding leader: {}; \
+             start the nodes that are down",
             coordinators.join(", ")
         ));
     }
@@ -199,7 +204,7 @@ struct QueueRow {
     expired: u64,
     purged: u64,
     /// Number of keys blocked by a failed record. `blocked_records` counts the records that wait behind such records,
-    /// and `blocked_most_by` is the offset of the failed record that blocks the most.
+    /// and `top_blocking_offset` is the offset of the failed record that blocks the most.
     blocked_keys: u64,
     blocked_records: u64,
     blocked_most_by: Option<u64>,
@@ -210,8 +215,8 @@ impl Row for QueueRow {
     const COLUMNS: &'static [&'static str] = &[
         "TOPIC",
         "PARTITION",
-        "LEFT",
-        "AT WORK",
+        "REMAINING",
+        "IN PROGRESS",
         "FAILED",
         "ATTEMPTS",
         "OLDEST OFFSET",
@@ -221,8 +226,8 @@ impl Row for QueueRow {
         "PURGED",
     ];
     fn cells(&self) -> Vec<String> {
-        let (attempts, numbers) =
-            (self.attempts.to_string(), [self.accepted, self.dead + self.dying, self.expired, self.purged]);
+        let attempts = self.attempts.to_string();
+        let numbers = [self.accepted, self.dead + self.dying, self.expired, self.purged];
         let first =
             [self.partition.to_string(), self.unsettled.to_string(), self.leased.to_string(), self.failed.to_string()];
         let cells = std::iter::once(self.topic.clone()).chain(first).chain([attempts, or_dash(self.oldest)]);
@@ -262,24 +267,31 @@ async fn describe_queue(
     let topics: Vec<_> = queues.keys().cloned().collect();
     let states = admin.describe_queue(group, &topics, None).await.map_err(super::advise)?;
     let rows: Vec<_> = states.into_iter().map(QueueRow::from).collect();
+
     if context.output == Output::Table {
         for (topic, queue) in &queues {
             output::say(format!("work queue {group} of topic {topic}: {queue}"))?;
         }
     }
     context.output.rows(&rows, "")?;
+
     for row in rows.iter().filter(|row| !row.stuck.is_empty()) {
-        output::tell(format!("{} dead records of {}/{} wait: {}", row.dying, row.topic, row.partition, row.stuck));
+        output::tell(format!(
+            "{}/{}: dead-lettering is blocked with {} pending: {}",
+            row.topic, row.partition, row.dying, row.stuck
+        ));
     }
+
     for row in rows.iter().filter(|_| context.output == Output::Table) {
         let Some(worst) = row.blocked_most_by else { continue };
-        let (keys, records) =
-            (output::counted(row.blocked_keys, "key"), output::counted(row.blocked_records, "record"));
+        let keys = output::counted(row.blocked_keys, "key");
+        let records = output::counted(row.blocked_records, "record");
         let place = format!("{}/{}", row.topic, row.partition);
         output::say(format!("{place}: {keys} blocked, with {records} waiting; see `highwater why {place}:{worst}`"))?;
     }
+
     if let Some(row) = rows.iter().find(|row| row.dead > 0) {
-        context.hint(|| format!("dead records: `highwater dlq list {} -g {group}`", row.topic));
+        context.hint(|| format!("list the dead letters with `highwater dlq list {} -g {group}`", row.topic));
     }
     Ok(())
 }
@@ -320,6 +332,7 @@ pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeM
         let known = admin.list_known_offsets(&topic, Position::Earliest).await.unwrap_or_default();
         starts.extend(known.into_iter().map(|(partition, start)| ((topic.to_string(), partition), start)));
     }
+
     let mut removed = BTreeMap::new();
     for p in &mut details.partitions {
         let at = (p.topic.clone(), p.partition);
@@ -329,6 +342,7 @@ pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeM
             p.lag = p.lag.zip(p.high_watermark).map(|(lag, end)| lag.min(end.saturating_sub(start)));
         }
     }
+
     removed
 }
 
@@ -336,8 +350,8 @@ pub(super) async fn removed(admin: &Admin, details: &mut GroupDetails) -> BTreeM
 pub(super) fn said_of_removed(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
     let count = removed.values().sum();
     let were = if count == 1 { "was" } else { "were" };
-    (count > 0)
-        .then(|| format!("{} {were} removed by retention before the group read them", output::counted(count, "record")))
+    let records = output::counted(count, "record");
+    (count > 0).then(|| format!("{records} {were} removed by retention before the consumer group read them"))
 }
 
 pub(super) async fn run(context: Context, command: Command) -> anyhow::Result<ExitCode> {
@@ -350,6 +364,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             let groups = listed(&admin).await?;
             // Work queues are settings of their topics.
             let topics = admin.topics().await.map_err(super::advise)?;
+
             let queue =
                 |group: String| GroupRow { group, kind: kind(GroupKind::Lease), members: None, generation: None };
             let rows: Vec<_> = groups
@@ -362,7 +377,8 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 })
                 .chain(work_queues(&topics).into_iter().map(queue))
                 .collect();
-            context.output.rows(&rows, "no groups yet: `highwater consume TOPIC -g NAME` makes one")?;
+
+            context.output.rows(&rows, "no consumer groups; create one with `highwater consume TOPIC -g NAME`")?;
         }
         Command::Describe { group } => {
             let queues = admin.queues_of(&group).await.map_err(super::advise)?;
@@ -376,11 +392,13 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                     return Ok(());
                 }
             }
+
             let mut details = admin.describe_group(&group).await.map_err(super::advise)?;
             let removed = removed(&admin, &mut details).await;
             let lag = details.lag();
+
             let rows = details.partitions.into_iter().map(|p| LagRow {
-                topic: if p.topic.is_empty() { format!("({} is gone)", p.topic_id) } else { p.topic.clone() },
+                topic: if p.topic.is_empty() { format!("({} was deleted)", p.topic_id) } else { p.topic.clone() },
                 partition: p.partition,
                 committed: p.committed,
                 high_watermark: p.high_watermark,
@@ -397,17 +415,18 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 members: details.members.iter().map(|(member, _)| member.to_string()).collect(),
                 partitions: rows.collect(),
             };
+
             match context.output {
                 Output::Json => context.output.value(&all, String::new)?,
                 Output::Table => {
                     output::say(format!(
-                        "group {group}: {}, generation {}, starts at {}, lag {}",
+                        "consumer group {group}: {}, generation {}, starts at {}, lag {}",
                         output::counted(all.members.len() as u64, "member"),
                         all.generation,
                         all.start,
                         lag.map_or_else(|| "unknown".into(), output::count)
                     ))?;
-                    context.output.rows(&all.partitions, "it has consumed nothing yet")?;
+                    context.output.rows(&all.partitions, "no records consumed yet")?;
                     said_of_removed(&removed).into_iter().for_each(output::tell);
                 }
             }
@@ -419,23 +438,25 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 false => admin.reset_partitions(&group, &places.collect::<Vec<_>>(), to).await,
             };
             let moved = explained(&admin, &group, Some(to), &topics, moved).await?;
+
             let rows: Vec<_> = moved
                 .into_iter()
                 .map(|(topic, partition, offset)| MovedRow { topic: topic.to_string(), partition, offset })
                 .collect();
-            context.output.rows(&rows, "nothing to move: name topics with --topic")?;
+            context.output.rows(&rows, "no offsets to reset; select topics with --topic")?;
+
             if let Position::Time(_) = to {
                 context.hint(|| {
                     time::ahead(to)
-                        .unwrap_or_else(|| format!("these are the first records from {} on", time::spelled(to)))
+                        .unwrap_or_else(|| format!("offsets of the first records at or after {}", time::spelled(to)))
                 });
             }
         }
         Command::Delete { group } => {
             explained(&admin, &group, None, &[], admin.delete_group(&group).await).await?;
-            context
-                .output
-                .value(&serde_json::json!({ "deleted": group.as_str() }), || format!("group {group} is gone"))?;
+            context.output.value(&serde_json::json!({ "deleted": group.as_str() }), || {
+                format!("consumer group {group} deleted")
+            })?;
         }
     }
     Ok(())

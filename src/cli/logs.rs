@@ -1,5 +1,5 @@
-//! Logging to stderr that never blocks or panics. Lines that stderr does not take at once are dropped, and their number
-//! is reported as soon as it takes output again. The reader of stderr may be gone (`| tee`, a closed session) or
+//! Logging to stderr that never blocks or panics. Lines that cannot be written immediately are dropped, and their
+//! number is reported once stderr is writable again. The reader of stderr may be gone (`| tee`, a closed session) or
 //! stalled (`less`), or a disk may be full.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -56,7 +56,7 @@ impl<W: Write + AsFd> Write for Lines<'_, W> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let missing = self.missing.swap(0, Relaxed);
         // The notice begins with a line feed, because the previous line may have been written only in part.
-        let said = format!("\n{missing} lines of this log are missing: stderr did not take them\n");
+        let said = format!("\n{missing} log lines dropped: stderr was not writable\n");
         let written = if missing == 0 { Ok(()) } else { self.offer(said.as_bytes()) };
         if written.and_then(|()| self.offer(line)).is_err() {
             self.missing.fetch_add(missing + 1, Relaxed);
@@ -79,11 +79,13 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         let missing = AtomicU64::new(0);
         let mut log = Lines { out: writer, missing: &missing };
+
         let mut written = 0;
         while missing.load(Relaxed) < 3 {
             log.write_all(b"a node is suspected\n").unwrap();
             written += 1;
         }
+
         let mut reader = BufReader::new(reader);
         let mut line = String::new();
         for _ in 0..written - 3 {
@@ -91,10 +93,11 @@ mod tests {
             reader.read_line(&mut line).unwrap();
             assert_eq!(line, "a node is suspected\n");
         }
+
         log.write_all(b"here again\n").unwrap();
         drop(log);
         let rest: Vec<_> = reader.lines().map(Result::unwrap).collect();
-        assert_eq!(rest, ["", "3 lines of this log are missing: stderr did not take them", "here again"]);
+        assert_eq!(rest, ["", "3 log lines dropped: stderr was not writable", "here again"]);
     }
 
     #[test]

@@ -3,8 +3,8 @@
 //!
 //! Output is a table or lines for people, or JSON (`-o json`) for machines; hints about the next step go to stderr.
 
-#![allow(clippy::print_stdout, reason = "the command line speaks on stdout")]
-#![deny(clippy::print_stderr, reason = "it panics where nobody reads: output::tell does not")]
+#![allow(clippy::print_stdout, reason = "the CLI prints its results to stdout")]
+#![deny(clippy::print_stderr, reason = "eprintln! panics if stderr is closed; use output::eprint_line")]
 
 mod bench;
 mod cert;
@@ -45,7 +45,7 @@ use output::Output;
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 /// Help heading that separates the global options from a command's own.
-const EVERY: &str = "Options of every command";
+const EVERY: &str = "Global options";
 
 /// Environment variable with the path of the client's private key inside a command that `highwater work` runs. The
 /// usual `HIGHWATER_KEY` holds the record's key there.
@@ -55,20 +55,21 @@ fn key_variable() -> &'static str {
     if std::env::var_os("HIGHWATER_ATTEMPT").is_some() { KEY_IN_JOB } else { "HIGHWATER_KEY" }
 }
 
-/// A message broker: replicated streams that lose nothing they acknowledged.
+/// A message broker with replicated streams that never lose an acknowledged record.
 #[derive(Parser)]
 #[command(name = "highwater", version, propagate_version = true, max_term_width = 110)]
 struct Args {
-    /// The cluster: a `dev.toml` or a node's config file [default: $HIGHWATER_CLUSTER, then ./highwater-dev/dev.toml]
+    /// Cluster to use: a `dev.toml` or a node's config file [default: $HIGHWATER_CLUSTER, then
+    /// ./highwater-dev/dev.toml]
     #[arg(long, global = true, help_heading = EVERY, value_name = "FILE")]
     cluster: Option<PathBuf>,
-    /// A client's certificate, for clusters that ask for one
+    /// Client certificate, for clusters that require one
     #[arg(long, global = true, help_heading = EVERY, value_name = "FILE", env = "HIGHWATER_CERTIFICATE")]
     certificate: Option<PathBuf>,
-    /// The private key of --certificate
+    /// Private key for --certificate
     #[arg(long, global = true, help_heading = EVERY, value_name = "FILE", env = key_variable())]
     key: Option<PathBuf>,
-    /// How to print results
+    /// Output format
     #[arg(short, long, global = true, help_heading = EVERY, value_enum, default_value_t = Output::Table)]
     output: Output,
     #[command(subcommand)]
@@ -77,14 +78,14 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start a cluster on this machine, ready to use; Ctrl-C stops it
+    /// Start a local development cluster; Ctrl-C stops it
     Dev(dev::Args),
     /// Run one node from its config file
     Serve(serve::Args),
-    /// Check config files, or print one to begin with
+    /// Validate config files, or print a template
     #[command(subcommand)]
     Config(config::Command),
-    /// Make a certificate authority, and certificates for nodes and clients
+    /// Create a certificate authority, and certificates for nodes and clients
     #[command(subcommand)]
     Cert(cert::Command),
     /// Create, list, describe, alter and delete topics
@@ -92,25 +93,25 @@ enum Command {
     Topic(topic::Command),
     /// Send lines from stdin or a file to a topic
     Produce(produce::Args),
-    /// Print a topic's records, alone or as a member of a group
+    /// Print a topic's records, optionally as a member of a consumer group
     Consume(consume::Args),
     /// Run a command for each record of a work queue
     Work(work::Args),
-    /// Records that a work queue gave up: list, show, replay and purge them
+    /// List, show, replay and purge a work queue's dead letters
     #[command(subcommand)]
     Dlq(dlq::Command),
-    /// List and cancel records that are scheduled for later
+    /// List and cancel records scheduled for later delivery
     #[command(subcommand)]
     Schedule(schedule::Command),
-    /// Show what happened to one record, in each group that reads its topic
+    /// Show the state of one record in each consumer group and work queue that reads its topic
     Why(why::Args),
-    /// List, describe and reset consumer groups
+    /// List, describe, reset and delete consumer groups; list and describe work queues
     #[command(subcommand)]
     Group(group::Command),
     /// Show the cluster's state
     #[command(subcommand)]
     Cluster(cluster::Command),
-    /// Measure a cluster: produce, consume, latency
+    /// Benchmark a cluster: produce, consume, latency, work
     #[command(subcommand)]
     Bench(bench::Command),
     /// Kill nodes under load, and check that no acknowledged record is lost
@@ -132,7 +133,7 @@ impl Context {
         find(self.cluster.as_deref())
     }
 
-    /// Connects a client for the duration of `requests`, and tells the user if they take long.
+    /// Connects a client for the duration of `requests`, and prints a notice if they take long.
     async fn ask<T>(&self, requests: impl AsyncFnOnce(&Client) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let client = self.client().await?;
         let answer = answered(requests(&client)).await;
@@ -146,10 +147,11 @@ impl Context {
         let roots = Roots::read(&cluster.ca).map_err(advise)?;
         let identity = self.identity()?;
         let tls = tls::client_config(&roots, identity.as_ref()).map_err(advise)?;
-        let what = || Some(format!("waits for an answer of {}", cluster.addresses().join(" or ")));
+
+        let what = || Some(format!("connecting to {}", cluster.addresses().join(" or ")));
         let client = waiting::told(what, Client::connect(cluster.addresses(), tls)).await;
         client.map_err(|error| match cluster.is_stopped() {
-            true => anyhow::anyhow!("{error} (`highwater dev` was stopped here: start it again, its data is kept)"),
+            true => anyhow::anyhow!("{error} (this `highwater dev` cluster is stopped; restart it, its data is kept)"),
             false => anyhow::anyhow!("{error} ({})", error.advice()),
         })
     }
@@ -159,8 +161,8 @@ impl Context {
         match (&self.certificate, &self.key) {
             (None, None) => Ok(None),
             (Some(certificate), Some(key)) => Identity::read(certificate, key).map(Some).map_err(advise),
-            (Some(_), None) => anyhow::bail!("a certificate is shown with its private key: add --key FILE"),
-            (None, Some(_)) => anyhow::bail!("a private key belongs to a certificate: add --certificate FILE"),
+            (Some(_), None) => anyhow::bail!("a client certificate requires its private key; add --key FILE"),
+            (None, Some(_)) => anyhow::bail!("a private key requires its client certificate; add --certificate FILE"),
         }
     }
 
@@ -172,7 +174,7 @@ impl Context {
     }
 }
 
-/// Runs the command line; the exit code is 0 when all was done, 1 when something failed, 2 for a usage error.
+/// Runs the command line; the exit code is 0 on success, 1 on failure, 2 for a usage error.
 pub fn main() -> ExitCode {
     run(std::env::args_os())
 }
@@ -181,6 +183,7 @@ pub fn main() -> ExitCode {
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let args = Args::try_parse_from(args).unwrap_or_else(|error| foreign::explained(error).exit());
     let context = Context { cluster: args.cluster, certificate: args.certificate, key: args.key, output: args.output };
+
     let result = match args.command {
         Command::Dev(args) => block_on(dev::run(args)),
         Command::Serve(args) => serve::run(&args),
@@ -198,6 +201,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Bench(command) => block_on(bench::run(context, command)),
         Command::Chaos(args) => chaos::run(context, *args),
     };
+
     match result {
         Ok(code) => code,
         Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
@@ -210,7 +214,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 /// Parses an argument of the form `NAME=VALUE`.
 fn pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=VALUE"))?;
+    let (name, value) = text.split_once('=').ok_or_else(|| format!("expected NAME=VALUE, got {text:?}"))?;
     Ok((name.into(), value.into()))
 }
 
@@ -238,16 +242,16 @@ fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(command)
 }
 
-/// Awaits a request to the cluster, telling the user if it takes long.
+/// Awaits a request to the cluster, printing a notice if it takes long.
 async fn answered<T>(command: impl Future<Output = T>) -> T {
-    waiting::told(|| Some("waits for the cluster's answer".into()), command).await
+    waiting::told(|| Some("waiting for the cluster to respond".into()), command).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Values that `--from` and `--to` must refuse as a position in a partition.
+    /// Values that `--from` and `--to` must reject as a position in a partition.
     const NONE: [&str; 9] = ["-1", "@-1", "@x", "@", "", "1.5", "first", "-g", "18446744073709551616"];
 
     fn refused(words: &[&str]) -> String {
@@ -264,7 +268,7 @@ mod tests {
                 let said = refused(words);
                 let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
                 assert!(said.contains(&format!("invalid value '{text}' for '--")), "{words:?}: {said}");
-                assert!(said.contains("use earliest, latest, an offset from 0 on, a time"), "{words:?}: {said}");
+                assert!(said.contains("expected earliest, latest, a non-negative offset"), "{words:?}: {said}");
             }
         }
     }

@@ -26,7 +26,7 @@ pub(crate) trait Row: Serialize {
 }
 
 impl Output {
-    /// Prints rows. For a table without rows, the text `empty` goes to stderr instead.
+    /// Prints rows. For a table without rows, `empty_notice` goes to stderr instead.
     pub(crate) fn rows<R: Row>(self, rows: &[R], empty: &str) -> anyhow::Result<()> {
         match self {
             Self::Json => self.value(&rows, String::new),
@@ -47,7 +47,7 @@ impl Output {
     }
 }
 
-/// Prints a line to stderr, ignoring errors so that the command goes on.
+/// Prints a line to stderr, ignoring errors so that the command continues.
 pub(crate) fn tell(line: impl Display) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -114,11 +114,13 @@ fn fitting(width: usize, upright: String, columns: &[&str], rows: &[Vec<String>]
     if widest(&upright) <= width {
         return upright;
     }
+
     let cell = |row: &Vec<String>, column: usize| row.get(column).cloned().unwrap_or_default();
     let turned = (1..columns.len()).map(|column| {
         let name = columns.get(column).copied().unwrap_or_default().to_owned();
         std::iter::once(name).chain(rows.iter().map(|row| cell(row, column))).collect::<Vec<_>>()
     });
+
     let first: Vec<String> = rows.iter().map(|row| cell(row, 0)).collect();
     let heads: Vec<&str> = columns.iter().copied().take(1).chain(first.iter().map(String::as_str)).collect();
     let turned = aligned(&heads, turned.collect());
@@ -178,7 +180,7 @@ mod tests {
         ACKS/S      12000     9
         P99 MS        1.5  10.0
         ");
-        assert_eq!(fitting(10, upright.clone(), &columns, &rows), upright, "it fits in no way");
+        assert_eq!(fitting(10, upright.clone(), &columns, &rows), upright, "neither layout fits");
     }
 
     #[test]

@@ -37,27 +37,27 @@ use tokio::sync::mpsc;
 /// Arguments of `produce`: the input, and how it is sent.
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// The topic
+    /// Topic to produce to
     topic: TopicName,
-    /// Read lines from here instead of stdin
+    /// Read lines from this file instead of stdin
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Split each line at the first occurrence of this text into key and value; \t is a tab
+    /// Split each line into key and value at the first occurrence of this separator; \t is a tab
     #[arg(long, value_name = "TEXT")]
     key_separator: Option<Separator>,
-    /// A header of each record; may be given many times
+    /// Add this header to each record; can be repeated
     #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = super::pair)]
     headers: Vec<(String, String)>,
     /// Send values that equal this text as null
     #[arg(long, value_name = "TEXT")]
     null_marker: Option<String>,
-    /// Lines are JSON as `consume -o json` prints it: key, value, headers and timestamp are taken
+    /// Parse each line as JSON in the format of `consume -o json`; uses its key, value, headers and timestamp
     #[arg(long, conflicts_with_all = ["key_separator", "null_marker"])]
     json: bool,
-    /// Take lines byte by byte: keep byte order marks, carriage returns and UTF-16
+    /// Send lines unmodified: keep byte order marks, carriage returns and UTF-16
     #[arg(long)]
     raw: bool,
-    /// Send to this partition, whatever the key
+    /// Send to this partition, regardless of the key
     #[arg(long)]
     partition: Option<u32>,
     /// Deliver the records after this delay, such as 30s or 2h; until then only `highwater schedule` shows them
@@ -69,13 +69,13 @@ pub(super) struct Args {
     /// Expire the records in work queues this long after they arrive in the topic, such as 30s or 2h
     #[arg(long, value_name = "TIME", value_parser = super::time::wait)]
     ttl: Option<u64>,
-    /// When a record counts as sent
+    /// Acknowledgement level
     #[arg(long, value_enum, default_value_t = Ack::Quorum)]
     ack: Ack,
-    /// How batches are compressed [default: the topic's setting, else none]
+    /// Compression codec for batches [default: the topic's setting, else none]
     #[arg(long, value_enum)]
     compression: Option<Codec>,
-    /// How long a batch waits for more records, milliseconds
+    /// How long a batch waits for more records, in milliseconds
     #[arg(long, default_value_t = 5, value_name = "MS")]
     linger_ms: u64,
 }
@@ -83,11 +83,11 @@ pub(super) struct Args {
 /// Values of `--ack`.
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub(super) enum Ack {
-    /// On the disks of a majority
+    /// Wait until a majority of replicas has the record on disk
     Quorum,
-    /// On the leader's disk; may be lost with it
+    /// Wait until the leader has the record on disk; it may be lost if the leader fails
     Leader,
-    /// At once; may be lost
+    /// Do not wait for an acknowledgement; the record may be lost
     None,
 }
 
@@ -96,8 +96,8 @@ impl Ack {
     fn said(self) -> &'static str {
         match self {
             Self::Quorum => "acknowledged",
-            Self::Leader => "acknowledged by their leaders alone",
-            Self::None => "sent, acknowledged by nobody",
+            Self::Leader => "acknowledged by the leader only",
+            Self::None => "sent without acknowledgement",
         }
     }
 }
@@ -133,7 +133,7 @@ impl From<Codec> for Compression {
 /// Maximum number of receipts (futures of a record's acknowledgement) that are pending; the producer's buffer bounds
 /// the records' bytes.
 const OPEN_MAX: usize = 100_000;
-/// Time without an acknowledgement after which the user is told why the command waits.
+/// Time without an acknowledgement after which the reason for the wait is printed.
 const SLOW: Duration = Duration::from_secs(1);
 /// Longest wait for the next acknowledgement after a signal: long enough for a failed leader to be replaced.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -141,10 +141,11 @@ const PATIENCE: Duration = Duration::from_secs(2);
 pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<ExitCode> {
     args.file = args.file.filter(|file| file.as_os_str() != "-");
     let client = context.client().await?;
+
     // The topic is looked up first, so that an unknown one fails before the user types a line.
-    let looked_up =
-        told(|| Some(format!("waits for what the nodes know of topic {}", args.topic)), client.topic(&args.topic));
+    let looked_up = told(|| Some(format!("waiting for metadata of topic {}", args.topic)), client.topic(&args.topic));
     looked_up.await.map_err(super::advise)?;
+
     let to = args.topic.clone();
     let comes = args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().cast_unsigned().saturating_add(delay)));
     args.at = comes;
@@ -152,19 +153,22 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
         args.topic = super::answered(client.admin().ensure_schedule(&to)).await.map_err(super::advise)?;
         args.headers.push((SCHEDULE_HEADER.into(), at.to_string()));
     }
+
     let total = match &args.file {
         Some(path) => {
-            Some(std::fs::metadata(path).with_context(|| format!("could not read {}", path.display()))?.len())
+            Some(std::fs::metadata(path).with_context(|| format!("failed to read {}", path.display()))?.len())
         }
         None => None,
     };
+
     let mut producer = client.producer().ack(args.ack.into()).linger(Duration::from_millis(args.linger_ms));
     if let Some(codec) = args.compression {
         producer = producer.compression(codec.into());
     }
     let producer = producer.build();
+
     // Opening a named pipe may block, so the signal handlers are installed after it, but before any line is read.
-    let open = |path: &PathBuf| std::fs::File::open(path).with_context(|| format!("could not read {}", path.display()));
+    let open = |path: &PathBuf| std::fs::File::open(path).with_context(|| format!("failed to open {}", path.display()));
     let input: Box<dyn Read + Send> = match &args.file {
         Some(path) => Box::new(open(path)?),
         None => Box::new(std::io::stdin()),
@@ -172,41 +176,49 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
     let mut signals = Signals::heard()?;
     let name = args.file.as_ref().map_or_else(|| "stdin".to_owned(), |path| path.display().to_string());
     let mut lines = read_lines(input, name, args.raw)?;
+
     let start = clock::now();
-    // Drawn only on a terminal, and not between the lines that somebody types there.
+    // Drawn only on a terminal, and not between the lines that the user types there.
     let is_typed = args.file.is_none() && std::io::stdin().is_terminal();
     let target = if is_typed { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     if is_typed {
-        context.hint(|| "each line that you type is a record; Ctrl-D ends".into());
+        context.hint(|| "enter one record per line (Ctrl-D to finish)".into());
     }
+
     let scheduled = comes.map(|_| Scheduled::new(to.clone(), args.topic.clone(), context.output));
     let explained = Scheduled::explainer(scheduled.as_ref());
     let mut load = Load::new(progress(total, target), scheduled);
     let bar = load.progress.clone();
-    let slow = || producer.stalled(SLOW).map(|error| format!("waits: {}", explained(why(&error))));
+    let slow = || producer.stalled(SLOW).map(|error| format!("waiting: {}", explained(why(&error))));
+
     let (stopped, taken) = tokio::select! {
         biased;
         code = signals.next() => (Some(code), Ok(())),
         taken = told_beside(&bar, slow, load.take(&producer, &args, &mut lines)) => (None, taken),
     };
+
     let given_up = tokio::select! {
         biased;
         code = signals.next() => Some(code),
-        is_settled = told_beside(&bar, slow, load.settle(stopped.map(|_| PATIENCE))) => if is_settled { None } else { stopped },
+        is_settled = told_beside(&bar, slow, load.settle(stopped.map(|_| PATIENCE))) => {
+            if is_settled { None } else { stopped }
+        }
         // Lingering batches go out now; each failure shows in its receipt.
         () = async { let _ = producer.close().await; std::future::pending().await } => None,
     };
     load.settle_known();
     load.progress.finish_and_clear();
+
     let seconds = start.elapsed().as_secs_f64();
     output::tell(format!("{} {} in {seconds:.2} s", output::counted(load.acked, "record"), args.ack.said()));
     if let Some((at, scheduled)) = comes.zip(load.scheduled.as_ref()).filter(|_| load.acked > 0) {
         let at = super::time::spelled(Position::Time(i64::try_from(at).unwrap_or(i64::MAX)));
-        context.hint(|| format!("they come to {to} at {at}; {}", scheduled.how_to_cancel(load.acked)));
+        context.hint(|| format!("scheduled for delivery to {to} at {at}; {}", scheduled.how_to_cancel(load.acked)));
     }
     if let Some(said) = load.said_of_keys() {
         output::tell(said);
     }
+
     if context.output == output::Output::Json {
         let Load { acked, failed, without_key, .. } = load;
         let unknown = load.open.len();
@@ -214,15 +226,20 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
         let result = Sent { topic: &to, acknowledged: acked, failed, unknown, without_key, seconds, scheduled };
         context.output.value(&result, String::new)?;
     }
+
     if given_up.is_some() {
         let reason = producer.stalled(SLOW).map(|error| format!(" ({})", explained(why(&error)))).unwrap_or_default();
         let count = output::counted(load.open.len() as u64, "record");
-        output::tell(format!("error: {count} not waited for: they may be in the log{reason}"));
+        output::tell(format!(
+            "error: interrupted with {count} unacknowledged, which may still have been written{reason}"
+        ));
     }
+
     client.disconnect().await;
     if let Some(first) = &load.first_failure {
-        output::tell(format!("error: {} failed, the first with: {first}", output::counted(load.failed, "record")));
+        output::tell(format!("error: {} failed; first error: {first}", output::counted(load.failed, "record")));
     }
+
     taken?;
     Ok(match (stopped.or(given_up), load.failed) {
         (Some(code), _) => ExitCode::from(code),
@@ -235,7 +252,7 @@ pub(super) async fn run(context: Context, mut args: Args) -> anyhow::Result<Exit
 fn why(error: &ProduceError) -> String {
     match error {
         ProduceError::TimedOut { topic, partition, last, .. } => {
-            format!("{topic}/{partition} has not acknowledged yet: {last}")
+            format!("no acknowledgement from {topic}/{partition} yet: {last}")
         }
         other => other.to_string(),
     }
@@ -274,7 +291,7 @@ impl Load {
         Self { progress, open, lines: 0, acked: 0, failed: 0, without_key: 0, first_failure: None, scheduled }
     }
 
-    /// Sends all input lines. The future may be dropped while it waits: lines taken until then are accounted for.
+    /// Sends all input lines. The future may be dropped while it waits: lines read until then are accounted for.
     async fn take(
         &mut self,
         producer: &Producer,
@@ -291,10 +308,12 @@ impl Load {
                     Input::Line(line) => Some(line),
                     Input::TooLong => None,
                 };
+
                 self.lines += 1;
                 self.progress.inc(line.as_ref().map_or(0, |line| line.len() as u64 + 1));
                 let record =
-                    line.ok_or_else(|| format!("the line is longer than {LINE_BYTES_MAX} bytes, no record can be"));
+                    line.ok_or_else(|| format!("line too long for a record: more than {LINE_BYTES_MAX} bytes"));
+
                 match record.and_then(|line| self.record(args, line)) {
                     Ok(Some(record)) => match producer.send(record).await {
                         Ok(receipt) => self.open.push_back((self.lines, receipt)),
@@ -313,6 +332,7 @@ impl Load {
                     Ok(None) => {}
                     Err(why) => self.fail(self.lines, &why),
                 }
+
                 if self.open.len() >= OPEN_MAX {
                     self.settle_one().await;
                 }
@@ -337,6 +357,7 @@ impl Load {
                 record
             }
         };
+
         record.partition = args.partition;
         record.headers.extend(args.headers.iter().map(|(name, value)| RecordHeader::new(name, value.clone())));
         if let Some(ttl) = args.ttl {
@@ -376,7 +397,7 @@ impl Load {
         }
     }
 
-    /// Waits for all pending receipts. Returns false as soon as one of them takes longer than `patience`.
+    /// Waits for all pending receipts. Returns false as soon as one of them takes longer than `timeout`.
     async fn settle(&mut self, patience: Option<Duration>) -> bool {
         while !self.open.is_empty() {
             match patience {
@@ -404,7 +425,7 @@ impl Load {
         let lines = output::counted(self.lines, "line");
         (self.without_key > 0).then(|| {
             format!(
-                "{} of {lines} had no separator: sent without a key, in no order of keys",
+                "{} of {lines} had no key separator: sent without a key, so per-key ordering does not apply",
                 output::count(self.without_key)
             )
         })
@@ -426,8 +447,9 @@ fn read_lines(
                     Ok(lines) => lines.next(),
                     Err(error) => Err(std::io::Error::new(error.kind(), error.to_string())),
                 };
+
                 let last = !matches!(&chunk, Ok(lines) if !lines.is_empty());
-                let chunk = chunk.with_context(|| format!("could not read {name}"));
+                let chunk = chunk.with_context(|| format!("failed to read {name}"));
                 if (!last || chunk.is_err()) && sender.send(chunk).await.is_err() {
                     return;
                 }

@@ -20,7 +20,8 @@ impl FromStr for Separator {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let escapes = [("\\t", "\t"), ("\\n", "\n"), ("\\r", "\r"), ("\\0", "\0"), ("\\\\", "\\")];
-        let (mut rest, mut plain) = (text, String::with_capacity(text.len()));
+        let mut rest = text;
+        let mut plain = String::with_capacity(text.len());
         while let Some(c) = rest.chars().next() {
             let escape = escapes.iter().find(|(escape, _)| rest.starts_with(escape));
             let (taken, meant) = escape.copied().unwrap_or((&rest[..c.len_utf8()], &rest[..c.len_utf8()]));
@@ -77,6 +78,7 @@ impl<'a> From<&'a Delivery> for Consumed<'a> {
             let (value, value_base64) = text(header.value.as_ref());
             Header { name: header.name.clone(), value, value_base64 }
         });
+
         Self {
             topic: record.topic.as_str(),
             partition: record.partition,
@@ -122,12 +124,14 @@ struct Given {
 
 /// Parses a line of JSON into a record.
 pub(super) fn parse(topic: &TopicName, line: &[u8]) -> Result<Record, String> {
-    let said = |error: &dyn std::fmt::Display| format!("no record as `consume -o json` prints it: {error}");
+    let said =
+        |error: &dyn std::fmt::Display| format!("invalid record, expected the format of `consume -o json`: {error}");
     let given: Given = serde_json::from_slice(line).map_err(|error| said(&error))?;
     let bytes = |text: Option<String>, base64: Option<String>| match base64 {
-        Some(base64) => STANDARD.decode(base64).map(|bytes| Some(bytes.into())).map_err(|error| said(&error)),
+        Some(base64) => STANDARD.decode(base64).map(|decoded| Some(decoded.into())).map_err(|error| said(&error)),
         None => Ok(text.map(Bytes::from)),
     };
+
     let mut record = Record::new(topic.clone(), Bytes::new());
     record.key = bytes(given.key, given.key_base64)?;
     record.value = bytes(given.value, given.value_base64)?;
@@ -143,9 +147,12 @@ mod tests {
     use super::*;
 
     fn delivery(key: Option<&'static [u8]>, value: Option<&'static [u8]>, headers: Vec<RecordHeader>) -> Delivery {
-        let (key, value) = (key.map(Bytes::from_static), value.map(Bytes::from_static));
+        let key = key.map(Bytes::from_static);
+        let value = value.map(Bytes::from_static);
         let topic = "orders".parse().unwrap();
-        let (leader_epoch, attempt, redelivered) = (1, 1, false);
+        let leader_epoch = 1;
+        let attempt = 1;
+        let redelivered = false;
         Delivery {
             topic,
             partition: 2,
@@ -170,7 +177,7 @@ mod tests {
         assert_eq!(of("abc", ":"), None);
         assert_eq!(of("a:b", ""), None);
         assert_eq!(of("a\tb", "\\t"), Some(("a".into(), "b".into())));
-        assert_eq!(of("a\\tb", "\\\\t"), Some(("a".into(), "b".into())), "two backslashes are one");
+        assert_eq!(of("a\\tb", "\\\\t"), Some(("a".into(), "b".into())), "an escaped backslash is literal");
         assert_eq!(of("a\\|b", "\\|"), Some(("a".into(), "b".into())));
     }
 

@@ -18,14 +18,14 @@ pub(super) enum Command {
     /// List records that are not due yet (sent by `highwater produce --delay` or `--at`)
     #[command(alias = "ls")]
     List {
-        /// The topic that the records are scheduled for
+        /// Topic that the records are scheduled for
         topic: TopicName,
     },
     /// Cancel scheduled records
     Cancel {
-        /// The topic that the records are scheduled for
+        /// Topic that the records are scheduled for
         topic: TopicName,
-        /// The records' ids, as `produce` and `schedule list` show them
+        /// Record ids, as printed by `produce` and `schedule list`
         #[arg(value_name = "ID", required = true, value_parser = id)]
         ids: Vec<(u32, u64)>,
     },
@@ -34,7 +34,7 @@ pub(super) enum Command {
 fn id(text: &str) -> Result<(u32, u64), String> {
     let parts =
         text.split_once(':').and_then(|(partition, offset)| Some((partition.parse().ok()?, offset.parse().ok()?)));
-    parts.ok_or_else(|| "not an id as `highwater schedule list` shows it, such as 0:17".into())
+    parts.ok_or_else(|| "expected an id from `highwater schedule list`, such as 0:17".into())
 }
 
 /// The number of characters shown of a record's value.
@@ -49,7 +49,7 @@ struct Scheduled {
 }
 
 impl Row for Scheduled {
-    const COLUMNS: &'static [&'static str] = &["ID", "COMES", "KEY", "VALUE"];
+    const COLUMNS: &'static [&'static str] = &["ID", "DUE", "KEY", "VALUE"];
     fn cells(&self) -> Vec<String> {
         let key = self.key.as_deref().map_or_else(|| "-".into(), |key| output::harmless(key.as_bytes()));
         let value: String = self.value.chars().take(VALUE_CHARS).collect();
@@ -96,14 +96,18 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
                     rows.extend(records.iter().map(Scheduled::from));
                 }
             }
+
             rows.sort_by_cached_key(|row| row.at.parse::<Timestamp>().ok());
-            context.output.rows(&rows, "nothing is scheduled: `highwater produce TOPIC --delay 30s` does that")?;
+            context
+                .output
+                .rows(&rows, "no scheduled records; schedule one with `highwater produce TOPIC --delay 30s`")?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Cancel { topic, ids } => {
             let Some(schedule) = schedule_of(&admin, &topic).await? else {
-                anyhow::bail!("nothing is scheduled for topic {topic}");
+                anyhow::bail!("topic {topic} has no scheduled records");
             };
+
             // A partition without a reachable leader has no known end offset; that must not fail the ids of other
             // partitions.
             let ends = admin.list_known_offsets(&schedule, Position::Latest).await.map_err(super::advise)?;
@@ -112,21 +116,24 @@ async fn ask(context: &Context, client: &Client, command: Command) -> anyhow::Re
                 let exists = (*partition as usize) < partitions && ends.get(partition).is_none_or(|end| offset < end);
                 anyhow::ensure!(
                     exists,
-                    "there is no id {partition}:{offset}, so nothing was cancelled; see `highwater schedule list {topic}`"
+                    "id {partition}:{offset} not found, so nothing was cancelled; see `highwater schedule list {topic}`"
                 );
             }
-            let (mut cancelled, mut late) = (Vec::new(), Vec::new());
+
+            let mut cancelled = Vec::new();
+            let mut late = Vec::new();
             for (partition, offset) in ids {
                 let is_cancelled = admin.cancel(&schedule, partition, offset).await.map_err(super::advise)?;
                 (if is_cancelled { &mut cancelled } else { &mut late }).push(format!("{partition}:{offset}"));
             }
+
             let said =
                 || format!("cancelled: {}", if cancelled.is_empty() { "none".into() } else { cancelled.join(" ") });
             context.output.value(&serde_json::json!({ "cancelled": cancelled, "too_late": late }), said)?;
             if late.is_empty() {
                 return Ok(ExitCode::SUCCESS);
             }
-            output::tell(format!("too late, or cancelled before: {}", late.join(" ")));
+            output::tell(format!("too late to cancel, or already cancelled: {}", late.join(" ")));
             Ok(ExitCode::FAILURE)
         }
     }

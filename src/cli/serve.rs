@@ -1,5 +1,5 @@
 //! `highwater serve`: runs one node from its config file. SIGTERM drains it (leaderships move to other nodes, requests
-//! in flight are answered), SIGINT stops it at once; both close the log cleanly and give exit code 0. A failure of the
+//! in flight complete), SIGINT stops it at once; both close the log cleanly and give exit code 0. A failure of the
 //! node, even during shutdown, gives exit code 1.
 
 use crate::{
@@ -25,14 +25,14 @@ pub const LOGS: &str = "info,openraft=error";
 /// Arguments of `serve`.
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// The node's config file
+    /// Path of the node's config file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Accept nodes whose data directory went back to an older copy; use for one start after restoring the cluster from
-    /// backups
+    /// Accept nodes whose data directory was rolled back to an older copy; use for a single start after restoring the
+    /// cluster from backups
     #[arg(long)]
     accept_older_copies: bool,
-    /// Stop at once when stdin closes; the supervisor holds that pipe open while it lives
+    /// Stop immediately when stdin closes; the supervisor keeps that pipe open while it runs
     #[arg(long, hide = true)]
     supervised: bool,
     /// Record the node's internal events in this file, for `highwater chaos`
@@ -40,7 +40,7 @@ pub(super) struct Args {
     facts: Option<PathBuf>,
 }
 
-/// Runs a node from its config file until a signal or a failure ends it.
+/// Runs a node from its config file until a signal or a failure stops it.
 ///
 /// # Errors
 /// When the config file is invalid, the node cannot start, or the node fails while running.
@@ -54,19 +54,23 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Some(path) => crate::chaos::recorder::record(path, LOGS)?,
         None => super::logs::start(LOGS),
     }
-    // Supervised nodes get no warning: those of `dev` share one machine and one folder of certificates.
+
+    // Supervised nodes get no warning: those of `dev` share one machine and one certificate directory.
     if let Some(keys) = strange_keys(&config).filter(|_| !args.supervised) {
         tracing::warn!(
             keys,
-            "private keys of others lie beside this node's own: whoever reads this disk can be any of them; leave here only what \
-             `highwater cert node` names for this node, when the nodes are on machines of their own"
+            "private keys of the CA or other nodes found next to this node's key: anyone who can read this disk can \
+             impersonate them; if the nodes run on separate machines, keep only the files that `highwater cert node` \
+             lists for this node"
         );
     }
+
     // Group permissions are not checked: keys are commonly shared with a service account through the file's group.
     if std::fs::metadata(&config.tls.key).is_ok_and(|key| key.permissions().mode() & 0o004 != 0) {
         let path = config.tls.key.display();
-        tracing::warn!(%path, "every account of this machine may read the private key: chmod 600 keeps them out");
+        tracing::warn!(%path, "private key is world-readable; restrict it with chmod 600");
     }
+
     highwater_raft::disk::raise_files_limit();
     // The node has threads of its own; this one waits for signals.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -76,10 +80,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let lifeline = args.supervised.then(lifeline).transpose()?;
         let node =
             Node::builder(config).accept_older_copies(args.accept_older_copies).start().await.map_err(super::advise)?;
+
         let ended = tokio::select! {
             biased;
             _ = drain.recv() => {
-                tracing::info!("draining: a second signal stops at once");
+                tracing::info!("draining; send a second signal to stop immediately");
                 let second = async {
                     tokio::select! {
                         _ = drain.recv() => {}
@@ -90,16 +95,17 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
             }
             _ = stop.recv() => node.stop().await,
             () = cut(lifeline) => {
-                tracing::warn!("the supervisor is gone: the node stops, too");
+                tracing::warn!("supervisor exited; stopping the node");
                 node.stop().await
             }
             ended = node.run() => ended,
         };
+
         ended.map(|()| ExitCode::SUCCESS).map_err(super::advise)
     })
 }
 
-/// Lists private keys of the CA or of other nodes that are in the same folder as this node's key.
+/// Lists private keys of the CA or of other nodes that are in the same directory as this node's key.
 fn strange_keys(config: &Config) -> Option<String> {
     let own = config.tls.key.file_name()?;
     let folder = config.tls.key.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -110,11 +116,11 @@ fn strange_keys(config: &Config) -> Option<String> {
     (!others.is_empty()).then(|| others.join(", "))
 }
 
-/// Opens stdin as a pipe whose closing shows that the supervisor has ended. This way needs neither a parent-death
+/// Opens stdin as a pipe whose closing shows that the supervisor has exited. This way needs neither a parent-death
 /// signal nor a thread.
 fn lifeline() -> anyhow::Result<pipe::Receiver> {
     let stdin = std::io::stdin().as_fd().try_clone_to_owned()?;
-    pipe::Receiver::from_owned_fd(stdin).context("with --supervised, stdin has to be a pipe")
+    pipe::Receiver::from_owned_fd(stdin).context("--supervised requires stdin to be a pipe")
 }
 
 /// Resolves when the writing end of the pipe is closed.
@@ -123,7 +129,7 @@ async fn cut(lifeline: Option<pipe::Receiver>) {
     while matches!(lifeline.read(&mut [0; 64]).await, Ok(1..)) {}
 }
 
-/// Drains the node, and switches to an immediate stop when `hurry` resolves.
+/// Drains the node, and switches to an immediate stop when `force_stop` resolves.
 async fn shut_down(node: &Node, hurry: impl Future<Output = ()>) -> Result<(), NodeError> {
     let mut drained = pin!(node.shutdown());
     tokio::select! {

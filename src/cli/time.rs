@@ -9,11 +9,11 @@ use jiff::{Span, SpanRelativeTo, Timestamp, civil, tz::TimeZone};
 /// milliseconds: in either unit they lie before any of today's records.
 const SECONDS: std::ops::Range<i64> = 1_000_000_000..100_000_000_000;
 /// Exclusive upper bound of the numbers that are read as milliseconds since 1970 (the year 5138). Larger ones are
-/// refused: they are probably microseconds or nanoseconds.
+/// rejected: they are probably microseconds or nanoseconds.
 const MILLISECONDS_END: i64 = 100_000_000_000_000;
 
-/// The hint that lists the accepted forms of a position.
-const POSITIONS: &str = "use earliest, latest, an offset from 0 on, a time such as 2026-01-31T10:00Z or \
+/// The part of an error message that lists the accepted forms of a position.
+const POSITIONS: &str = "expected earliest, latest, a non-negative offset, a time such as 2026-01-31T10:00Z or \
                          @SECONDS since 1970, or an age such as 2h or 7d";
 
 /// Parses a position. Meant for arguments that allow a leading hyphen, so that `-1` gets this parser's error message.
@@ -24,25 +24,27 @@ pub(super) fn position(text: &str) -> Result<Position, String> {
 fn position_at(text: &str, now_ms: i64) -> Result<Position, String> {
     if let Some(number) = text.strip_prefix('@') {
         let number = number.parse().ok().filter(|number: &i64| *number >= 0);
-        return match number.ok_or_else(|| format!("not a time; {POSITIONS}"))? {
+        return match number.ok_or_else(|| format!("invalid time: {POSITIONS}"))? {
             seconds if SECONDS.contains(&seconds) => Ok(Position::Time(seconds * 1_000)),
             number if number < MILLISECONDS_END => Ok(Position::Time(number)),
             _ => Err(
-                "too large for seconds or milliseconds since 1970, which are taken here; of microseconds leave out \
-                      the last three digits, of nanoseconds the last six"
+                "timestamp too large: expected seconds or milliseconds since 1970; divide microseconds by 1,000 and \
+                 nanoseconds by 1,000,000"
                     .into(),
             ),
         };
     }
+
     if let Ok(position) = text.parse() {
         return Ok(position);
     }
     if let Some(ms) = date(text) {
         return Ok(Position::Time(ms));
     }
+
     match age(text.strip_prefix('-').unwrap_or(text)) {
         Some(ms) => Ok(Position::Time(now_ms.saturating_sub(ms).max(0))),
-        None => Err(format!("not a position; {POSITIONS}")),
+        None => Err(format!("invalid position: {POSITIONS}")),
     }
 }
 
@@ -54,7 +56,8 @@ fn date(text: &str) -> Option<i64> {
     text.parse::<Timestamp>().ok().or_else(here).map(Timestamp::as_millisecond)
 }
 
-/// Parses a duration such as `5m`, `7d` or `1h 30min` into milliseconds. Months are refused: they have no fixed length.
+/// Parses a duration such as `5m`, `7d` or `1h 30min` into milliseconds. Months are rejected: they have no fixed
+/// length.
 fn age(text: &str) -> Option<i64> {
     let span = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
     i64::try_from(span.as_millis()).ok().map(i64::abs)
@@ -63,17 +66,17 @@ fn age(text: &str) -> Option<i64> {
 /// Parses a delay into milliseconds.
 pub(super) fn wait(text: &str) -> Result<u64, String> {
     let ms = age(text).filter(|_| !text.starts_with('-')).map(i64::unsigned_abs);
-    ms.ok_or_else(|| "not a time to wait; use one such as 30s, 10m or 2h".into())
+    ms.ok_or_else(|| "expected a duration such as 30s, 10m or 2h".into())
 }
 
-/// Parses a time into milliseconds since 1970, and refuses one in the past.
+/// Parses a time into milliseconds since 1970, and rejects one in the past.
 pub(super) fn to_come(text: &str) -> Result<u64, String> {
     let at = match position(text) {
         Ok(Position::Time(ms)) if text.starts_with('@') || date(text).is_some() => ms,
-        _ => return Err("not a time; use one such as 2026-01-31T10:00Z or @SECONDS since 1970".into()),
+        _ => return Err("expected a time such as 2026-01-31T10:00Z or @SECONDS since 1970".into()),
     };
     if at < now_ms() {
-        return Err(format!("{} is past: leave it out, and the records come at once", spelled(Position::Time(at))));
+        return Err(format!("{} is in the past; omit --at to deliver immediately", spelled(Position::Time(at))));
     }
     Ok(at.unsigned_abs())
 }
@@ -85,8 +88,8 @@ pub(super) fn setting(name: &str, value: &str) -> Result<String, String> {
     if !is_time || value.parse::<u64>().is_ok() {
         return Ok(value.into());
     }
-    let ms =
-        age(value).ok_or_else(|| format!("{value:?} is no time; use one such as 7d, 12h or 30m, or milliseconds"))?;
+    let ms = age(value)
+        .ok_or_else(|| format!("invalid duration {value:?}: expected e.g. 7d, 12h or 30m, or milliseconds"))?;
     Ok(ms.to_string())
 }
 
@@ -103,7 +106,7 @@ pub(super) fn spelled(position: Position) -> String {
 /// Returns a warning if the position is a future time, for which there are no records yet.
 pub(super) fn ahead(position: Position) -> Option<String> {
     let Position::Time(ms) = position else { return None };
-    (ms > now_ms()).then(|| format!("{} is still to come: that is the end of what is there", spelled(position)))
+    (ms > now_ms()).then(|| format!("{} is in the future; using the end of the log", spelled(position)))
 }
 
 /// Formats a duration with at most two units: `7 d`, `10 min 4 s`.

@@ -16,36 +16,35 @@ use std::process::ExitCode;
 /// Subcommands of `highwater topic`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Make a topic
+    /// Create a topic
     Create {
-        /// The topic's name
+        /// Topic name
         topic: TopicName,
-        /// Partitions; the cluster's default when 0
+        /// Number of partitions; 0 uses the cluster's default
         #[arg(long, default_value_t = 0)]
         partitions: u32,
-        /// Copies of each partition; the cluster's default when 0
+        /// Number of replicas of each partition; 0 uses the cluster's default
         #[arg(long, default_value_t = 0)]
         replication_factor: u32,
-        /// A setting: retention.ms (or a time: 7d), retention.bytes (-1: no limit), max.batch.bytes,
-        /// message.timestamp.after.max.ms, compression; may be given many times
+        /// Topic setting: retention.ms (also accepts a duration such as 7d), retention.bytes (-1: no limit),
+        /// max.batch.bytes, message.timestamp.after.max.ms, compression; can be repeated
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, String)>,
-        /// Add a work queue for this group; may be given many times
+        /// Add a work queue with this group name; can be repeated
         #[arg(long = "queue", value_name = "GROUP")]
         queues: Vec<GroupName>,
-        /// Records that may be worked on at the same time: any, one per key (keyed), one per partition (exclusive), or
-        /// one per partition and always by the same worker while others stand by (failover)
-        #[arg(long, value_name = "MODE", requires = "queues", help_heading = "Options of its queues")]
+        /// Which records can be processed concurrently: any, one per key (keyed), one per partition (exclusive), or one
+        /// per partition and always by the same worker while others stand by (failover)
+        #[arg(long, value_name = "MODE", requires = "queues", help_heading = "Queue options")]
         mode: Option<QueueMode>,
-        /// Attempts at a record before it goes to the dead-letter topic [default: 5]
-        #[arg(long, value_name = "N", requires = "queues", help_heading = "Options of its queues")]
+        /// Maximum delivery attempts before a record goes to the dead-letter topic [default: 5]
+        #[arg(long, value_name = "N", requires = "queues", help_heading = "Queue options")]
         attempts: Option<u32>,
-        /// Pause after a record's first failure, such as 500ms or 1s; it doubles with each further failure [default:
-        /// 1s]
-        #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Options of its queues")]
+        /// Retry delay after a record's first failure, such as 500ms or 1s; doubles with each failure [default: 1s]
+        #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Queue options")]
         backoff: Option<String>,
-        /// How long a silent worker keeps a record before it is given out again, such as 30s or 5m [default: 30s]
-        #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Options of its queues")]
+        /// How long an unresponsive worker keeps a record before it is redelivered, such as 30s or 5m [default: 30s]
+        #[arg(long, value_name = "TIME", requires = "queues", help_heading = "Queue options")]
         lease: Option<String>,
     },
     /// List all topics
@@ -53,28 +52,28 @@ pub(super) enum Command {
     List,
     /// Show a topic's partitions, leaders, replicas and offsets
     Describe {
-        /// The topic's name
+        /// Topic name
         topic: TopicName,
     },
-    /// Change settings, or add partitions
+    /// Change a topic's settings, or add partitions
     Alter {
-        /// The topic's name
+        /// Topic name
         topic: TopicName,
-        /// A setting, e.g. retention.ms=7d, or queue.GROUP='attempts=3 lease=5m', which keeps the queue's other options
-        /// (an empty value, as in ttl=, restores the default); may be given many times
+        /// Setting to change, e.g. retention.ms=7d, or queue.GROUP='attempts=3 lease=5m', which keeps the queue's other
+        /// options (an empty value, as in ttl=, restores the default); can be repeated
         #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<(String, String)>,
-        /// Reset this setting to its default; queue.GROUP removes that queue; may be given many times
+        /// Reset this setting to its default; queue.GROUP deletes that queue; can be repeated
         #[arg(long = "unset", value_name = "NAME")]
         unset: Vec<String>,
-        /// New total number of partitions; it can only grow
+        /// New total number of partitions; can only be increased
         #[arg(long, default_value_t = 0)]
         partitions: u32,
     },
-    /// Remove a topic with all its records, its work queues and its schedule; dead-letter topics stay
+    /// Delete a topic with all its records, work queues and scheduled records; dead-letter topics are kept
     #[command(alias = "rm")]
     Delete {
-        /// The topic's name
+        /// Topic name
         topic: TopicName,
     },
 }
@@ -168,7 +167,8 @@ fn offline(topic: &TopicMetadata) -> impl Iterator<Item = String> {
     let offline = topic.partitions.iter().enumerate().filter(|(_, facts)| facts.offline);
     offline.map(|(partition, facts)| {
         let refused = Refused::offline(&facts.damaged, facts.replicas.len());
-        let (topic, partition) = (topic.name.to_string(), u32::try_from(partition).unwrap_or(u32::MAX));
+        let topic = topic.name.to_string();
+        let partition = u32::try_from(partition).unwrap_or(u32::MAX);
         super::advise(AdminError::Partition { topic, partition, refused }).to_string()
     })
 }
@@ -190,29 +190,32 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             backoff,
             lease,
         } => {
-            let said = |name: &str, value: Option<String>| value.map(|value| format!("{name}={value}"));
-            let said = [
-                said("mode", mode.map(|mode| mode.to_string())),
-                said("attempts", attempts.map(|attempts| attempts.to_string())),
-                said("backoff", backoff),
-                said("lease", lease),
+            let option = |name: &str, value: Option<String>| value.map(|value| format!("{name}={value}"));
+            let options = [
+                option("mode", mode.map(|mode| mode.to_string())),
+                option("attempts", attempts.map(|attempts| attempts.to_string())),
+                option("backoff", backoff),
+                option("lease", lease),
             ];
-            let queue = said.into_iter().flatten().collect::<Vec<_>>().join(" ").parse::<QueueSpec>();
-            let queue = queue.map_err(|wanted| anyhow::anyhow!("a queue takes {wanted}"))?;
+            let queue = options.into_iter().flatten().collect::<Vec<_>>().join(" ").parse::<QueueSpec>();
+            let queue = queue.map_err(|wanted| anyhow::anyhow!("invalid queue options: expected {wanted}"))?;
             settings.extend(queues.iter().map(|group| (format!("{QUEUE_SETTING}{group}"), queue.to_string())));
+
             let new = NewTopic::new(topic.clone()).partitions(partitions).replication_factor(replication_factor);
             let new = settings.iter().cloned().fold(new, |new, (name, value)| new.setting(name, value));
             let made = admin.create_topic(new).await.map_err(super::advise)?;
             let row = TopicRow::from(admin.describe_topic(&made.name).await.map_err(super::advise)?);
+
             context.output.value(&row, || {
                 let partitions = output::counted(made.partitions.into(), "partition");
                 let replicas = output::counted(made.replication_factor.into(), "replica");
-                format!("topic {topic}: {partitions}, {replicas} each")
+                format!("created topic {topic}: {partitions}, {replicas} each")
             })?;
             say_times(context, &settings);
+
             let then = match queues.first() {
                 Some(group) => {
-                    format!("highwater work {topic} -g {group} -- COMMAND, which gets each record as its stdin")
+                    format!("highwater work {topic} -g {group} -- COMMAND, which receives each record on stdin")
                 }
                 None => format!("highwater consume {topic}"),
             };
@@ -221,7 +224,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
         Command::List => {
             let topics = admin.topics().await.map_err(super::advise)?;
             let rows: Vec<_> = topics.into_iter().map(TopicRow::from).collect();
-            context.output.rows(&rows, "no topics yet: make one with `highwater topic create NAME`")?;
+            context.output.rows(&rows, "no topics; create one with `highwater topic create NAME`")?;
         }
         Command::Describe { topic } => {
             let described = admin.describe_topic(&topic).await.map_err(super::advise)?;
@@ -230,6 +233,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 admin.list_known_offsets(&topic, Position::Latest),
             )
             .map_err(super::advise)?;
+
             let rows: Vec<_> = (0u32..)
                 .zip(&described.partitions)
                 .map(|(partition, facts)| PartitionRow {
@@ -252,6 +256,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 settings: described.settings.clone(),
                 partitions: rows,
             };
+
             context.output.value(&all, || {
                 let settings = all.settings.iter().map(|(name, value)| format!("{name} = {value}\n"));
                 let table = output::table(PartitionRow::COLUMNS, all.partitions.iter().map(Row::cells));
@@ -265,6 +270,7 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
                 queues = admin.describe_topic(&topic).await.map_err(super::advise)?.settings;
                 queues.retain(|(name, _)| name.starts_with(QUEUE_SETTING));
             }
+
             let set = settings.iter().cloned().map(|(name, value)| {
                 let merged = queues.iter().find(|(known, _)| *known == name).map(|(_, old)| merged(old, &value));
                 (name, Some(merged.unwrap_or(value)))
@@ -272,18 +278,20 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             let changes: Vec<_> = set.chain(unset.into_iter().map(|name| (name, None))).collect();
             anyhow::ensure!(
                 !changes.is_empty() || partitions > 0,
-                "nothing to change: use --set, --unset or --partitions"
+                "nothing to change; use --set, --unset or --partitions"
             );
+
             admin.alter_topic(&topic, changes, partitions).await.map_err(super::advise)?;
             let row = TopicRow::from(admin.describe_topic(&topic).await.map_err(super::advise)?);
             context.output.rows(&[row], "")?;
             say_times(context, &settings);
+
             for (name, _) in settings.iter().filter(|(name, _)| queues.iter().all(|(known, _)| known != name)) {
                 let Some(Ok(group)) = name.strip_prefix(QUEUE_SETTING).map(str::parse) else { continue };
                 if namesake(&admin, &group).await.is_some_and(|topics| topics.contains(topic.as_str())) {
                     output::tell(format!(
-                        "consumer group {group} reads {topic}: its consumers cannot join any more, and the new queue ignores its \
-                         offsets; `highwater topic alter {topic} --unset {name}` undoes this"
+                        "consumer group {group} already reads {topic}: its consumers can no longer join, and the new \
+                         queue ignores its offsets; undo with `highwater topic alter {topic} --unset {name}`"
                     ));
                 }
             }
@@ -292,13 +300,14 @@ async fn ask(context: &Context, admin: Admin, command: Command) -> anyhow::Resul
             let before = admin.topics().await.map_err(super::advise)?;
             admin.delete_topic(&topic).await.map_err(|error| match error.code() {
                 Some(Code::UnknownTopic) => {
-                    anyhow::anyhow!("there is no topic {topic} (`highwater topic list` has all names)")
+                    anyhow::anyhow!("topic {topic} does not exist; list the topics with `highwater topic list`")
                 }
                 _ => super::advise(error),
             })?;
+
             context
                 .output
-                .value(&serde_json::json!({ "deleted": topic.as_str() }), || format!("topic {topic} is gone"))?;
+                .value(&serde_json::json!({ "deleted": topic.as_str() }), || format!("topic {topic} deleted"))?;
             left_behind(&before, &topic).into_iter().for_each(output::tell);
         }
     }
@@ -313,22 +322,24 @@ pub(super) fn queues_in(topic: &TopicMetadata) -> impl Iterator<Item = (GroupNam
 }
 
 /// Returns notices for the user after a topic is deleted: its dead-letter topics stay, and the topic that held its
-/// scheduled records is gone. `before` lists all topics as they were before the deletion.
+/// scheduled records is deleted too. `before` lists all topics as they were before the deletion.
 fn left_behind(before: &[TopicMetadata], topic: &TopicName) -> Vec<String> {
     let own = before.iter().filter(|known| known.name == *topic).flat_map(queues_in);
     let own = own.filter(|(_, queue)| queue.mode != QueueMode::Schedule);
     let dead: Vec<_> = own.filter_map(|(group, queue)| queue.dead_letter_of(topic, &group).ok()).collect();
-    let (schedule, mut said) = (topic.schedule().ok(), Vec::new());
+
+    let schedule = topic.schedule().ok();
+    let mut said = Vec::new();
     for other in before {
         let name = &other.name;
         if dead.contains(name) {
             said.push(format!(
-                "its dead records stay in topic {name}, and a new {topic} with the same queue would list them"
+                "dead-letter topic {name} was kept; a new topic {topic} with the same queue would list its records"
             ));
         } else if Some(name) == schedule.as_ref()
             && queues_in(other).any(|(_, queue)| queue.mode == QueueMode::Schedule)
         {
-            said.push(format!("its schedule {name} is gone too, with the records that waited there"));
+            said.push(format!("schedule topic {name} was also deleted, with its scheduled records"));
         }
     }
     said

@@ -18,7 +18,7 @@ use std::{process::ExitCode, str::FromStr, time::Duration};
 /// Arguments of `why`.
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// The record: TOPIC/PARTITION:OFFSET
+    /// Record to look up, as TOPIC/PARTITION:OFFSET
     #[arg(value_name = "TOPIC/P:OFFSET")]
     record: Place,
 }
@@ -39,7 +39,7 @@ impl FromStr for Place {
             let (partition, offset) = rest.split_once(':')?;
             Some(Self { topic: topic.parse().ok()?, partition: partition.parse().ok()?, offset: offset.parse().ok()? })
         };
-        place().ok_or_else(|| "not a record; name one as TOPIC/PARTITION:OFFSET, such as jobs/3:4711".into())
+        place().ok_or_else(|| "expected TOPIC/PARTITION:OFFSET, such as jobs/3:4711".into())
     }
 }
 
@@ -55,7 +55,7 @@ struct RecordHistory {
 }
 
 impl Row for RecordHistory {
-    const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "STATE", "FAILED", "WHAT HAPPENED"];
+    const COLUMNS: &'static [&'static str] = &["GROUP", "KIND", "STATE", "FAILURES", "DETAILS"];
     fn cells(&self) -> Vec<String> {
         let said = output::harmless(self.said.as_bytes());
         let attempts = super::output::or_dash(self.attempts);
@@ -65,7 +65,7 @@ impl Row for RecordHistory {
 
 pub(super) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
     let lives = context.ask(async |client| lives(client, &args.record).await).await?;
-    context.output.rows(&lives, "no group reads this topic")?;
+    context.output.rows(&lives, "no consumer group or work queue reads this topic")?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -74,9 +74,11 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<RecordHist
     let admin = client.admin();
     let ends = admin.list_offsets(topic, Position::Latest).await.map_err(super::advise)?;
     let end = ends.get(partition).copied();
-    let end =
-        end.ok_or_else(|| anyhow::anyhow!("topic {topic} has partitions 0 to {}, not {partition}", ends.len() - 1))?;
-    anyhow::ensure!(*offset < end, "{topic}/{partition} ends at offset {end}: {offset} is not there yet");
+    let end = end.ok_or_else(|| {
+        anyhow::anyhow!("partition {partition} not found: topic {topic} has partitions 0 to {}", ends.len() - 1)
+    })?;
+    anyhow::ensure!(*offset < end, "offset {offset} does not exist yet: {topic}/{partition} ends at offset {end}");
+
     let mut lives = Vec::new();
     let described = admin.describe_topic(topic).await.map_err(super::advise)?;
     let groups = described.settings.iter().filter_map(|(name, _)| name.strip_prefix(crate::types::QUEUE_SETTING));
@@ -84,20 +86,22 @@ async fn lives(client: &Client, record: &Place) -> anyhow::Result<Vec<RecordHist
         let queue = state_of(client, record, &group).await?;
         lives.push(in_queue(client, record, group, queue).await?);
     }
+
     for group in super::group::listed(&admin).await?.into_iter().filter(|group| group.kind == GroupKind::Offset) {
         let (state, said) = match admin.committed(&group.group, topic).await {
             Err(error) if error.code() == Some(Code::UnknownGroup) => continue,
             Err(error) => ("unknown", error.to_string()),
             Ok(committed) => match committed.get(partition) {
                 Some(next) => {
-                    (if next > offset { "read" } else { "to be read" }, format!("the group goes on at offset {next}"))
+                    (if next > offset { "read" } else { "to be read" }, format!("the committed offset is {next}"))
                 }
                 None if committed.is_empty() => continue,
-                None => ("unknown", "the group has committed nothing in this partition".into()),
+                None => ("unknown", "no committed offset in this partition".into()),
             },
         };
         lives.push(RecordHistory { group: group.group.to_string(), kind: "offset", state, attempts: None, said });
     }
+
     Ok(lives)
 }
 
@@ -117,7 +121,7 @@ async fn in_queue(
 ) -> anyhow::Result<RecordHistory> {
     let way_out = way_out(&queue, record.offset);
     let RecordState { stage, attempts, reason, not_before_ms, last_ms, behind, .. } = queue.record.unwrap_or_default();
-    let last = || format!("last {}: {reason}", ago(last_ms));
+    let last = || format!("last failure {}: {reason}", ago(last_ms));
     let life = |state, attempts, said| RecordHistory {
         group: group.to_string(),
         kind: "queue",
@@ -126,21 +130,26 @@ async fn in_queue(
         said,
     };
     let settled = || RecordHistory { attempts: None, ..life("settled", 0, way_out) };
+
     Ok(match stage {
         Stage::Unborn => life("not there yet", 0, String::new()),
         Stage::Fresh => match behind {
-            Some(head) => life("waiting", 0, format!("its key is at {}/{}:{head}", record.topic, record.partition)),
-            None => life("waiting", 0, "it waits for a worker".into()),
+            Some(head) => life(
+                "waiting",
+                0,
+                format!("blocked by {}/{}:{head}, which has the same key", record.topic, record.partition),
+            ),
+            None => life("waiting", 0, "waiting for a worker".into()),
         },
         Stage::Leased if attempts > 0 => life("at work", attempts, last()),
-        Stage::Leased => life("at work", 0, "a worker has it for the first time".into()),
+        Stage::Leased => life("at work", 0, "leased to a worker, first attempt".into()),
         Stage::Failed if not_before_ms <= super::time::now_ms().unsigned_abs() => {
-            life("failed", attempts, format!("{}; it waits for a worker", last()))
+            life("failed", attempts, format!("{}; waiting for a worker", last()))
         }
-        Stage::Failed => life("failed", attempts, format!("{}; it is given again {}", last(), ago(not_before_ms))),
-        Stage::Dying => life("dead", attempts, format!("{}; on its way to the dead letters", last())),
-        // This queue has no dead records, so a dead letter that names this record is from an earlier topic or queue of
-        // the same name.
+        Stage::Failed => life("failed", attempts, format!("{}; next attempt {}", last(), ago(not_before_ms))),
+        Stage::Dying => life("dead", attempts, format!("{}; being moved to the dead-letter topic", last())),
+        // This queue has dead-lettered nothing, so a dead letter that names this record is from an earlier topic or
+        // queue of the same name.
         Stage::Settled if queue.dead == 0 => settled(),
         Stage::Settled => match dead(client, record, &group).await? {
             Some(dead) => {
@@ -149,7 +158,7 @@ async fn in_queue(
                 // A dead-letter topic that the user created may lack the `dlq` queue.
                 let listed = state_of(client, &place, &dlq::DLQ.parse()?).await.ok().and_then(|list| list.record);
                 let then = match listed.map(|listed| listed.stage) {
-                    Some(Stage::Settled) => "it was replayed or purged since".to_owned(),
+                    Some(Stage::Settled) => "already replayed or purged".to_owned(),
                     _ => format!("see `highwater dlq list {} -g {group}`", record.topic),
                 };
                 life("dead", letter.attempts, format!("{}; {then}", letter.reason))
@@ -165,15 +174,15 @@ fn way_out(queue: &QueuePartition, offset: u64) -> String {
     let counted = queue.unsettled + queue.accepted + queue.dead + queue.expired + queue.purged;
     let began = queue.end.saturating_sub(counted);
     if offset < began {
-        return format!("the queue began after it, at offset {began}");
+        return format!("skipped: the queue started at offset {began}");
     }
-    let ways =
-        [(queue.accepted, "a worker was done with it"), (queue.expired, "it expired"), (queue.purged, "it was purged")];
+
+    let ways = [(queue.accepted, "completed by a worker"), (queue.expired, "expired"), (queue.purged, "purged")];
     let ways: Vec<_> = ways.into_iter().filter(|(records, _)| *records > 0).map(|(_, way)| way).collect();
     match (ways.join(", or "), queue.dead) {
-        (said, _) if said.is_empty() => "it was moved to another topic, and no dead letter names it".into(),
+        (said, _) if said.is_empty() => "moved to another topic (no matching dead letter found)".into(),
         (said, 0) => said,
-        (said, _) => format!("{said} (no dead letter names it)"),
+        (said, _) => format!("{said} (no matching dead letter found)"),
     }
 }
 
@@ -186,6 +195,7 @@ async fn dead(client: &Client, record: &Place, group: &GroupName) -> anyhow::Res
         let letter = Letter::from(dead);
         letter.is_of(&from) && letter.is_from(&record.topic, group)
     };
+
     let mut newest = None;
     while let Some(records) = all.next().await.map_err(super::advise)? {
         newest = records.into_iter().rfind(is_meant).or(newest);
@@ -213,9 +223,9 @@ mod tests {
     fn a_settled_record_is_told_only_the_ways_out_that_occurred() {
         let queue =
             |accepted, expired| QueuePartition { end: 9, unsettled: 2, accepted, expired, ..Default::default() };
-        assert_eq!(way_out(&queue(4, 0), 3), "a worker was done with it");
-        assert_eq!(way_out(&queue(0, 4), 3), "it expired");
-        assert_eq!(way_out(&queue(2, 2), 3), "a worker was done with it, or it expired");
-        assert_eq!(way_out(&queue(4, 0), 2), "the queue began after it, at offset 3");
+        assert_eq!(way_out(&queue(4, 0), 3), "completed by a worker");
+        assert_eq!(way_out(&queue(0, 4), 3), "expired");
+        assert_eq!(way_out(&queue(2, 2), 3), "completed by a worker, or expired");
+        assert_eq!(way_out(&queue(4, 0), 2), "skipped: the queue started at offset 3");
     }
 }

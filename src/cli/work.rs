@@ -1,5 +1,5 @@
 //! `highwater work`: runs a command for each record (*job*) of a work queue. The command's exit code decides whether
-//! the record is done, retried, or *dead*: given up, and copied to the dead-letter topic.
+//! the record is completed, retried, or dead-lettered.
 
 use super::{
     Context,
@@ -31,45 +31,45 @@ use tokio::{
     signal::unix::{SignalKind, signal},
 };
 
-/// Exit code by which a command says that its record can never succeed (`EX_DATAERR` of sysexits.h).
+/// Exit code by which a command reports that its record can never succeed (`EX_DATAERR` of sysexits.h).
 const HOPELESS: i32 = 65;
-const TOO_LARGE: &str = "its key or headers are too large for the environment of a command";
-/// Time between SIGTERM and SIGKILL for a command that has to end.
+const TOO_LARGE: &str = "key or headers too large to pass as environment variables";
+/// Time between SIGTERM and SIGKILL for a command that is terminated.
 const GRACE: Duration = Duration::from_millis(500);
 /// Longest wait for a command's remaining output after it exits; processes that it left behind may keep its pipes open.
 const LAST_WORDS: Duration = Duration::from_millis(100);
-/// Longest wait for the cluster to take back the records of commands that a signal ended.
+/// Timeout for releasing the records of commands that were terminated after a signal.
 const GIVE_BACK: Duration = Duration::from_secs(2);
 /// Interval at which `--drain` checks whether the queue is empty.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which a worker without `--drain` checks whether the queue is stalled.
 const LOOK_SELDOM: Duration = Duration::from_secs(10);
-/// Number of consecutive checks that must find dead records not yet copied to the dead-letter topic before the user is
-/// told: a new dead-letter topic first has to elect a leader.
+/// Number of consecutive checks that must find dead-lettering blocked before that is reported: a new dead-letter topic
+/// first has to elect a leader.
 const LOOKS_STUCK: u64 = 5;
 
 /// Arguments of `work`: the queue, and the command to run for each record.
 #[derive(clap::Args)]
-#[command(
-    after_help = "The record's value is the command's stdin. In its environment are HIGHWATER_KEY, HIGHWATER_ATTEMPT, HIGHWATER_TOPIC, \
-HIGHWATER_PARTITION, HIGHWATER_OFFSET, HIGHWATER_TIMESTAMP, HIGHWATER_GROUP, and each header as HIGHWATER_HEADER_NAME. \
-HIGHWATER_KEY is the record's key there; the file of --key is HIGHWATER_CLIENT_KEY.\n\n\
-Exit code 0: the record is done. 65: it can never be done, and goes to the dead letters. Any other: it is given again after the \
-queue's pause, until its attempts are used up."
-)]
+#[command(after_help = "\
+    The command receives the record's value on stdin. Its environment contains HIGHWATER_KEY, HIGHWATER_ATTEMPT, \
+    HIGHWATER_TOPIC, HIGHWATER_PARTITION, HIGHWATER_OFFSET, HIGHWATER_TIMESTAMP, HIGHWATER_GROUP, and each header as \
+    HIGHWATER_HEADER_NAME. HIGHWATER_KEY holds the record's key; the path given with --key is in \
+    HIGHWATER_CLIENT_KEY.\n\n\
+    Exit code 0 completes the record. Exit code 65 marks a permanent failure and dead-letters it. With any other \
+    code it is retried after the queue's backoff, until the attempt limit is reached.")]
 pub(super) struct Args {
-    /// The topic
+    /// Topic of the work queue
     topic: TopicName,
-    /// The group whose queue to work on; `highwater topic create TOPIC --queue GROUP` makes one
+    /// Group name of the work queue; create one with `highwater topic create TOPIC --queue GROUP`
     #[arg(short, long, value_name = "GROUP")]
     group: GroupName,
-    /// Number of commands that run at the same time
+    /// Number of commands to run concurrently
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1_000))]
     workers: u16,
-    /// End when the queue has nothing left
+    /// Exit when the queue is empty
     #[arg(long)]
     drain: bool,
-    /// The command, with its arguments
+    /// Command to run for each record, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -89,7 +89,7 @@ impl Tally {
     fn said(&self) -> String {
         let Self { done, failed, dead, .. } = self;
         format!(
-            "{} done, {} failed and given again, {} dead",
+            "{} done, {} failed and retried, {} dead-lettered",
             output::count(*done),
             output::count(*failed),
             output::count(*dead)
@@ -147,6 +147,7 @@ async fn connect_and_work(context: Context, args: Args) -> anyhow::Result<ExitCo
         code = signals.next() => return Ok(ExitCode::from(code)),
         begun = begun => begun?,
     };
+
     let attempts_max = queues.get(&args.topic).map_or(QueueSpec::default().attempts_max, |queue| queue.attempts_max);
     let files = [
         ("HIGHWATER_CLUSTER", &context.cluster),
@@ -155,9 +156,12 @@ async fn connect_and_work(context: Context, args: Args) -> anyhow::Result<ExitCo
     ];
     let files = files.into_iter().filter_map(|(name, file)| Some((name, std::path::absolute(file.as_ref()?).ok()?)));
     let task = Task { args: &args, attempts_max, files: files.collect(), bar: bar() };
-    let (mut tally, ended) = (Tally::default(), tokio::sync::Notify::new());
-    let quiet = || (!args.drain).then(|| "waits for records (Ctrl-C ends)".to_owned());
+
+    let mut tally = Tally::default();
+    let ended = tokio::sync::Notify::new();
+    let quiet = || (!args.drain).then(|| "waiting for records (Ctrl-C to stop)".to_owned());
     let worked = told_beside(&task.bar, quiet, task.work(jobs, &client, &mut tally, &mut signals, &ended)).await;
+
     task.bar.finish_and_clear();
     client.disconnect().await;
     match context.output {
@@ -184,9 +188,10 @@ impl Task<'_> {
     ) -> anyhow::Result<()> {
         let mut running = FuturesUnordered::new();
         let mut drained = Box::pin(self.drained(client));
+
         let ended = loop {
             tally.working = running.len();
-            self.bar.set_message(format!("{}, {} at work", tally.said(), tally.working));
+            self.bar.set_message(format!("{}, {} running", tally.said(), tally.working));
             tokio::select! {
                 biased;
                 _ = signals.next() => break Ok(()),
@@ -201,6 +206,7 @@ impl Task<'_> {
                 drained = &mut drained => break drained,
             }
         };
+
         // A queue check left suspended while it connects to a node would block the reports of job outcomes to that
         // node.
         drop(drained);
@@ -208,8 +214,9 @@ impl Task<'_> {
         let closed = jobs.close();
         if !running.is_empty() {
             let left = output::counted(running.len() as u64, "command");
-            self.bar.suspend(|| output::tell(format!("waits for {left} to end (Ctrl-C ends them)")));
+            self.bar.suspend(|| output::tell(format!("waiting for {left} to finish (Ctrl-C to terminate)")));
         }
+
         while !running.is_empty() {
             tokio::select! {
                 biased;
@@ -227,6 +234,7 @@ impl Task<'_> {
                 Some(ended) = running.next() => drop(self.count(ended, tally)),
             }
         }
+
         tokio::select! {
             biased;
             _ = signals.next() => {}
@@ -237,8 +245,11 @@ impl Task<'_> {
 
     /// Reports stalls of the queue that no worker can resolve. Returns only with `--drain`, once the queue is empty.
     async fn drained(&self, client: &Client) -> anyhow::Result<()> {
-        let (Args { group, topic, drain, .. }, admin, mut said) = (self.args, client.admin(), None::<String>);
+        let Args { group, topic, drain, .. } = self.args;
+        let admin = client.admin();
+        let mut said = None::<String>;
         let mut looks_stuck = 0;
+
         loop {
             let trouble = match admin.describe_queue(group, std::slice::from_ref(topic), None).await {
                 Ok(states) if *drain && states.iter().all(|partition| partition.state.unsettled == 0) => return Ok(()),
@@ -247,20 +258,22 @@ impl Task<'_> {
                     looks_stuck = if stuck.is_some() { looks_stuck + 1 } else { 0 };
                     stuck
                         .filter(|_| looks_stuck >= LOOKS_STUCK || said.is_some())
-                        .map(|why| format!("dead records wait: {why}"))
+                        .map(|why| format!("dead-lettering is blocked: {why}"))
                 }
                 Err(error) if *drain && matches!(error.reaction(), Reaction::Reject | Reaction::Stop) => {
                     return Err(super::advise(error));
                 }
-                Err(error) => Some(format!("waits: {}", super::advise(error))),
+                Err(error) => Some(format!("waiting: {}", super::advise(error))),
             };
+
             if let Some(trouble) = trouble.as_ref().filter(|_| trouble != said) {
                 self.bar.suspend(|| output::tell(trouble.clone()));
             }
             if said.is_some() && trouble.is_none() {
-                self.bar.suspend(|| output::tell("the queue goes on".to_owned()));
+                self.bar.suspend(|| output::tell("the queue has recovered".to_owned()));
             }
             said = trouble;
+
             let is_in_doubt = (1..LOOKS_STUCK).contains(&looks_stuck);
             tokio::time::sleep(if *drain || is_in_doubt { LOOK_EVERY } else { LOOK_SELDOM }).await;
         }
@@ -278,20 +291,21 @@ impl Task<'_> {
             say(super::advise(error).to_string());
             return Ok(());
         }
+
         match ended {
-            Ended::Lost => {
-                say(format!("{place}: another worker has it by now, as the cluster was not reached for too long"))
-            }
-            Ended::Interrupted => say(format!("{place}: its command was ended; it is given again")),
+            Ended::Lost => say(format!(
+                "{place}: lease lost: the cluster was unreachable for too long; another worker may have the record"
+            )),
+            Ended::Interrupted => say(format!("{place}: command terminated; the record will be redelivered")),
             Ended::TooLarge => {
                 tally.dead += 1;
-                say(format!("{place}: {TOO_LARGE}; to the dead letters"));
+                say(format!("{place}: {TOO_LARGE}; dead-lettered"));
             }
             Ended::Exited(status, _) if status.success() => tally.done += 1,
             Ended::Exited(status, last) => {
                 let is_dead = status.code() == Some(HOPELESS) || record.attempt >= self.attempts_max;
                 *(if is_dead { &mut tally.dead } else { &mut tally.failed }) += 1;
-                let then = if is_dead { "to the dead letters" } else { "it is given again" };
+                let then = if is_dead { "dead-lettered" } else { "will be retried" };
                 let attempt = format!("attempt {} of {}", record.attempt, self.attempts_max);
                 say(format!("{place}, {attempt}: {}; {then}", reason(status, &last)));
             }
@@ -306,6 +320,7 @@ impl Task<'_> {
     ) -> anyhow::Result<(Delivery, Ended, Result<(), WorkError>)> {
         let record = job.record.clone();
         let mut ends = signal(SignalKind::child())?;
+
         let mut child = match self.start(&record) {
             Ok(child) => child,
             Err(error)
@@ -316,11 +331,12 @@ impl Task<'_> {
                 return Ok((record, Ended::TooLarge, job.fail(Failure::dead(TOO_LARGE)).await));
             }
             Err(error) => {
-                // The record is not to blame for the failed start, so it is given back instead of failed.
+                // The record is not to blame for the failed start, so it is released instead of failed.
                 let _ = job.give_back().await;
                 return Err(error);
             }
         };
+
         let ended = tokio::select! {
             ended = self.accompany(&mut child, &record, &mut ends) => ended?,
             () = job.lost() => {
@@ -332,6 +348,7 @@ impl Task<'_> {
                 return Ok((record, Ended::Interrupted, job.give_back().await));
             }
         };
+
         let told = match &ended {
             Ended::Lost | Ended::Interrupted | Ended::TooLarge => Ok(()),
             Ended::Exited(status, _) if status.success() => job.done().await,
@@ -345,7 +362,8 @@ impl Task<'_> {
 
     fn start(&self, record: &Delivery) -> anyhow::Result<Child> {
         let Args { command, group, .. } = self.args;
-        let (program, arguments) = command.split_first().context("a command has a name")?;
+        let (program, arguments) = command.split_first().context("the command is empty")?;
+
         let mut command = Command::new(program);
         command.args(arguments).envs(self.files.iter().map(|(name, file)| (name, file))).env_remove("HIGHWATER_KEY");
         command.envs([
@@ -356,6 +374,7 @@ impl Task<'_> {
             ("HIGHWATER_ATTEMPT", record.attempt.to_string()),
             ("HIGHWATER_GROUP", group.to_string()),
         ]);
+
         let headers = record.headers.iter().map(|header| (variable(&header.name), header.value.as_deref()));
         let key = std::iter::once(("HIGHWATER_KEY".to_owned(), record.key.as_deref()));
         for (name, value) in headers.chain(key) {
@@ -364,21 +383,23 @@ impl Task<'_> {
                 command.env(name, OsStr::from_bytes(value));
             }
         }
+
         // The command's output would garble the progress line on a terminal.
         let stdout = if io::stdout().is_terminal() { Stdio::piped() } else { Stdio::inherit() };
         // The command gets its own process group, so that Ctrl-C reaches only the worker, which lets the command
         // finish.
         command.process_group(0).stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
+
         command.spawn().map_err(|error| {
             let program = Path::new(program);
             let hint = match error.kind() == io::ErrorKind::NotFound
                 && program.components().count() > 1
                 && program.is_file()
             {
-                true => " (it is there, but the program after its #! is not: do its lines end as on Windows?)",
+                true => " (the file exists, but its #! interpreter does not; check for Windows line endings)",
                 false => "",
             };
-            anyhow::Error::new(error).context(format!("could not run {}{hint}", program.display()))
+            anyhow::Error::new(error).context(format!("failed to run {}{hint}", program.display()))
         })
     }
 
@@ -392,7 +413,9 @@ impl Task<'_> {
         let stdin = child.stdin.take().map(|pipe| pipe::Sender::from_owned_fd(OwnedFd::from(pipe))).transpose()?;
         let stdout = child.stdout.take().map(|pipe| pipe::Receiver::from_owned_fd(OwnedFd::from(pipe))).transpose()?;
         let stderr = child.stderr.take().map(|pipe| pipe::Receiver::from_owned_fd(OwnedFd::from(pipe))).transpose()?;
-        let (mut last, mut unheard) = (String::new(), String::new());
+
+        let mut last = String::new();
+        let mut unheard = String::new();
         let status = {
             let fed = async {
                 if let Some(mut stdin) = stdin {
@@ -401,11 +424,13 @@ impl Task<'_> {
                 }
             };
             let printed = async {
-                let (out, error) = (self.print(stdout, false, &mut unheard), self.print(stderr, true, &mut last));
+                let out = self.print(stdout, false, &mut unheard);
+                let error = self.print(stderr, true, &mut last);
                 tokio::join!(fed, out, error);
             };
             let mut printed = std::pin::pin!(printed);
             let mut is_printed = false;
+
             loop {
                 if let Some(status) = child.try_wait()? {
                     if !is_printed {
@@ -422,17 +447,20 @@ impl Task<'_> {
         Ok(Ended::Exited(status, last))
     }
 
-    /// Prints a command's output as it arrives, and keeps the last line in `last`.
+    /// Prints a command's output as it arrives, and keeps the last line in `last_line`.
     async fn print(&self, from: Option<pipe::Receiver>, is_error: bool, last: &mut String) {
         let Some(mut from) = from else { return };
         let mut buffer = vec![0; 8 << 10];
-        let (mut line, mut is_ended) = (Vec::<u8>::new(), false);
+        let mut line = Vec::<u8>::new();
+        let mut is_ended = false;
+
         while let Ok(read @ 1..) = from.read(&mut buffer).await {
             let bytes = &buffer[..read];
             self.bar.suspend(|| match is_error {
                 true => drop(io::stderr().write_all(bytes)),
                 false => drop(io::stdout().write_all(bytes)),
             });
+
             for part in bytes.split_inclusive(|byte| *byte == b'\n') {
                 if std::mem::replace(&mut is_ended, part.ends_with(b"\n")) {
                     line.clear();

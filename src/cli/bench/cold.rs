@@ -14,11 +14,11 @@ use std::{
 pub(super) fn forget(cluster: &ClusterFile) -> anyhow::Result<()> {
     anyhow::ensure!(
         cluster.from_dev,
-        "--cold is for a cluster of `highwater dev`: leave it out, or restart the nodes' machines"
+        "--cold requires a `highwater dev` cluster; omit it, or reboot the nodes' machines instead"
     );
     for node in &cluster.nodes {
         let data = super::data_dir(node)?;
-        forget_below(&data).with_context(|| format!("could not read {}", data.display()))?;
+        forget_below(&data).with_context(|| format!("failed to read {}", data.display()))?;
     }
     Ok(())
 }

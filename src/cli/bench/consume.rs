@@ -21,7 +21,7 @@ use std::{
 pub(in crate::cli) struct Args {
     #[command(flatten)]
     bed: Bed,
-    /// Megabytes to write and read
+    /// Amount of data to write and read, in megabytes
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=MEGABYTES_MAX))]
     megabytes: u64,
     /// Read this existing topic instead of writing one; it is not deleted. The first read comes from disk for records
@@ -84,7 +84,7 @@ struct Quantiles {
 }
 
 impl Quantiles {
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     fn of(micros: &Histogram<u64>) -> Self {
         let at = |q: f64| micros.value_at_quantile(q) as f64 / 1e3;
         Self { p50_ms: at(0.5), p99_ms: at(0.99), p999_ms: at(0.999), max_ms: at(1.0) }
@@ -96,9 +96,9 @@ impl Quantiles {
     }
 }
 
-/// Largest volume that may be asked for, in megabytes: a terabyte.
+/// Upper limit of `--megabytes`: a terabyte.
 const MEGABYTES_MAX: u64 = 1 << 20;
-/// Pause before the first record, in which the consumer finds its partitions and its first fetch begins to wait at the
+/// Delay before the first record, in which the consumer finds its partitions and its first fetch begins to wait at the
 /// broker.
 const TO_PARK: Duration = Duration::from_millis(200);
 /// Longest wait of the consumer for records that it expects; after that the benchmark fails.
@@ -109,22 +109,24 @@ const OPEN_MAX: usize = 100_000;
 pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
     let client = context.client().await?;
     let disk = args.bed.probe(&context)?;
+
     let measured = match &args.topic {
         Some(topic) => read_twice(&context, &args, &client, topic, None, disk).await,
         None => {
             on_bed(&client, &args.bed, async |topic: TopicName, _: u32| {
-                let what = || Some(format!("writes {} MB, then reads them twice", args.megabytes));
+                let what = || Some(format!("writing {} MB, then reading it twice", args.megabytes));
                 let written = told(what, write(&client, &topic, &args)).await?;
                 read_twice(&context, &args, &client, &topic, Some(written), disk).await
             })
             .await
         }
     };
+
     client.disconnect().await;
     measured
 }
 
-/// Reads the topic twice and prints the figures. `written` is the time that filling the topic took.
+/// Reads the topic twice and prints the results. `write_time` is the time that filling the topic took.
 async fn read_twice(
     context: &Context,
     args: &Args,
@@ -136,8 +138,10 @@ async fn read_twice(
     if args.cold {
         cold::forget(&context.cluster()?)?;
     }
+
     let first = read(client, topic).await?;
     let second = read(client, topic).await?;
+
     let figures = Read {
         megabytes: first.megabytes,
         write_mb_per_s: written.map(|time| first.megabytes / time.as_secs_f64()),
@@ -146,12 +150,13 @@ async fn read_twice(
         second_read_mb_per_s: second.per_s(),
         disk,
     };
+
     context.output.value(&figures, || {
-        let written = figures.write_mb_per_s.map(|speed| format!("written {speed:.0} MB/s, ")).unwrap_or_default();
+        let write_rate = figures.write_mb_per_s.map(|speed| format!("write {speed:.0} MB/s, ")).unwrap_or_default();
         format!(
-            "{:.0} MB: {written}read{} {:.0} MB/s, read again {:.0} MB/s\n{}",
+            "{:.0} MB: {write_rate}first read{} {:.0} MB/s, second read {:.0} MB/s\n{}",
             figures.megabytes,
-            if figures.cold { " cold" } else { "" },
+            if figures.cold { " (cold)" } else { "" },
             figures.first_read_mb_per_s,
             figures.second_read_mb_per_s,
             args.bed.beside(&figures.disk)
@@ -165,6 +170,7 @@ async fn write(client: &Client, topic: &TopicName, args: &Args) -> anyhow::Resul
     let start = clock::now();
     let producer = client.producer().linger(Duration::from_millis(2)).batch_bytes(256 << 10).build();
     let value = Bytes::from(vec![b'x'; args.bed.size]);
+
     let mut open = VecDeque::new();
     for n in 0..(args.megabytes * 1_000_000).div_ceil(args.bed.size.max(1) as u64) {
         let record = Record::new(topic.clone(), value.clone()).key(Bytes::copy_from_slice(&n.to_be_bytes()));
@@ -175,8 +181,10 @@ async fn write(client: &Client, topic: &TopicName, args: &Args) -> anyhow::Resul
             receipt.await.map_err(advise)?;
         }
     }
+
     producer.close().await.map_err(advise)?;
     let took = start.elapsed();
+
     // A record that failed before the close is reported only by its receipt.
     for receipt in open {
         receipt.await.map_err(advise)?;
@@ -196,24 +204,26 @@ impl Volume {
     }
 }
 
-/// Reads all that the topic holds now.
+/// Reads the topic up to its current end.
 async fn read(client: &Client, topic: &TopicName) -> anyhow::Result<Volume> {
     let admin = client.admin();
     let from = admin.list_offsets(topic, Position::Earliest).await.map_err(advise)?;
     let to = admin.list_offsets(topic, Position::Latest).await.map_err(advise)?;
     let mut left: BTreeMap<u32, u64> =
         to.into_iter().filter(|(at, end)| from.get(at).is_none_or(|start| start < end)).collect();
-    anyhow::ensure!(!left.is_empty(), "topic {topic} is empty: produce to it first, or leave out --topic");
+    anyhow::ensure!(!left.is_empty(), "topic {topic} is empty; produce to it first, or omit --topic");
+
     let start = clock::now();
     let all: Vec<_> = left.keys().map(|partition| (topic.clone(), *partition, Position::Earliest)).collect();
     let mut consumer = client.consumer().poll_records_max(10_000).assign(all).await.map_err(advise)?;
+
     let mut bytes = 0;
     while !left.is_empty() {
         let given = consumer.poll(PATIENCE).await.map_err(advise)?;
         let seconds = PATIENCE.as_secs();
         anyhow::ensure!(
             !given.is_empty(),
-            "{} of {topic} gave nothing for {seconds} s",
+            "timed out after {seconds} s waiting for records from {} of topic {topic}",
             output::counted(left.len() as u64, "partition")
         );
         for record in given {
@@ -223,27 +233,31 @@ async fn read(client: &Client, topic: &TopicName) -> anyhow::Result<Volume> {
             }
         }
     }
+
     consumer.close().await.map_err(advise)?;
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let megabytes = bytes as f64 / 1e6;
     Ok(Volume { megabytes, time: start.elapsed() })
 }
 
 pub(in crate::cli) async fn latency(context: Context, args: LatencyArgs) -> anyhow::Result<ExitCode> {
     // Producer and consumer have separate connections, so that deliveries never queue behind the producer's packets.
-    let (client, nearby) = (context.client().await?, context.client().await?);
+    let client = context.client().await?;
+    let nearby = context.client().await?;
     let disk = args.bed.probe(&context)?;
+
     let measured = on_bed(&client, &args.bed, async |topic: TopicName, _: u32| {
-        let what = || Some(format!("sends {}, one after the other", output::counted(args.records, "record")));
+        let what = || Some(format!("sending {}, one at a time", output::counted(args.records, "record")));
         told(what, one_by_one(&context, &args, (&client, &nearby), &topic, disk)).await
     })
     .await;
+
     client.disconnect().await;
     nearby.close();
     measured
 }
 
-/// Sends one record after the other, waits for each, and prints the figures.
+/// Sends one record at a time, waits for each, and prints the results.
 async fn one_by_one(
     context: &Context,
     args: &LatencyArgs,
@@ -255,14 +269,20 @@ async fn one_by_one(
     let all = (0..args.bed.partitions).map(|partition| (topic.clone(), partition, Position::Earliest));
     let mut consumer = nearby.consumer().assign(all).await.map_err(advise)?;
     let value = Bytes::from(vec![b'x'; args.bed.size]);
+
     let micros = || Histogram::<u64>::new_with_bounds(1, 600_000_000, 3);
-    let (mut to_hand, mut to_ack, mut wake_up) = (micros()?, micros()?, micros()?);
-    let (mut before_ack, mut to_park) = (0, TO_PARK);
+    let mut to_hand = micros()?;
+    let mut to_ack = micros()?;
+    let mut wake_up = micros()?;
+    let mut before_ack = 0;
+    let mut to_park = TO_PARK;
+
     for n in 0..args.records {
         tokio::time::sleep(to_park).await;
         let sent = clock::now();
         let record = Record::new(topic.clone(), value.clone()).key(Bytes::copy_from_slice(&n.to_be_bytes()));
         let receipt = producer.send(record).await.map_err(advise)?;
+
         let acked = async {
             receipt.await.map_err(advise)?;
             anyhow::Ok(sent.elapsed())
@@ -270,19 +290,28 @@ async fn one_by_one(
         let handed = async {
             let given = consumer.poll(PATIENCE).await.map_err(advise)?;
             let why = || producer.stalled(PATIENCE / 2).map(|error| format!(": {error}")).unwrap_or_default();
-            anyhow::ensure!(!given.is_empty(), "record {n} did not come within {} s{}", PATIENCE.as_secs(), why());
+            anyhow::ensure!(
+                !given.is_empty(),
+                "timed out after {} s waiting for record {n}{}",
+                PATIENCE.as_secs(),
+                why()
+            );
             anyhow::Ok(sent.elapsed())
         };
         let (acked, handed) = tokio::try_join!(acked, handed)?;
+
         to_hand.saturating_record(u64::try_from(handed.as_micros())?);
         to_ack.saturating_record(u64::try_from(acked.as_micros())?);
         wake_up.saturating_record(u64::try_from(handed.saturating_sub(acked).as_micros())?);
         before_ack += u64::from(handed < acked);
-        // The next fetch is already sent and needs only half a round trip, so it is parked after this pause.
+
+        // The next fetch is already sent and needs only half a round trip, so it is parked after this delay.
         to_park = acked.max(handed);
     }
+
     consumer.close().await.map_err(advise)?;
     producer.close().await.map_err(advise)?;
+
     let figures = Latency {
         records: args.records,
         to_hand: Quantiles::of(&to_hand),
@@ -291,19 +320,20 @@ async fn one_by_one(
         before_ack,
         disk,
     };
+
     context.output.value(&figures, || {
         let rows = [
-            figures.to_hand.row("send to hand"),
+            figures.to_hand.row("send to delivery"),
             figures.to_ack.row("send to acknowledgement"),
-            figures.wake_up.row("acknowledgement to hand"),
+            figures.wake_up.row("acknowledgement to delivery"),
         ];
-        let columns = ["ONE RECORD AT A TIME", "P50 MS", "P99 MS", "P99.9 MS", "MAX MS"];
-        let wake_up = format!(
-            "\nThe consumer's fetch is parked before each record is sent: acknowledgement to hand is its wake-up, from the \
-             producer's acknowledgement to the consumer's hand. {} of {} were there before and count as 0.\n",
+        let columns = ["LATENCY (ONE RECORD AT A TIME)", "P50 MS", "P99 MS", "P99.9 MS", "MAX MS"];
+        let note = format!(
+            "\nThe consumer's fetch is already waiting when each record is sent, so acknowledgement to delivery is \
+             its wake-up latency. {} of {} records were delivered before their acknowledgement and count as 0.\n",
             figures.before_ack, figures.records
         );
-        output::table(&columns, rows) + &wake_up + &args.bed.beside(&figures.disk)
+        output::table(&columns, rows) + &note + &args.bed.beside(&figures.disk)
     })?;
     Ok(ExitCode::SUCCESS)
 }

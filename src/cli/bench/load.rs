@@ -1,5 +1,4 @@
-//! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again. A
-//! *load* is one timed run with a given number of senders.
+//! Closed-loop load for benchmarks: each of a fixed number of senders awaits its acknowledgement, then sends again.
 
 use super::{probe::Probe, usage::Usage};
 use crate::clock;
@@ -8,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::{cell::RefCell, future::Future, rc::Rc, time::Duration};
 use tokio::time::Instant;
 
-/// Figures of one load, under the same JSON keys that the benchmarks of other brokers print.
+/// Results of one run, under the same JSON keys that the benchmarks of other brokers print.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Figures {
     pub(super) peer: String,
@@ -30,10 +29,10 @@ pub(super) struct Figures {
     /// Seconds of CPU time per 10^9 bytes of records, summed over all nodes and the client; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) cpu_s_per_gb: Option<f64>,
-    /// Highest resident memory of any node after the load, in megabytes.
+    /// Highest resident memory of any node after the run, in megabytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) node_rss_mb: Option<f64>,
-    /// Highest resident memory of any node before the first load, in megabytes.
+    /// Highest resident memory of any node before the first run, in megabytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) node_idle_rss_mb: Option<f64>,
     /// Size of the executable, in megabytes.
@@ -47,7 +46,7 @@ pub(super) struct Figures {
     pub(super) disk: Option<Probe>,
 }
 
-/// The parameters of a load, reported with its figures.
+/// The parameters of a run, reported with its results.
 #[derive(Clone)]
 pub(super) struct Shape {
     pub(super) peer: String,
@@ -72,11 +71,11 @@ impl Tally {
     }
 }
 
-/// A sender's pause after a failure, so that immediate refusals starve neither other senders nor signal handling.
+/// A sender's delay after an error, so that immediate rejections starve neither other senders nor signal handling.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 
-/// Calls `send(task)` in a loop from `shape.inflight` tasks for `warm + measure`. Only sends that end during `measure`
-/// are counted, but all errors are. At the end `flush` sends the records that still wait for their batch to fill.
+/// Calls `send(task)` in a loop from `params.inflight` tasks for `warm_up + duration`. Only sends that finish after the
+/// warm-up are counted, but all errors are. At the end `flush` sends the records still waiting for their batch to fill.
 pub(super) async fn run<F>(
     shape: Shape,
     warm: Duration,
@@ -89,13 +88,16 @@ where
     F: Future<Output = Result<(), String>> + 'static,
 {
     let start = clock::now();
-    let (counted_from, end) = (start + warm, start + warm + measure);
-    let micros = Histogram::new_with_bounds(1, 600_000_000, 3).expect("up to ten minutes, three digits");
+    let counted_from = start + warm;
+    let end = start + warm + measure;
+    let micros = Histogram::new_with_bounds(1, 600_000_000, 3).expect("histogram bounds and precision are valid");
     let tally = Rc::new(RefCell::new(Tally { micros, errors: 0, first_error: None, last: start, gap: Duration::ZERO }));
+
     let send = Rc::new(send);
     let tasks = tokio::task::LocalSet::new();
     for task in 0..shape.inflight {
-        let (send, tally) = (send.clone(), tally.clone());
+        let send = send.clone();
+        let tally = tally.clone();
         tasks.spawn_local(async move {
             while clock::now() < end {
                 let sent = clock::now();
@@ -106,6 +108,7 @@ where
                     tokio::time::sleep(AFTER_ERROR).await;
                     continue;
                 }
+
                 let mut tally = tally.borrow_mut();
                 if now > counted_from && now <= end {
                     tally.gap = tally.gap.max(now - tally.last);
@@ -115,6 +118,7 @@ where
             }
         });
     }
+
     let (before, after) = tasks
         .run_until(async {
             tokio::time::sleep_until(counted_from).await;
@@ -126,13 +130,17 @@ where
         })
         .await;
     tasks.await;
+
     let seconds = measure.as_secs_f64();
     let tally = tally.borrow();
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
-    let (acks, at) = (tally.micros.len() as f64, |q: f64| tally.micros.value_at_quantile(q) as f64 / 1e3);
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
+    let acks = tally.micros.len() as f64;
+    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
+    let at = |q: f64| tally.micros.value_at_quantile(q) as f64 / 1e3;
+    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let size = shape.size as f64;
     let cpu_s = after.zip(before).map(|(after, before)| after.cpu_s_since(&before)).filter(|_| acks > 0.0);
+
     Figures {
         peer: shape.peer,
         inflight: shape.inflight,
@@ -166,14 +174,14 @@ mod tests {
         let shape = Shape { peer: "highwater".into(), inflight: 2, size: 100, partitions: 1, replicas: 1 };
         let send = |task: usize| async move {
             tokio::time::sleep(Duration::from_millis(5)).await;
-            if task == 0 { Err("it is full".to_owned()) } else { Ok(()) }
+            if task == 0 { Err("disk full".to_owned()) } else { Ok(()) }
         };
         let second = Duration::from_secs(1);
         let figures = run(shape, Duration::ZERO, second, || None, async {}, send).await;
-        // One task gets an answer every 5 ms; the other is refused as often, and waits 10 ms more.
+        // One task is acknowledged every 5 ms; the other is rejected after 5 ms, and backs off for 10 ms more.
         assert!((150.0..=201.0).contains(&figures.acks_per_s), "{figures:?}");
         assert!((50..=70).contains(&figures.errors), "{figures:?}");
-        assert_eq!(figures.first_error.as_deref(), Some("it is full"));
+        assert_eq!(figures.first_error.as_deref(), Some("disk full"));
     }
 
     /// Runs on the real clock, because virtual time does not advance while a task is runnable.
@@ -182,6 +190,6 @@ mod tests {
         let shape = Shape { peer: "highwater".into(), inflight: 64, size: 100, partitions: 1, replicas: 1 };
         let long = Duration::from_secs(5);
         let refused = run(shape, Duration::ZERO, long, || None, async {}, |_| async { Err("too large".to_owned()) });
-        assert!(tokio::time::timeout(Duration::from_millis(10), refused).await.is_err(), "it went on to its end");
+        assert!(tokio::time::timeout(Duration::from_millis(10), refused).await.is_err(), "the run never yielded");
     }
 }

@@ -1,6 +1,5 @@
 //! `highwater bench`: measures a cluster's throughput and latency. The results are shown with the raw latency of its
-//! disk and, with `--beside`, with results of other brokers. A *load* is one timed run with a fixed number of records
-//! in flight.
+//! disk and, with `--beside`, with results of other brokers.
 
 mod cold;
 mod consume;
@@ -30,30 +29,30 @@ use usage::Usage;
 /// Subcommands of `highwater bench`.
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
-    /// Acknowledgements per second at several numbers of records in flight
+    /// Measure produce throughput and latency at several numbers of records in flight
     Produce(ProduceArgs),
-    /// Read throughput in MB/s, of freshly written records or of an existing topic (--topic)
+    /// Measure read throughput in MB/s, of freshly written records or of an existing topic (--topic)
     Consume(consume::Args),
-    /// From a producer's send to a consumer's hand, one record at a time
+    /// Measure end-to-end latency from producer to consumer, one record at a time
     Latency(consume::LatencyArgs),
-    /// Work queue throughput: records produced, delivered to a worker and completed per second
+    /// Measure work queue throughput: records produced, delivered to a worker and completed per second
     Work(work::Args),
 }
 
 /// Options of the temporary topic that a benchmark creates and deletes, and of the disk probe.
 #[derive(clap::Args)]
 pub(super) struct Bed {
-    /// Partitions of the temporary topic
+    /// Number of partitions of the temporary topic
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     partitions: u32,
-    /// Replicas of each partition; the cluster's default when 0
+    /// Number of replicas of each partition; 0 uses the cluster's default
     #[arg(long, default_value_t = 0)]
     replicas: u32,
     /// Size of each record's value, in bytes
     #[arg(long, default_value_t = 1024, value_parser = up_to(SIZE_MAX))]
     size: usize,
-    /// Where to measure the raw disk; choose the nodes' disk [default: the data directory of a `dev` node, else this
-    /// folder]
+    /// Directory in which to measure raw disk latency; choose one on the nodes' disk [default: the data directory of a
+    /// `dev` node, else the current directory]
     #[arg(long, value_name = "DIR")]
     probe_dir: Option<PathBuf>,
 }
@@ -73,14 +72,14 @@ impl Bed {
         let Probe { directory, p50_ms, p99_ms } = probe;
         let place = directory.as_deref().unwrap_or(Path::new("."));
         format!(
-            "\nthe disk of {} alone, append {} B and fdatasync: p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms",
+            "\nraw disk latency in {} (append {} B and fdatasync): p50 {p50_ms:.2} ms, p99 {p99_ms:.2} ms",
             place.display(),
             self.size
         )
     }
 }
 
-/// Returns the data directory of a node of `highwater dev`. The path is relative to the folder of the node's config,
+/// Returns the data directory of a node of `highwater dev`. The path is relative to the directory of the node's config,
 /// where the node runs.
 fn data_dir(node: &ClusterNode) -> anyhow::Result<PathBuf> {
     let folder = node.config.parent().unwrap_or(Path::new("."));
@@ -100,11 +99,11 @@ pub(super) struct ProduceArgs {
     /// Seconds of warm-up before each measurement
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(..=SECONDS_MAX))]
     warm: u64,
-    /// Batch size in bytes; --inflight is raised to fill two batches per partition [default: as large as the records in
-    /// flight make them, at most 262144]
+    /// Batch size in bytes; --inflight is raised to fill two batches per partition [default: determined by the records
+    /// in flight, at most 262144]
     #[arg(long, value_parser = up_to(SIZE_MAX))]
     batch_bytes: Option<usize>,
-    /// How long a batch waits for more records, milliseconds [default: 0; with --batch-bytes until it is full]
+    /// How long a batch waits for more records, in milliseconds [default: 0; with --batch-bytes, until it is full]
     #[arg(long)]
     linger_ms: Option<u64>,
     /// Results of other brokers to show in the same table: JSON lines with the keys of `-o json`
@@ -114,12 +113,12 @@ pub(super) struct ProduceArgs {
 
 /// Upper limit of `--size` and `--batch-bytes`, in bytes: far more than any broker accepts.
 const SIZE_MAX: u64 = 64 << 20;
-/// Upper limit of the number of records in flight that the user may ask for.
+/// Upper limit of `--inflight` and `--unsettled`.
 const INFLIGHT_MAX: u64 = 1_000_000;
 /// Upper limit of `--seconds` and `--warm`, in seconds: a week.
 const SECONDS_MAX: u64 = 7 * 24 * 3_600;
 
-/// Builds a parser for `1..=most`; zero would leave nothing to measure.
+/// Builds a parser for `1..=max`; zero would leave nothing to measure.
 fn up_to(most: u64) -> clap::builder::RangedU64ValueParser<usize> {
     clap::builder::RangedU64ValueParser::new().range(1..=most)
 }
@@ -166,6 +165,7 @@ async fn on_bed(
     let name: TopicName = format!("bench-{unique:016x}").parse()?;
     let admin = client.admin();
     let topic = NewTopic::new(name.clone()).partitions(bed.partitions).replication_factor(bed.replicas);
+
     // Signals do not interrupt the creation: a half-created topic could not be removed.
     let measured = match admin.create_topic(topic).await {
         Ok(made) => tokio::select! {
@@ -175,23 +175,26 @@ async fn on_bed(
         },
         Err(error) => Err(super::advise(error)),
     };
+
     let removed = tokio::select! {
         biased;
-        _ = signals.next() => Err(anyhow::anyhow!("its removal was interrupted")),
+        _ = signals.next() => Err(anyhow::anyhow!("interrupted by a signal")),
         removed = remove(&admin, &name) => removed,
     };
+
     match removed {
         Ok(()) => measured,
         Err(error) => {
             output::tell(format!(
-                "error: topic {name} may be left: {error:#}; remove it with `highwater topic delete {name}`"
+                "error: failed to delete temporary topic {name}: {error:#}; \
+                 delete it with `highwater topic delete {name}`"
             ));
             measured.map(|_| ExitCode::FAILURE)
         }
     }
 }
 
-/// Removes the topic, if it was made.
+/// Deletes the topic, if it was created.
 async fn remove(admin: &Admin, name: &TopicName) -> anyhow::Result<()> {
     match admin.delete_topic(name).await {
         Err(error) if error.code() == Some(Code::UnknownTopic) => Ok(()),
@@ -199,7 +202,7 @@ async fn remove(admin: &Admin, name: &TopicName) -> anyhow::Result<()> {
     }
 }
 
-/// Measurements taken before the load.
+/// Measurements taken before the first run.
 struct Before {
     disk: Probe,
     /// Highest resident memory of any node, in megabytes; absent if unknown.
@@ -213,12 +216,14 @@ async fn produce(context: Context, args: ProduceArgs) -> anyhow::Result<ExitCode
     let disk = args.bed.probe(&context)?;
     let idle_rss_mb = Usage::now(&context.cluster()?).map(|usage| usage.node_rss_mb);
     let before = Before { disk, idle_rss_mb, binary_mb: usage::binary_mb() };
+
     let measured = on_bed(&client, &args.bed, async |topic: TopicName, replicas: u32| {
         let mut rows = Vec::new();
         for (load, &asked) in (1..).zip(&args.inflight) {
             context.hint(|| {
-                let (loads, flight) = (args.inflight.len(), output::counted(args.inflight(asked) as u64, "record"));
-                format!("load {load} of {loads}: {flight} in flight, for {} s", args.warm + args.seconds)
+                let loads = args.inflight.len();
+                let flight = output::counted(args.inflight(asked) as u64, "record");
+                format!("run {load} of {loads}: {flight} in flight for {} s", args.warm + args.seconds)
             });
             let figures = load_once(&context, &args, &client, (&topic, replicas), asked, &before).await?;
             if context.output == output::Output::Json {
@@ -226,15 +231,17 @@ async fn produce(context: Context, args: ProduceArgs) -> anyhow::Result<ExitCode
             }
             rows.push(figures);
         }
+
         print(&context, &args, &rows, &beside, &before)?;
         Ok(verdict(&rows))
     })
     .await;
+
     client.disconnect().await;
     measured
 }
 
-/// Runs one load, with a fixed number of records in flight for a fixed time.
+/// Measures one run, with a fixed number of records in flight for a fixed time.
 async fn load_once(
     context: &Context,
     args: &ProduceArgs,
@@ -246,19 +253,27 @@ async fn load_once(
     let inflight = args.inflight(asked);
     let peer = "highwater".to_owned();
     let shape = Shape { peer, inflight, size: args.bed.size, partitions: args.bed.partitions, replicas };
+
     let buffer = (32 << 20).max(inflight * (args.bed.size + RECORD_BOOKKEEPING));
     let producer = client.producer().batch_bytes(args.batch_bytes.unwrap_or(BATCH_BYTES)).linger(args.linger());
     let producer = Rc::new(producer.buffer_bytes(buffer).build());
-    let (value, topic) = (Bytes::from(vec![b'x'; args.bed.size]), topic.clone());
+    let value = Bytes::from(vec![b'x'; args.bed.size]);
+    let topic = topic.clone();
     let sender = producer.clone();
+
     // The mean batch size counts all acknowledged records, warm-up included, because the client's batch counter does
     // too.
-    let (acknowledged, batches_before) = (Rc::new(Cell::new(0u64)), client.stats().batches_acknowledged);
+    let acknowledged = Rc::new(Cell::new(0u64));
+    let batches_before = client.stats().batches_acknowledged;
     let counted = acknowledged.clone();
+
     // With `--batch-bytes` the senders are spread evenly over the partitions, so that each can fill its batches.
     let partitions = args.batch_bytes.map(|_| args.bed.partitions);
     let send = move |task: usize| {
-        let (producer, value, topic, count) = (sender.clone(), value.clone(), topic.clone(), acknowledged.clone());
+        let producer = sender.clone();
+        let value = value.clone();
+        let topic = topic.clone();
+        let count = acknowledged.clone();
         async move {
             let mut record = Record::new(topic, value).key(Bytes::copy_from_slice(&task.to_be_bytes()));
             record.partition = partitions.map(|partitions| u32::try_from(task).unwrap_or(0) % partitions);
@@ -268,21 +283,26 @@ async fn load_once(
             Ok::<_, String>(())
         }
     };
+
     let cluster = context.cluster()?;
     let usage = move || Usage::now(&cluster);
-    let (warm, measure) = (Duration::from_secs(args.warm), Duration::from_secs(args.seconds));
+    let warm = Duration::from_secs(args.warm);
+    let measure = Duration::from_secs(args.seconds);
     let last = producer.clone();
     let flush = async move {
         // Failures are counted by the tasks that await the receipts.
         let _ = last.flush().await;
     };
     let mut figures = load::run(shape, warm, measure, usage, flush, send).await;
+
     let batches = client.stats().batches_acknowledged - batches_before;
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let mean = (counted.get() * args.bed.size as u64) as f64 / batches.max(1) as f64;
     figures.batch_bytes = Some(mean);
-    (figures.node_idle_rss_mb, figures.binary_mb) = (before.idle_rss_mb, before.binary_mb);
+    figures.node_idle_rss_mb = before.idle_rss_mb;
+    figures.binary_mb = before.binary_mb;
     figures.disk = Some(before.disk.clone());
+
     producer.close().await.map_err(super::advise)?;
     Ok(figures)
 }
@@ -299,10 +319,10 @@ fn print(
             print_table(rows.iter().chain(beside))?;
             output::say(args.bed.beside(&before.disk))?;
             if let Some((idle, binary)) = before.idle_rss_mb.zip(before.binary_mb) {
-                output::say(format!("a node before the load: {idle:.0} MB at most; this program: {binary:.1} MB"))?;
+                output::say(format!("highest idle node memory: {idle:.0} MB; executable size: {binary:.1} MB"))?;
             }
         }
-        // Highwater's own figures were already printed after each load.
+        // Highwater's own results were already printed after each run.
         output::Output::Json => {
             for figures in beside {
                 output::say(serde_json::to_string(figures)?)?;
@@ -312,17 +332,17 @@ fn print(
     Ok(())
 }
 
-/// Reports failed records, which the figures leave out, and returns the exit code.
+/// Reports failed records, which the results exclude, and returns the exit code.
 fn verdict(rows: &[Figures]) -> ExitCode {
     let Some(first) = rows.iter().find_map(|row| row.first_error.as_ref()) else { return ExitCode::SUCCESS };
     let failed = output::counted(rows.iter().map(|row| row.errors).sum(), "record");
-    output::tell(format!("error: {failed} failed, the first with: {first}"));
+    output::tell(format!("error: {failed} failed; first error: {first}"));
     ExitCode::FAILURE
 }
 
 fn print_table<'a>(rows: impl Iterator<Item = &'a Figures>) -> anyhow::Result<()> {
     let columns = [
-        "PEER",
+        "BROKER",
         "IN FLIGHT",
         "SIZE",
         "PARTITIONS",
@@ -339,6 +359,7 @@ fn print_table<'a>(rows: impl Iterator<Item = &'a Figures>) -> anyhow::Result<()
         "NODE MB",
         "BATCH KIB",
     ];
+
     let known = |figure: Option<f64>| figure.map_or_else(|| "-".into(), |figure| format!("{figure:.1}"));
     let cells = rows.map(|row| {
         vec![
@@ -360,13 +381,14 @@ fn print_table<'a>(rows: impl Iterator<Item = &'a Figures>) -> anyhow::Result<()
             known(row.batch_bytes.map(|bytes| bytes / 1024.0)),
         ]
     });
+
     output::say(output::table(&columns, cells))
 }
 
 fn read_beside(path: &Path) -> anyhow::Result<Vec<Figures>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))?;
+    let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
     let lines = text.lines().filter(|line| line.starts_with('{'));
-    lines.map(|line| serde_json::from_str(line).with_context(|| format!("not a line of figures: {line}"))).collect()
+    lines.map(|line| serde_json::from_str(line).with_context(|| format!("invalid benchmark result: {line}"))).collect()
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ const FILE_BYTES: usize = 4 << 20;
 /// Measures the latency of writing and syncing `size` bytes, `ROUNDS` times, in a temporary file in `directory`.
 pub(super) fn run(directory: &Path, size: usize) -> anyhow::Result<Probe> {
     let path = directory.join(".highwater-probe");
-    let result = measure(&path, size).with_context(|| format!("could not write {}", path.display()));
+    let result = measure(&path, size).with_context(|| format!("failed to write {}", path.display()));
     let _ = std::fs::remove_file(&path);
     let (p50_ms, p99_ms) = result?;
     Ok(Probe { directory: directory.canonicalize().ok(), p50_ms, p99_ms })
@@ -41,6 +41,7 @@ fn measure(path: &Path, size: usize) -> std::io::Result<(f64, f64)> {
     let mut file = std::fs::File::create(path)?;
     file.write_all(&vec![0; FILE_BYTES.max(size * 2)])?;
     file.sync_all()?;
+
     let block = vec![0xa5; size];
     let mut times = Vec::with_capacity(ROUNDS);
     let mut position = 0;
@@ -54,6 +55,7 @@ fn measure(path: &Path, size: usize) -> std::io::Result<(f64, f64)> {
         times.push(start.elapsed().as_secs_f64() * 1e3);
         position += size;
     }
+
     times.sort_by(f64::total_cmp);
     Ok((times[ROUNDS / 2], times[ROUNDS * 99 / 100]))
 }

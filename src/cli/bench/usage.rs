@@ -47,7 +47,8 @@ fn cpu_s(process: &Path) -> Option<f64> {
 fn parse_cpu_s(stat: &str) -> Option<f64> {
     let (_, behind_name) = stat.rsplit_once(") ")?;
     let mut times = behind_name.split(' ').skip(11).map(str::parse::<f64>);
-    let (user, system) = (times.next()?.ok()?, times.next()?.ok()?);
+    let user = times.next()?.ok()?;
+    let system = times.next()?.ok()?;
     Some((user + system) / TICKS_PER_SECOND)
 }
 
@@ -61,7 +62,7 @@ fn rss_mb(process: &Path) -> Option<f64> {
 /// Size of the running executable, in megabytes.
 pub(super) fn binary_mb() -> Option<f64> {
     let file = fs::metadata(std::env::current_exe().ok()?).ok()?;
-    #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+    #[allow(clippy::cast_precision_loss, reason = "approximate values for display")]
     let megabytes = file.len() as f64 / 1e6;
     Some(megabytes)
 }

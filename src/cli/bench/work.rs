@@ -1,5 +1,5 @@
 //! Benchmark of a work queue, in jobs per second: each sender produces a record and waits until a worker has completed
-//! it before sending the next. A *load* is one timed run with a fixed number of senders.
+//! it before sending the next.
 
 use super::{Bed, INFLIGHT_MAX, SECONDS_MAX, Usage, load, load::Shape, on_bed, up_to};
 use crate::{
@@ -27,25 +27,25 @@ const BLOCKED: &str = "blocked";
 pub(in crate::cli) struct Args {
     #[command(flatten)]
     bed: Bed,
-    /// Numbers of records in flight (produced, not yet done); one run for each
+    /// Numbers of records in flight (produced, not yet completed); one run for each
     #[arg(long, value_delimiter = ',', default_value = "1,64,1000", value_parser = up_to(INFLIGHT_MAX))]
     unsettled: Vec<usize>,
     /// Queue mode: any, keyed, exclusive or failover
     #[arg(long, default_value = "any")]
     mode: QueueMode,
-    /// Workers, each with a connection of its own; they share the unsettled records
+    /// Number of workers, each with its own connection; they share the records in flight
     #[arg(long, default_value_t = 1, value_parser = up_to(CLIENTS_MAX))]
     workers: usize,
-    /// Percentage of jobs that fail once and are retried at once
+    /// Percentage of jobs that fail once and are retried immediately
     #[arg(long, value_name = "PERCENT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100))]
     releases: u64,
-    /// Consumers that read the topic as a stream meanwhile
+    /// Number of consumers that read the topic as a stream during the benchmark
     #[arg(long, value_parser = up_to(CLIENTS_MAX))]
     readers: Option<usize>,
-    /// Records of a key that always fails, produced before the load; for mode keyed
+    /// Number of records to produce first under a key that always fails; requires --mode keyed
     #[arg(long, value_name = "RECORDS", requires = "mode")]
     blocked: Option<u64>,
-    /// Produce this many records first, then measure how fast one worker takes them in batches
+    /// Produce this many records first, then measure how fast one worker drains them in batches
     #[arg(long, value_name = "RECORDS", conflicts_with_all = ["workers", "releases", "readers", "blocked"])]
     backlog: Option<u64>,
     /// Seconds to measure in each run
@@ -56,11 +56,11 @@ pub(in crate::cli) struct Args {
     warm: u64,
 }
 
-/// The records in flight by sender number, each with its send time and the channel that tells its sender of the
+/// The records in flight by sender number, each with its send time and the channel that notifies its sender of the
 /// completion.
 type Waiting = Rc<RefCell<BTreeMap<u64, (Instant, oneshot::Sender<()>)>>>;
 
-/// Figures of one load, with the 50th and 99th percentile of a job's two phases: send to delivery, and delivery to
+/// Results of one run, with the 50th and 99th percentile of a job's two phases: send to delivery, and delivery to
 /// completion.
 #[derive(serde::Serialize)]
 struct Row {
@@ -71,25 +71,30 @@ struct Row {
 }
 
 pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<ExitCode> {
-    anyhow::ensure!(args.blocked.is_none() || args.mode == QueueMode::Keyed, "--blocked needs --mode keyed");
+    anyhow::ensure!(args.blocked.is_none() || args.mode == QueueMode::Keyed, "--blocked requires --mode keyed");
     let client = context.client().await?;
     let others = try_join_all((0..args.workers + args.readers.unwrap_or(0)).map(|_| context.client())).await?;
     let disk = args.bed.probe(&context)?;
+
     let measured = on_bed(&client, &args.bed, async |topic: TopicName, replicas: u32| {
         let queue = NewQueue::new("bench".parse()?, [topic.clone()]).mode(args.mode).attempts(QUEUE_ATTEMPTS_MAX);
         client.admin().ensure_queue(queue).await.map_err(advise)?;
+
         let record = Record::new(topic.clone(), vec![b'x'; args.bed.size]);
         if let Some(backlog) = args.backlog {
             fill(&client, &record, backlog).await?;
             return drain(&context, &args, &others[0], &topic, backlog).await;
         }
         fill(&client, &record.key(BLOCKED), args.blocked.unwrap_or(0)).await?;
+
         let mut rows = Vec::new();
         for unsettled in &args.unsettled {
-            context
-                .hint(|| format!("{} unsettled, for {} s", output::count(*unsettled as u64), args.warm + args.seconds));
+            context.hint(|| {
+                format!("{} in flight for {} s", output::counted(*unsettled as u64, "record"), args.warm + args.seconds)
+            });
             rows.push(load_once(&context, &args, (&client, &others), (&topic, replicas), *unsettled).await?);
         }
+
         match context.output {
             output::Output::Json => {
                 rows.iter().try_for_each(|row| output::say(serde_json::to_string(row)?))?;
@@ -97,8 +102,10 @@ pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<
             output::Output::Table => {
                 super::print_table(rows.iter().map(|row| &row.figures))?;
                 for Row { figures, delivery_ms, accept_ms } in &rows {
-                    let (delivery, accept) = (said(*delivery_ms), said(*accept_ms));
-                    output::say(format!("{} unsettled: send to worker {delivery}; done {accept}", figures.inflight))?;
+                    let delivery = said(*delivery_ms);
+                    let accept = said(*accept_ms);
+                    let inflight = figures.inflight;
+                    output::say(format!("{inflight} in flight: send to delivery {delivery}; completion {accept}"))?;
                 }
                 output::say(args.bed.beside(&disk))?;
             }
@@ -106,12 +113,13 @@ pub(in crate::cli) async fn run(context: Context, args: Args) -> anyhow::Result<
         Ok(super::verdict(&rows.into_iter().map(|row| row.figures).collect::<Vec<_>>()))
     })
     .await;
+
     client.disconnect().await;
     others.iter().for_each(Client::close);
     measured
 }
 
-/// Runs one load with `unsettled` concurrent senders, each with its own record key.
+/// Measures one run with `unsettled` concurrent senders, each with its own record key.
 async fn load_once(
     context: &Context,
     args: &Args,
@@ -127,15 +135,22 @@ async fn load_once(
             client.worker("bench".parse()?).topics([topic.clone()]).concurrency(unsettled.div_ceil(args.workers));
         jobs.push(worker.jobs().await.map_err(advise)?);
     }
+
     let reading = try_join_all(readers.iter().map(|client| read(client, topic, args.bed.partitions)));
     let counted_from = clock::now() + Duration::from_secs(args.warm);
     let waiting = Waiting::default();
-    let (mut to_worker, mut to_done) = (micros()?, micros()?);
+    let mut to_worker = micros()?;
+    let mut to_done = micros()?;
 
-    let (value, to, known, sender) =
-        (Bytes::from(vec![b'x'; args.bed.size]), topic.clone(), waiting.clone(), producer.clone());
+    let value = Bytes::from(vec![b'x'; args.bed.size]);
+    let to = topic.clone();
+    let known = waiting.clone();
+    let sender = producer.clone();
     let send = move |place: usize| {
-        let (producer, value, topic, waiting) = (sender.clone(), value.clone(), to.clone(), known.clone());
+        let producer = sender.clone();
+        let value = value.clone();
+        let topic = to.clone();
+        let waiting = known.clone();
         let n = place as u64;
         async move {
             let (done, is_done) = oneshot::channel();
@@ -143,9 +158,10 @@ async fn load_once(
             let record = Record::new(topic, value).key(Bytes::copy_from_slice(&n.to_be_bytes()));
             let receipt = producer.send(record).await.map_err(|error| advise(error).to_string())?;
             receipt.await.map_err(|error| advise(error).to_string())?;
-            is_done.await.map_err(|_| "the worker ended".to_owned())
+            is_done.await.map_err(|_| "the worker stopped".to_owned())
         }
     };
+
     let work = async {
         let mut open = FuturesUnordered::new();
         loop {
@@ -158,18 +174,18 @@ async fn load_once(
                     open.push(async move {
                         let (n, told) = match n {
                             None => (None, job.fail(Failure::again(BLOCKED)).await),
-                            _ if is_released => (None, job.fail(Failure::again("once").after(Duration::ZERO)).await),
+                            _ if is_released => (None, job.fail(Failure::again("retry").after(Duration::ZERO)).await),
                             _ => (n, job.done().await),
                         };
                         (n, given, told, clock::now())
                     });
                 }
-                Some((n, given, done, ended)) = open.next(), if !open.is_empty() => {
+                Some((n, given, done, settled_at)) = open.next(), if !open.is_empty() => {
                     let waits = n.and_then(|n| waiting.borrow_mut().remove(&n));
                     if let (Some((sent, waits)), Ok(())) = (waits, done) {
-                        if ended > counted_from {
+                        if settled_at > counted_from {
                             note(&mut to_worker, given - sent);
-                            note(&mut to_done, ended - given);
+                            note(&mut to_done, settled_at - given);
                         }
                         let _ = waits.send(());
                     }
@@ -177,17 +193,20 @@ async fn load_once(
             }
         }
     };
+
     let peer = format!("work queue, {}", args.mode);
     let shape = Shape { peer, inflight: unsettled, size: args.bed.size, partitions: args.bed.partitions, replicas };
     let cluster = context.cluster()?;
     let usage = move || Usage::now(&cluster);
-    let (warm, measure) = (Duration::from_secs(args.warm), Duration::from_secs(args.seconds));
+    let warm = Duration::from_secs(args.warm);
+    let measure = Duration::from_secs(args.seconds);
     let flush = std::future::ready(());
     let figures = tokio::select! {
         figures = load::run(shape, warm, measure, usage, flush, send) => figures,
         Err(error) = reading => return Err(error),
-        ended = work => anyhow::bail!("the worker ended: {ended:?}"),
+        ended = work => anyhow::bail!("the worker stopped: {ended:?}"),
     };
+
     join_all(jobs.into_iter().map(|jobs| jobs.close())).await;
     producer.close().await.map_err(advise)?;
     Ok(Row { figures, delivery_ms: percentiles(&to_worker), accept_ms: percentiles(&to_done) })
@@ -221,7 +240,10 @@ async fn drain(
     for most in &args.unsettled {
         let worker = client.worker("bench".parse()?).topics([topic.clone()]).concurrency(*most);
         let mut jobs = worker.jobs().await.map_err(advise)?;
-        let (backlog, begun, mut waits) = (left, clock::now(), micros()?);
+
+        let backlog = left;
+        let begun = clock::now();
+        let mut waits = micros()?;
         while left > 0 && (clock::now() - begun).as_secs() < args.seconds {
             let asked = clock::now();
             let Some(batch) = jobs.batch(*most).await.transpose().map_err(advise)? else { break };
@@ -229,13 +251,15 @@ async fn drain(
             left = left.saturating_sub(batch.len() as u64);
             Job::done_all(batch).await.map_err(advise)?;
         }
+
         let ms = u64::try_from((clock::now() - begun).as_millis()).unwrap_or(u64::MAX);
-        let (rate, acquire_ms) = ((backlog - left) * 1_000 / ms.max(1), percentiles(&waits));
+        let rate = (backlog - left) * 1_000 / ms.max(1);
+        let acquire_ms = percentiles(&waits);
         jobs.close().await;
+
         let row =
             serde_json::json!({ "backlog": backlog, "batch": most, "acks_per_s": rate, "acquire_ms": acquire_ms });
-        let text =
-            || format!("{backlog} waiting, {most} at a time: {rate} done a second; acquire {}", said(acquire_ms));
+        let text = || format!("backlog {backlog}, batch size {most}: {rate} jobs/s; acquire {}", said(acquire_ms));
         output::say(if context.output == output::Output::Json { row.to_string() } else { text() })?;
     }
     Ok(ExitCode::SUCCESS)

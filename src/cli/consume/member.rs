@@ -1,5 +1,5 @@
-//! `highwater consume` as a member of a group: chooses where the group starts or resumes, and tells the user before the
-//! first record.
+//! `highwater consume` as a member of a consumer group: chooses where the group starts or resumes, and reports that
+//! before the first record.
 
 use super::{Args, READING_MAX, check_range};
 use crate::{
@@ -9,8 +9,9 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Joins the group, and removes from `left` (end offsets by partition) the partitions that the group has read to their
-/// end. Also returns the counts, by topic and partition, of unread records that it reported as removed by retention.
+/// Joins the group, and removes from `remaining` (end offsets by partition) the partitions that the group has read to
+/// their end. Also returns the counts, by topic and partition, of unread records that it reported as removed by
+/// retention.
 pub(super) async fn join(
     client: &Client,
     args: &Args,
@@ -22,6 +23,7 @@ pub(super) async fn join(
     let from = args.from.unwrap_or(Position::Earliest);
     let mut builder = client.consumer().process_time_max(READING_MAX);
     let mut removed = BTreeMap::new();
+
     match known(&admin, group).await? {
         Some(mut details) => {
             if args.from.is_some() && begin_at(&admin, args, &details, topic, from).await? {
@@ -30,8 +32,9 @@ pub(super) async fn join(
             removed = group::removed(&admin, &mut details).await;
             group::said_of_removed(&removed).into_iter().for_each(output::tell);
             let lag = details.lag().map_or_else(|| "unknown".into(), output::count);
-            output::tell(format!("group {group} goes on where it stopped (lag {lag})"));
-            // Records that are already committed will not come again.
+            output::tell(format!("consumer group {group} resumes from its committed offsets (lag {lag})"));
+
+            // Records that are already committed will not be delivered again.
             let of_topic = details.partitions.iter().filter(|p| p.topic == args.topic.as_str());
             for (partition, committed) in of_topic.filter_map(|p| Some((p.partition, p.committed?))) {
                 if left.get(&partition).is_some_and(|end| committed >= *end) {
@@ -41,10 +44,11 @@ pub(super) async fn join(
         }
         None => {
             check_range(&admin, args, &(0..topic.partitions).collect::<Vec<_>>()).await?;
-            output::tell(format!("group {group} is new and starts at {}", time::spelled(from)));
+            output::tell(format!("new consumer group {group} starts at {}", time::spelled(from)));
             builder = builder.start(from);
         }
     }
+
     Ok((builder.subscribe(group.clone(), [args.topic.clone()]).await.map_err(advise)?, removed))
 }
 
@@ -58,7 +62,7 @@ async fn known(admin: &Admin, group: &GroupName) -> anyhow::Result<Option<GroupD
 }
 
 /// Applies `--from` to the partitions that an existing group has not read yet. In the others the group resumes at its
-/// committed offsets, and the user is told so. Returns whether any offset was set.
+/// committed offsets, and the user is notified. Returns whether any offset was set.
 async fn begin_at(
     admin: &Admin,
     args: &Args,
@@ -69,20 +73,26 @@ async fn begin_at(
     let of_topic = group.partitions.iter().filter(|p| p.topic == args.topic.as_str() && p.committed.is_some());
     let read: BTreeSet<u32> = of_topic.map(|p| p.partition).collect();
     let unread: Vec<u32> = (0..topic.partitions).filter(|partition| !read.contains(partition)).collect();
+
     if !read.is_empty() {
-        let (name, topic, to) = (&group.group, &args.topic, time::spelled(from));
+        let name = &group.group;
+        let topic = &args.topic;
+        let to = time::spelled(from);
         output::tell(format!(
-            "--from is left out where the group has read already: `highwater group reset {name} --topic {topic} --to {to}` moves it"
+            "--from is ignored for partitions with committed offsets; \
+             move them with `highwater group reset {name} --topic {topic} --to {to}`"
         ));
     }
+
     if unread.is_empty() {
         return Ok(false);
     }
     if !group.members.is_empty() {
         let start = time::spelled(group.start);
-        output::tell(format!("--from is left out while the group has members: it starts at {start}"));
+        output::tell(format!("--from is ignored while the consumer group has members; it starts at {start}"));
         return Ok(false);
     }
+
     check_range(admin, args, &unread).await?;
     let unread: Vec<_> = unread.into_iter().map(|partition| (args.topic.clone(), partition)).collect();
     admin.reset_partitions(&group.group, &unread, from).await.map_err(advise)?;

@@ -50,7 +50,7 @@ impl Printer {
     pub(super) async fn print(&self, records: Arc<[Delivery]>) -> anyhow::Result<Vec<usize>> {
         let (done, printed) = oneshot::channel();
         let _ = self.jobs.send((records, done)).await;
-        Ok(printed.await.context("the thread that prints ended")??)
+        Ok(printed.await.context("the output thread stopped")??)
     }
 }
 
@@ -70,6 +70,7 @@ impl Form {
             serde_json::to_writer(&mut *out, &Consumed::from(record)).map_err(io::Error::from)?;
             return out.write_all(b"\n");
         }
+
         let mut put = |bytes: &[u8]| match terminal {
             true => out.write_all(output::harmless(bytes).as_bytes()),
             false => out.write_all(bytes),
@@ -121,6 +122,7 @@ mod tests {
             redelivered: false,
         };
         let form = Form { output: Output::Table, separator: Some("\\t".parse().unwrap()) };
+
         let printed = |terminal| {
             let mut out = Vec::new();
             let lengths = form.print_all(&mut out, terminal, std::slice::from_ref(&record)).unwrap();

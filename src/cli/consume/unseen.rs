@@ -24,16 +24,20 @@ fn in_pipe() -> usize {
 }
 
 /// Waits until the reader of stdout has emptied the pipe or exited, and returns the number of unread bytes. Returns 0
-/// if the reader makes no progress for `patience`: it may start reading only once this process has ended.
+/// if the reader makes no progress for `stall_timeout`: it may start reading only once this process has exited.
 pub(super) async fn abandoned(patience: Duration) -> usize {
-    let (stdout, mut last) = (io::stdout(), (0, clock::now()));
+    let stdout = io::stdout();
+    let mut last = (0, clock::now());
+
     loop {
         let mut pipe = [PollFd::new(&stdout, PollFlags::empty())];
         let is_gone = poll(&mut pipe, Some(&Timespec::default())).is_ok_and(|ready| ready > 0);
-        let (bytes, now) = (in_pipe(), clock::now());
+        let bytes = in_pipe();
+        let now = clock::now();
         if is_gone || bytes == 0 {
             return bytes;
         }
+
         if bytes != last.0 {
             last = (bytes, now);
         } else if now - last.1 >= patience {
@@ -61,7 +65,7 @@ impl Unseen {
         }
     }
 
-    /// Returns each partition's first offset among the records that lie, whole or in part, in the last `unread` bytes.
+    /// Returns each partition's first offset among the records that lie, wholly or in part, in the last `unread` bytes.
     pub(super) fn firsts(&self, unread: usize) -> BTreeMap<u32, u64> {
         let newest_first = self.lines.iter().rev().take_while(|(.., end)| self.bytes.wrapping_sub(*end) < unread);
         newest_first.map(|(partition, offset, _)| (*partition, *offset)).collect()
@@ -77,8 +81,8 @@ mod tests {
         let mut unseen = Unseen::default();
         assert_eq!(unseen.firsts(PIPE_BYTES), [].into());
         (0..1_000).for_each(|offset| unseen.printed(0, offset, 1 << 10));
-        assert_eq!(unseen.firsts(PIPE_BYTES), [(0, 1_000 - 64)].into(), "of 1 KiB each, 64 fill it");
-        assert_eq!(unseen.lines.len(), 64, "older ones are forgotten");
+        assert_eq!(unseen.firsts(PIPE_BYTES), [(0, 1_000 - 64)].into(), "64 records of 1 KiB fill the pipe");
+        assert_eq!(unseen.lines.len(), 64, "older records are dropped");
         unseen.printed(1, 7, 10);
         assert_eq!(
             [0, 10, 11].map(|unread| unseen.firsts(unread)),

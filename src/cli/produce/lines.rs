@@ -49,6 +49,7 @@ impl Lines<Box<dyn Read + Send>> {
         if raw {
             return Ok(Self::new(input, Ends::Unix, None));
         }
+
         let (mark, start) = begin(&mut input)?;
         let little = match mark {
             Some(Mark::Utf8) | None => {
@@ -56,12 +57,13 @@ impl Lines<Box<dyn Read + Send>> {
             }
             Some(Mark::Utf16 { little }) => little,
         };
+
         let input =
             Utf16 { input: Cursor::new(start).chain(input), little, bytes: Vec::new(), text: Cursor::default() };
         Ok(Self::new(
             Box::new(input),
             Ends::Unknown,
-            Some("the input is UTF-16: it is sent as UTF-8 (--raw keeps its bytes)"),
+            Some("converting UTF-16 input to UTF-8 (use --raw to keep the original bytes)"),
         ))
     }
 }
@@ -78,27 +80,33 @@ impl<R: Read> Lines<R> {
         if std::mem::take(&mut self.skipping) {
             self.input.skip_until(b'\n')?;
         }
+
         let mut line = Vec::new();
         while lines.len() < LINES_AT_ONCE {
             if (&mut self.input).take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
                 break;
             }
+
             let ended = line.pop_if(|last| *last == b'\n').is_some();
             if !ended && self.ends == Ends::Unknown && line.iter().filter(|byte| **byte == b'\r').nth(1).is_some() {
                 lines.push(Input::Note(
-                    "the input has carriage returns but no line feed, so it is one line: convert it with `tr '\\r' '\\n'`",
+                    "the input has carriage returns but no line feed, so it is sent as one line; \
+                     convert it with `tr '\\r' '\\n'`",
                 ));
             }
+
             if line.len() > LINE_BYTES_MAX {
                 self.skipping = !ended;
                 lines.push(Input::TooLong);
                 break;
             }
+
             if ended {
                 self.take_end(&mut line, &mut lines);
             }
             lines.push(Input::Line(Bytes::copy_from_slice(&line)));
             line.clear();
+
             // The next read may block on a terminal, so the lines read so far are returned first.
             if !self.input.buffer().contains(&b'\n') {
                 break;
@@ -115,18 +123,20 @@ impl<R: Read> Lines<R> {
             self.ends = if is_windows { Ends::Windows } else { Ends::Unix };
             if is_windows {
                 lines.push(Input::Note(
-                    "lines end as on Windows: their carriage returns are left out (--raw keeps them)",
+                    "Windows line endings detected: removing carriage returns (use --raw to keep them)",
                 ));
             } else if line.starts_with(b"\xff\xfe\0\0") || line.starts_with(b"\0\0\xfe\xff") {
                 lines.push(Input::Note(
-                    "the input looks like UTF-32 and is sent as it is: convert it with `iconv -f UTF-32`",
+                    "the input looks like UTF-32 and is sent unchanged; convert it with `iconv -f UTF-32`",
                 ));
             } else if is_unmarked_utf16(line) {
                 lines.push(Input::Note(
-                    "the input looks like UTF-16 without its mark and is sent as it is: convert it with `iconv -f UTF-16`",
+                    "the input looks like UTF-16 without a byte order mark and is sent unchanged; \
+                     convert it with `iconv -f UTF-16`",
                 ));
             }
         }
+
         if self.ends == Ends::Windows && is_windows {
             line.pop();
         }
@@ -160,10 +170,12 @@ fn begin(input: &mut impl Read) -> io::Result<(Option<Mark>, Vec<u8>)> {
             return Ok((None, start));
         }
     }
+
     let Some((mark, form)) = MARKS.iter().find(|(mark, _)| start == *mark) else { return Ok((None, start)) };
     if *form == Mark::Utf8 {
         return Ok((Some(*form), Vec::new()));
     }
+
     // Binary data may begin with the same two bytes; it passes unchanged unless what follows decodes as text.
     let mut look = vec![0; LOOK_BYTES];
     let mut read = 0;
@@ -174,6 +186,7 @@ fn begin(input: &mut impl Read) -> io::Result<(Option<Mark>, Vec<u8>)> {
         }
     }
     look.truncate(read);
+
     match read != 1 && is_text(&look, *form == Mark::Utf16 { little: true }) {
         true => Ok((Some(*form), look)),
         false => Ok((None, [mark, look.as_slice()].concat())),
@@ -216,17 +229,20 @@ impl<R: Read> Read for Utf16<R> {
                 0 if !into.is_empty() => {}
                 read => return Ok(read),
             }
+
             let wrong = || {
                 io::Error::new(
                     io::ErrorKind::InvalidData,
-                    "it begins as UTF-16 and does not go on so (--raw sends bytes as they are)",
+                    "invalid UTF-16 in input that starts as UTF-16 (use --raw to send the bytes unchanged)",
                 )
             };
+
             let mut block = [0; LOOK_BYTES];
             let read = self.input.read(&mut block)?;
             if read == 0 {
                 return if self.bytes.is_empty() { Ok(0) } else { Err(wrong()) };
             }
+
             self.bytes.extend_from_slice(&block[..read]);
             let whole = self.bytes.len() / 2 * 2;
             let half =
@@ -273,14 +289,15 @@ mod tests {
         let windows = clean.replace('\n', "\r\n");
         for (how, bytes) in [
             ("clean", clean.as_bytes().to_vec()),
-            ("a mark", format!("\u{feff}{clean}").into_bytes()),
-            ("of Windows", windows.clone().into_bytes()),
+            ("byte order mark", format!("\u{feff}{clean}").into_bytes()),
+            ("CRLF", windows.clone().into_bytes()),
             ("both", format!("\u{feff}{windows}").into_bytes()),
-            ("UTF-16", utf16(&format!("\u{feff}{windows}"), true)),
-            ("UTF-16, the other way", utf16(&format!("\u{feff}{clean}"), false)),
+            ("UTF-16LE", utf16(&format!("\u{feff}{windows}"), true)),
+            ("UTF-16BE", utf16(&format!("\u{feff}{clean}"), false)),
         ] {
             assert_eq!(read(&bytes, false).unwrap(), lines, "{how}");
         }
+
         // Surrogate pairs survive being split between two reads.
         let crabs = "🦀".repeat(LOOK_BYTES);
         for before in ["", "x"] {
@@ -295,6 +312,7 @@ mod tests {
             let lines: Vec<_> = text.strip_prefix('\u{feff}').unwrap_or(text).split_terminator('\n').collect();
             assert_eq!(read(text.as_bytes(), false).unwrap(), lines, "{text:?}");
         }
+
         let lines = |bytes: &[u8]| {
             let mut lines = Lines::open(Box::new(Cursor::new(bytes.to_vec())), false).unwrap();
             lines.next().unwrap()
@@ -349,7 +367,7 @@ mod tests {
 
     impl Read for Typed {
         fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-            let piece = self.0.pop_front().ok_or_else(|| io::Error::other("nothing more is typed yet"))?;
+            let piece = self.0.pop_front().ok_or_else(|| io::Error::other("read would block"))?;
             let (now, later) = piece.split_at(piece.len().min(into.len()));
             into[..now.len()].copy_from_slice(now.as_bytes());
             if !later.is_empty() {
@@ -367,7 +385,7 @@ mod tests {
         assert_eq!(lines.next().unwrap(), of(&["one"]));
         assert_eq!(lines.next().unwrap(), of(&["two", "three"]));
         assert_eq!(lines.next().unwrap(), of(&["four"]));
-        assert!(lines.next().is_err(), "only now it waits");
+        assert!(lines.next().is_err(), "only this read would block");
     }
 
     #[test]

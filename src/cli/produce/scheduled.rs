@@ -44,7 +44,7 @@ impl Scheduled {
     pub(super) fn how_to_cancel(&self, acked: u64) -> String {
         let topic = &self.topic;
         if acked > self.ids.len() as u64 {
-            return format!("`highwater schedule list {topic}` has the ids by which to cancel them");
+            return format!("to cancel, look up the ids with `highwater schedule list {topic}`");
         }
         let ids: Vec<_> = self.ids.iter().map(|it| it.id.as_str()).collect();
         format!("to cancel: `highwater schedule cancel {topic} {}`", ids.join(" "))
@@ -63,7 +63,7 @@ impl Scheduled {
     pub(super) fn explainer(of: Option<&Self>) -> impl Fn(String) -> String + use<> {
         let names = of.map(|it| (it.schedule.clone(), it.topic.clone()));
         move |said| match names.as_ref().filter(|(schedule, _)| said.contains(schedule.as_str())) {
-            Some((schedule, topic)) => format!("{said} (scheduled records of {topic} wait in topic {schedule})"),
+            Some((schedule, topic)) => format!("{said} (scheduled records of {topic} are stored in topic {schedule})"),
             None => said,
         }
     }

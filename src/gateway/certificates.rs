@@ -1,4 +1,5 @@
-//! The certificates that listeners present and trust: given as texts, or in files that are reloaded when they change.
+//! The certificates that listeners present and trust: given as PEM text, or in files that are reloaded when they
+//! change.
 //!
 //! **Invariants**
 //! - A new certificate is used from the next handshake on; existing connections stay open.
@@ -32,7 +33,7 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Uses the files that the config names, unless the certificates are `given`.
+    /// Uses `pem` if it is given, and otherwise the files that the config names.
     pub fn new(config: &config::Config, given: Option<Pem>) -> Self {
         Self { cluster: config.cluster.name.clone(), files: config.tls.clone(), given }
     }
@@ -45,7 +46,7 @@ impl Certificates {
         }
     }
 
-    /// Builds a listener's TLS config, which admits everybody unless the listener requires client certificates.
+    /// Builds a listener's TLS config, which accepts all clients unless the listener requires client certificates.
     pub(super) fn answer(&self, identity: &Identity, listener: &Listener) -> Result<ServerConfig, TlsError> {
         let clients = listener.client_certificates.then(|| self.clients(listener)).transpose()?;
         tls::listener_config(identity, clients.as_ref())
@@ -76,7 +77,9 @@ impl Gateway {
         let ends_s = self.0.certificate_ends_s.load(Ordering::Relaxed);
         (ends_s > 0 && ends_s <= self.now_s()).then(|| {
             let ago = in_words(self.now_s() - ends_s);
-            format!("the node's certificate ended {ago} ago, and clients refuse it: make another one with `highwater cert node`")
+            format!(
+                "node certificate expired {ago} ago and clients reject it; issue a new one with `highwater cert node`"
+            )
         })
     }
 
@@ -100,7 +103,7 @@ impl Gateway {
         listener: Listener,
         take: impl Fn(ServerConfig),
     ) -> impl Future<Output = ()> {
-        // No files are watched in a simulation: virtual time stands still while another thread reads them.
+        // No files are watched in a simulation: virtual time does not advance while another thread reads them.
         let files = if self.0.env.is_simulated() { Vec::new() } else { certificates.files(&listener) };
         self.renew_from(Watch::new(files), certificates, listener, take)
     }
@@ -121,16 +124,17 @@ impl Gateway {
                 () = watch.changed() => {}
                 () = tokio::time::sleep(pause) => continue,
             }
+
             match certificates.identity().and_then(|it| Ok((certificates.answer(&it, &listener)?, it))) {
                 Ok((answer, identity)) => {
                     take(answer);
                     self.note_end(&listener, &identity);
-                    tracing::info!(listener = %listener.bind, "the files of [tls] have changed and are used from now on");
+                    tracing::info!(listener = %listener.bind, "reloaded TLS certificates");
                 }
                 Err(error) => tracing::warn!(
                     listener = %listener.bind,
                     %error,
-                    "the files of [tls] have changed and cannot be used: the node goes on with the former ones"
+                    "failed to reload the changed [tls] files; keeping the current certificates"
                 ),
             }
         }
@@ -143,11 +147,12 @@ impl Gateway {
         if ends_s == 0 || left > WARN_BEFORE_S {
             return false;
         }
+
         match self.certificate_over() {
-            Some(over) => tracing::error!("{over}"),
+            Some(message) => tracing::error!("{message}"),
             None => tracing::warn!(
-                "the node's certificate ends in {}: from then on clients and other nodes refuse it; make another one with \
-                 `highwater cert node`, it is read without a restart",
+                "node certificate expires in {}, after which clients and peers will reject it; issue a new one with \
+                 `highwater cert node` (no restart needed)",
                 in_words(left)
             ),
         }

@@ -2,11 +2,11 @@
 //! connection limit.
 //!
 //! **Invariants**
-//! - A connection counts from its first packet: a rush of handshakes is bounded like connections that are served.
-//! - Once half of all slots are taken, a program (address and client name) may hold at most
+//! - A connection counts from its first packet, so the limit also bounds a burst of handshakes.
+//! - Once half of all slots are taken, one client (IP address and client name) may hold at most
 //!   1/[`limits::CONNECTIONS_SHARE`] of them.
 //! - The last slots are reserved for clients on this machine, so that an operator can connect.
-//! - Refusals cannot fill a disk: at most one line is logged every ten seconds, and a metric counts them all.
+//! - Rejections cannot fill a disk: at most one line is logged every ten seconds, and a metric counts them all.
 
 use crate::{
     api::{Code, Refused},
@@ -17,12 +17,12 @@ use parking_lot::{Mutex, MutexGuard};
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// The minimum interval between log lines about refusals.
+/// The minimum interval between log lines about rejected connections.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 /// Length to which a client's name is truncated, in characters.
 const NAME_CHARS_MAX: usize = 100;
 
-/// Register of all client connections of a node. Clones share the same register.
+/// Registry of all client connections of a node. Clones share the same registry.
 #[derive(Clone)]
 pub(super) struct Clients(Arc<Shared>);
 
@@ -32,8 +32,8 @@ struct Shared {
     table: Mutex<Table>,
 }
 
-/// Identity of a client program: its address and self-given name. The name tells a program that leaks connections from
-/// other programs at the same address.
+/// Identity of a client program: its address and client name. The name distinguishes a program that leaks connections
+/// from other programs at the same address.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Program {
     /// The client's IP address; absent for clients in this process.
@@ -81,8 +81,8 @@ impl Clients {
         self.table().connections
     }
 
-    /// Whether half of the slots are taken. From then on, QUIC clients must prove their address, and each program is
-    /// held to its share.
+    /// Whether half of the slots are taken. From then on, QUIC clients must prove their address, and each client is
+    /// limited to its share.
     pub(super) fn are_many(&self) -> bool {
         self.count() >= self.0.max / 2
     }
@@ -94,21 +94,24 @@ impl Clients {
         } else {
             self.0.max.div_ceil(limits::CONNECTIONS_KEPT)
         };
+
         let mut table = self.table();
         if ip.is_some() && table.connections + kept >= self.0.max {
             return Err("too many connections");
         }
+
         let program = Program { ip: ip.map(|ip| ip.to_canonical()), client: String::new() };
         table.connections += 1;
         table.take(program.clone());
         Ok(Seat { clients: self.clone(), program })
     }
 
-    /// Counts a refused connection, and logs it at a limited rate.
-    pub(super) fn refused(&self, reason: &'static str, from: &str, why: &str) {
+    /// Counts a rejected connection, and logs it at a limited rate.
+    pub(super) fn refused(&self, reason: &'static str, from: &str, error: &str) {
         self.0.metrics.connections_refused.get_or_create(&Reason { reason }).inc();
+
         let now = clock::now();
-        let refused = {
+        let rejected = {
             let mut table = self.table();
             table.refused += 1;
             if table.said.is_some_and(|said| now < said + SAY_AGAIN) {
@@ -117,19 +120,22 @@ impl Clients {
             table.said = Some(now);
             std::mem::take(&mut table.refused)
         };
-        let (connections, most) = (self.count(), self.most());
-        tracing::warn!(refused, connections, last = from, why, most, "connections refused");
+
+        let connections = self.count();
+        let top_clients = self.most();
+        tracing::warn!(rejected, connections, last_client = from, error, top_clients, "rejected connections");
     }
 
-    /// Describes the three programs that hold the most connections, for the log.
+    /// Describes the three clients that hold the most connections, for the log.
     pub(super) fn most(&self) -> String {
-        let mut held: Vec<_> = self.table().held.clone().into_iter().collect();
-        held.sort_by_key(|(_, held)| Reverse(*held));
-        let say = |(Program { ip, client }, held): &(Program, u32)| {
+        let mut counts: Vec<_> = self.table().held.clone().into_iter().collect();
+        counts.sort_by_key(|(_, count)| Reverse(*count));
+
+        let say = |(Program { ip, client }, count): &(Program, u32)| {
             let from = ip.map_or("this process".to_owned(), |ip| ip.to_string());
-            format!("{held} of {from} ({client:?})")
+            format!("{count} from {from} ({client:?})")
         };
-        held.iter().take(3).map(say).collect::<Vec<_>>().join(", ")
+        counts.iter().take(3).map(say).collect::<Vec<_>>().join(", ")
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -138,24 +144,28 @@ impl Clients {
 }
 
 impl Seat {
-    /// Records the client's name, and refuses the connection if that program exceeds its share.
+    /// Records the client's name, and rejects the connection if that client exceeds its share.
     pub(super) fn name(&mut self, client: &str) -> Result<(), Refused> {
         let shared = &self.clients.0;
         let program = Program { ip: self.program.ip, client: client.chars().take(NAME_CHARS_MAX).collect() };
+
         let mut table = self.clients.table();
         table.give_back(&self.program);
         table.take(program.clone());
-        let (held, share) = (table.held[&program], (shared.max / limits::CONNECTIONS_SHARE).max(1));
+        let held = table.held[&program];
+        let share = (shared.max / limits::CONNECTIONS_SHARE).max(1);
         let are_many = table.connections > shared.max / 2;
         drop(table);
+
         self.program = program;
         match self.program.ip {
             Some(ip) if are_many && held > share => {
-                let said = format!(
-                    "{ip} has {held} connections as client {client:?}, and this node is short of them: use one client for \
-                     the whole program and close those that are not needed, or raise pools.connections in the node's config"
+                let message = format!(
+                    "{ip} has {held} connections as client {client:?}, more than its share of this node's connection \
+                     limit; reuse one client per program and close unused clients, or raise pools.connections in the \
+                     node's config"
                 );
-                Err(Refused::new(Code::Overloaded, said))
+                Err(Refused::new(Code::Overloaded, message))
             }
             _ => Ok(()),
         }
@@ -175,7 +185,7 @@ mod tests {
     use super::*;
     use crate::types::NodeId;
 
-    /// Admits connections until one is refused; returns their slots and the reason for the refusal.
+    /// Admits connections until one is rejected; returns their slots and the reason for the rejection.
     fn fill(clients: &Clients, ip: [u8; 4], client: &str) -> (Vec<Seat>, String) {
         let mut seats = Vec::new();
         loop {
@@ -197,12 +207,14 @@ mod tests {
     fn one_program_that_leaks_connections_locks_out_nobody_else() {
         let clients = Clients::new(20, Metrics::new(NodeId(1)));
         let (leaked, why) = fill(&clients, [10, 0, 0, 7], "shop");
-        assert_eq!(leaked.len(), 10, "half of them, as nobody else wanted any");
+        assert_eq!(leaked.len(), 10, "a single client gets half of the slots");
         assert!(why.starts_with("10.0.0.7 has 11 connections as client \"shop\""), "{why}");
-        assert_eq!(clients.most(), "10 of 10.0.0.7 (\"shop\")");
+        assert_eq!(clients.most(), "10 from 10.0.0.7 (\"shop\")");
+
         let others =
             [([10, 0, 0, 8], "shop"), ([10, 0, 0, 7], "highwater")].map(|(ip, name)| fill(&clients, ip, name).0);
-        assert_eq!(others.each_ref().map(Vec::len), [2, 2], "another machine, another program of the same");
+        assert_eq!(others.each_ref().map(Vec::len), [2, 2], "other addresses and client names get their share");
+
         drop((leaked, others));
         assert_eq!((clients.count(), clients.most()), (0, String::new()));
     }
@@ -213,6 +225,7 @@ mod tests {
         let from = |n: u8| clients.admit(Some([10, 0, 0, n].into()));
         let seats: Vec<_> = (0..=u8::MAX).map_while(|n| from(n).ok()).collect();
         assert_eq!(seats.len(), 198);
+
         let operator = clients.admit(Some([127, 0, 0, 1].into()));
         assert!(operator.is_ok_and(|mut seat| seat.name("highwater").is_ok()));
     }

@@ -1,11 +1,11 @@
 //! HTTP endpoints for monitoring. Any path not in this table is 404, and none may be added: existing configs leave
-//! these listeners open to anybody who can reach them.
+//! these listeners open to any client that can reach them.
 //!
-//! | path | answer |
+//! | path | response |
 //! |---|---|
 //! | `/` | an index of the pages |
 //! | `/health` | a line for each of the two checks below; 200 when both pass, else 503 |
-//! | `/health/live` | 503 with the reason when the process cannot go on and must be restarted |
+//! | `/health/live` | 503 with the reason when the process cannot continue and must be restarted |
 //! | `/health/ready` | 503 with the reason when the node does not serve clients now |
 //! | `/metrics` | for Prometheus: OpenMetrics if the client accepts it, else the classic text format, which browsers show |
 
@@ -42,7 +42,7 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Listens until `until` resolves. Must be called within a tokio runtime.
+    /// Listens until `shutdown` resolves. Must be called within a tokio runtime.
     pub async fn listen(
         listener: &Listener,
         node: Arc<dyn Health>,
@@ -52,13 +52,15 @@ impl Admin {
         if admission(listener)? == Admission::Certificate {
             return Err(ListenError::NoCertificates { bind: listener.bind });
         }
+
         let refused = |error: std::io::Error| ListenError::Bind { bind: listener.bind, why: error.to_string() };
         let socket = TcpListener::bind(listener.bind).await.map_err(refused)?;
         let address = socket.local_addr().map_err(refused)?;
+
         let serving = axum::serve(Incoming::new(socket), routes(node)).with_graceful_shutdown(until);
         env.spawn(vital(env.clone(), "the HTTP listener", async move {
             if let Err(error) = serving.await {
-                tracing::warn!(%error, "the HTTP listener ended");
+                tracing::warn!(%error, "HTTP listener failed");
             }
         }));
         Ok(Self { address })
@@ -71,15 +73,15 @@ impl Admin {
 }
 
 const INDEX: &str = "<!doctype html><title>Highwater</title><h1>Highwater</h1><ul>\
-<li><a href=\"/health\">/health</a>: whether this node lives and serves\
+<li><a href=\"/health\">/health</a>: liveness and readiness of this node\
 <li><a href=\"/health/live\">/health/live</a>: 503 when the process must be restarted\
-<li><a href=\"/health/ready\">/health/ready</a>: 503 when it does not serve now\
+<li><a href=\"/health/ready\">/health/ready</a>: 503 when the node is not serving clients\
 <li><a href=\"/metrics\">/metrics</a>: for Prometheus</ul>\n";
 
 /// A path with its handler.
 type Page = (&'static str, MethodRouter<Arc<dyn Health>>);
 
-/// Returns all pages of the HTTP listener. Their handlers see [`Health`] only, so none can read records or change the
+/// Returns all routes of the HTTP listener. Their handlers see [`Health`] only, so none can read records or change the
 /// cluster.
 fn pages() -> Vec<Page> {
     vec![
@@ -107,7 +109,8 @@ fn health(state: Result<(), String>) -> Response {
 }
 
 fn overall(node: &dyn Health) -> Response {
-    let (live, ready) = (node.live(), node.ready());
+    let live = node.live();
+    let ready = node.ready();
     let status = if live.is_ok() && ready.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let word = |state: Result<(), String>| state.err().unwrap_or_else(|| "ok".to_owned());
     (status, format!("live: {}\nready: {}\n", word(live), word(ready))).into_response()
@@ -155,7 +158,7 @@ mod tests {
         (head.split(' ').nth(1).unwrap().to_owned(), body)
     }
 
-    /// Requests a page with the extra header lines `more`, and returns the head and the body of the response.
+    /// Requests a page with `extra_headers`, and returns the response's status line and headers, and its body.
     async fn ask(node: Said, path: &str, more: &str) -> (String, String) {
         let (stop, stopped) = oneshot::channel::<()>();
         let until = async {
@@ -164,9 +167,11 @@ mod tests {
         let bind = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = Listener::new(ListenerKind::Http, bind);
         let admin = Admin::listen(&listener, Arc::new(node), &Env::real(), until).await.unwrap();
+
         let mut stream = TcpStream::connect(admin.local_addr()).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{more}connection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
+
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.unwrap();
         drop(stop);
@@ -185,6 +190,7 @@ mod tests {
             assert!(head.contains("content-type: text/plain; version=0.0.4; charset=utf-8"), "{head}");
             assert!(body.contains("# TYPE highwater_produce_batches_total counter\n"), "{body}");
         }
+
         let prometheus = "accept: application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3\r\n";
         let (head, body) = ask(WELL, "/metrics", prometheus).await;
         assert!(head.contains("content-type: application/openmetrics-text") && body.ends_with("# EOF\n"), "{head}");
@@ -205,20 +211,23 @@ mod tests {
         let bind = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = Listener::new(ListenerKind::Http, bind);
         let admin = Admin::listen(&listener, Arc::new(WELL), &Env::real(), std::future::pending()).await.unwrap();
+
         let mut idle = Vec::new();
         for _ in 0..crate::limits::HTTP_CONNECTIONS_MAX + 10 {
             idle.push(TcpStream::connect(admin.local_addr()).await.unwrap());
         }
+
         let mut stream = TcpStream::connect(admin.local_addr()).await.unwrap();
         stream.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.unwrap();
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+
         for oldest in &mut idle[..10] {
-            // Send a request: an open connection would answer it, whereas an idle one would be closed by its timeout
+            // Send a request: an open connection would respond, whereas an idle one would be closed by its timeout
             // anyway.
             let _ = oldest.write_all(b"GET /health HTTP/1.1\r\nhost: x\r\n\r\n").await;
-            assert!(matches!(oldest.read(&mut [0; 1]).await, Ok(0) | Err(_)), "it made room");
+            assert!(matches!(oldest.read(&mut [0; 1]).await, Ok(0) | Err(_)), "the oldest connection should be closed");
         }
     }
 
@@ -226,7 +235,7 @@ mod tests {
     fn an_upgrade_opens_no_new_page_on_listeners_for_monitors() {
         let paths: Vec<_> = pages().into_iter().map(|(path, _)| path).collect();
         let allowed = ["/", "/health", "/health/live", "/health/ready", "/metrics"];
-        assert_eq!(paths, allowed, "these listeners are often anonymous: a console needs one of its own");
+        assert_eq!(paths, allowed, "HTTP listeners are often anonymous; a console needs its own listener");
     }
 
     #[tokio::test]

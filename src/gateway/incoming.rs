@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 
-/// The timeout for a whole request, from the connection's start or the request's first byte.
+/// The timeout for a complete request, from the connection's start or the request's first byte.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The idle timeout between requests: longer than usual scrape intervals.
 const IDLE_MAX: Duration = Duration::from_secs(75);
@@ -43,12 +43,14 @@ impl axum::serve::Listener for Incoming {
 
     async fn accept(&mut self) -> (Self::Io, SocketAddr) {
         let (stream, from) = axum::serve::Listener::accept(&mut self.socket).await;
+
         self.open.retain(|connection| !connection.is_closed());
         if self.open.len() >= limits::HTTP_CONNECTIONS_MAX
             && let Some(oldest) = self.open.pop_front()
         {
             let _ = oldest.send(());
         }
+
         let (close, closed) = oneshot::channel();
         self.open.push_back(close);
         (Timed::new(stream, closed), from)
@@ -63,7 +65,7 @@ impl axum::serve::Listener for Incoming {
 pub(super) struct Timed<S> {
     stream: S,
     closed: Option<oneshot::Receiver<()>>,
-    /// Whether a request has begun and is not answered yet.
+    /// Whether a request has started and has no response yet.
     is_asking: bool,
     until: Pin<Box<Sleep>>,
 }
@@ -140,10 +142,12 @@ mod tests {
         let mut server = Timed::new(server, closed);
         let begun = clock::now();
         let seconds = || begun.elapsed().as_secs();
+
         client.write_all(b"GET /").await.unwrap();
         server.read_exact(&mut [0; 5]).await.unwrap();
         server.write_all(b"ok").await.unwrap();
         tokio::time::sleep(Duration::from_secs(60)).await;
+
         // Sending one byte at a time does not extend the request's timeout.
         let slow = async {
             for _ in 0..5 {
@@ -164,6 +168,7 @@ mod tests {
         assert_eq!(server.read(&mut [0; 1]).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!(begun.elapsed(), REQUEST_WAIT_MAX);
         assert!(!close.is_closed());
+
         let (_client, server) = duplex(100);
         let (close, closed) = oneshot::channel();
         let mut server = Timed::new(server, closed);

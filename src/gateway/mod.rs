@@ -1,22 +1,22 @@
-//! The listeners by which clients connect, and their shared state. A link is one ordered stream of frames within a
-//! native connection, a pool bounds the memory of requests or of answers, and an arbiter is a thread that runs actors.
+//! The listeners that clients connect to, and their shared state. A native connection carries several ordered streams
+//! of frames, a pool bounds the memory of requests or of responses, and an arbiter is a thread that runs actors.
 //!
 //! ```text
 //!  native (QUIC) ─┐                      ┌─ Broker    produce, offsets; metadata, groups, administration
 //!                 ├─ Connection ─ serve ─┤
-//!  local (memory)─┘    Link → requests   └─ Session   fetch, subscriptions
-//!  kafka (TCP): the same broker and sessions, by Kafka's protocol
-//!  admin (HTTP): health and metrics, and never more
+//!  local (memory)─┘   stream → requests  └─ Session   fetch, subscriptions
+//!  kafka (TCP): the same broker and sessions, over the Kafka protocol
+//!  admin (HTTP): health and metrics only
 //! ```
 //! **Invariants**
-//! - A link's answers are sent in the order of its requests; deliveries that were queued before an answer are sent
+//! - A stream's responses are sent in the order of its requests; deliveries that were queued before a response are sent
 //!   before it.
-//! - A request's bytes are admitted to a pool before they are buffered, and held until its answer; long polls release
+//! - A request's bytes are admitted to a pool before they are buffered, and held until its response; long polls release
 //!   them earlier.
-//! - Malformed input gets an explanation, a refusal or a closed connection; it never ends the node.
-//! - A client that does not read what it asked for is cut off: it cannot hold the pools for ever.
+//! - Malformed input gets an error response or a closed connection; it never stops the node.
+//! - A client that does not read its responses is disconnected, so it cannot hold the pools forever.
 //!
-//! Not here: rules about offsets and groups.
+//! Not here: rules about offsets and consumer groups.
 
 mod certificates;
 mod clients;
@@ -60,14 +60,14 @@ pub enum ListenError {
     Tls(#[from] TlsError),
     /// The config requires client certificates on an HTTP listener, which has no TLS.
     #[error(
-        "an http listener has no TLS and cannot ask for client_certificates: {bind} would be open to all who reach it"
+        "client_certificates is not supported on http listeners, which have no TLS: {bind} would be unauthenticated"
     )]
     NoCertificates {
         /// The listener's address.
         bind: SocketAddr,
     },
     /// The address cannot be listened on.
-    #[error("cannot listen on {bind}: {why}")]
+    #[error("failed to listen on {bind}: {why}")]
     Bind {
         /// The listener's address.
         bind: SocketAddr,
@@ -91,10 +91,10 @@ impl Advice for ListenError {
             Self::Admission(error) => error.advice(),
             Self::Tls(error) => error.advice(),
             Self::NoCertificates { bind } => {
-                format!("bind 127.0.0.1:{}, or let everybody in by anonymous = true", bind.port())
+                format!("bind to 127.0.0.1:{}, or set anonymous = true to allow unauthenticated clients", bind.port())
             }
             Self::Bind { bind, .. } => {
-                format!("stop what uses port {} on this machine, or choose another address in the config", bind.port())
+                format!("stop the process that is using port {}, or choose another address in the config", bind.port())
             }
         }
     }
@@ -120,7 +120,8 @@ impl Gateway {
     /// Creates a gateway whose connections run on `arbiters` until the node's shutdown phases close them.
     pub fn new(env: Env, arbiters: Arbiters, phases: Phases, pools: Pools, broker: Broker) -> Self {
         let clients = Clients::new(pools.connections, broker.metrics().clone());
-        let (certificate_ends_s, next) = (AtomicU64::new(0), AtomicU64::new(0));
+        let certificate_ends_s = AtomicU64::new(0);
+        let next = AtomicU64::new(0);
         Self(Arc::new(Shared { env, arbiters, phases, pools, broker, clients, certificate_ends_s, next }))
     }
 

@@ -121,7 +121,9 @@ impl World {
         let disk = SimDisk::new(env.clone(), SimLimits::default());
         let options = Options { wal_file_bytes: 1 << 20, free_bytes_min: 0, ..Options::default() };
         let directory = Directory::open(disk, options, env.clone()).await.unwrap();
-        let (leaders, peer_client): (_, Arc<dyn PeerClient>) = (Leaders::default(), Arc::new(Alone));
+
+        let leaders = Leaders::default();
+        let peer_client: Arc<dyn PeerClient> = Arc::new(Alone);
         let controller = Controller::new(NodeId(1), leaders.clone(), peer_client.clone());
         let identity = |group| {
             let on_failed = Rc::new(|why: String| assert!(std::thread::panicking(), "a replica failed: {why}"));
@@ -129,10 +131,12 @@ impl World {
         };
         host(&controller.host(&env, identity(controller::GROUP))).await;
         leaders.note(controller::GROUP, Some(NodeId(1)), 1);
+
         let wait = Duration::from_secs(1);
         let seed = Seed { node: NodeId(1), directory: None, addresses: Default::default() };
         let bootstrap = Bootstrap { cluster_id: 77, seeds: vec![seed], coordinators: 1 };
         controller.execute(Command::Bootstrap(bootstrap), wait).await.unwrap();
+
         let topic = TopicId([5; 16]);
         let create = CreateTopic {
             name: "orders".parse().unwrap(),
@@ -143,6 +147,7 @@ impl World {
             avoid: Default::default(),
         };
         controller.execute(Command::CreateTopic(create), wait).await.unwrap();
+
         let metrics = Metrics::new(NodeId(1));
         let context = PartitionContext {
             env: env.clone(),
@@ -160,11 +165,13 @@ impl World {
             partitions.insert(handle);
             replica_handles.push(replica_handle);
         }
+
         let pools = Pools::new(&pools);
         let groups = Groups::new(Arc::new(controller.clone()), metrics.clone());
         let parts = (partitions, controller.clone(), groups);
         let responses = pools.response.clone();
         let broker = Broker::new(env.clone(), &config::Config::default(), metrics, parts, peer_client, responses);
+
         let phases = Phases::default();
         phases.enter(Phase::Serving);
         let gateway = Gateway::new(env, Arbiters::here(), phases.clone(), pools, broker);
@@ -176,7 +183,7 @@ impl World {
         let connection = Arc::new(self.gateway.connect());
         let mut link = Client { link: connection.open().await.unwrap(), next: 0, connection };
         let hello = Hello { version_min: 1, version_max: 1, client: "test".into() };
-        let Message::Welcome(welcome) = link.ask(hello, None).await.message else { panic!("not welcome") };
+        let Message::Welcome(welcome) = link.ask(hello, None).await.message else { panic!("expected Welcome") };
         assert_eq!((welcome.version, welcome.node, welcome.cluster_id), (1, NodeId(1), 77));
         link
     }
@@ -213,7 +220,10 @@ impl Client {
     }
 
     async fn receive(&mut self) -> Frame {
-        timeout(Duration::from_secs(100), self.link.receiver.receive()).await.expect("an answer").unwrap()
+        timeout(Duration::from_secs(100), self.link.receiver.receive())
+            .await
+            .expect("timed out waiting for a response")
+            .unwrap()
     }
 
     async fn ask(&mut self, message: impl Into<Message>, body: Option<Bytes>) -> Frame {
@@ -226,7 +236,7 @@ impl Client {
     async fn refused(&mut self, message: impl Into<Message>, body: Option<Bytes>) -> (Code, String) {
         match self.ask(message, body).await.message {
             Message::Refused(refused) => (refused.code, refused.message),
-            other => panic!("{other:?} is no refusal"),
+            other => panic!("expected an error response, got {other:?}"),
         }
     }
 }
@@ -258,17 +268,19 @@ async fn a_fetch_that_waits_for_more_holds_no_bytes() {
         let mut client = world.client().await;
         let produced = client.ask(world.produce(0), Some(batch(3))).await.message;
         assert!(matches!(produced, Message::Produced(_)), "{produced:?}");
+
         let mut poller = client.open().await;
         let some = u32::try_from(batch(3).len()).unwrap();
         poller.send(Fetch { bytes_min: some + 1, ..world.poll(30_000, 0) }, None).await;
         settle().await;
-        assert_eq!(world.gateway.pools().response.taken(), 0, "it is parked, with some of what it wants there");
+        assert_eq!(world.gateway.pools().response.taken(), 0, "a parked fetch should hold no memory");
+
         client.ask(world.produce(0), Some(batch(3))).await;
         let answer = poller.receive().await;
-        let Message::Fetched(fetched) = &answer.message else { panic!("not fetched") };
+        let Message::Fetched(fetched) = &answer.message else { panic!("expected Fetched") };
         assert_eq!(fetched.partitions[0].bytes, 2 * some);
         settle().await;
-        assert_eq!(world.gateway.pools().response.taken(), 0, "and given back when it was sent");
+        assert_eq!(world.gateway.pools().response.taken(), 0, "memory should be released after sending");
     })
     .await;
 }
@@ -282,40 +294,42 @@ async fn what_is_produced_is_fetched_and_a_parked_fetch_wakes_for_it() {
         let parked = poller.send(world.poll(30_000, 0), None).await;
         let started = Instant::now();
         settle().await;
+
         for expected in [0, 3] {
             let Message::Produced(produced) = client.ask(world.produce(0), Some(batch(3))).await.message else {
-                panic!("not produced")
+                panic!("expected Produced")
             };
             settle().await;
             assert_eq!((produced.base_offset, produced.quorum, produced.voters), (Some(expected), 1, 1));
         }
+
         let answer = poller.receive().await;
         assert_eq!(answer.correlation, parked);
-        assert!(started.elapsed() < Duration::from_secs(1), "it did not wait for its deadline");
-        let Message::Fetched(fetched) = &answer.message else { panic!("not fetched") };
-        let [partition] = &fetched.partitions[..] else { panic!("one partition has data: {fetched:?}") };
+        assert!(started.elapsed() < Duration::from_secs(1), "fetch should return before its deadline");
+        let Message::Fetched(fetched) = &answer.message else { panic!("expected Fetched") };
+        let [partition] = &fetched.partitions[..] else { panic!("expected one partition: {fetched:?}") };
         assert_eq!((partition.partition, partition.high_watermark), (0, 3));
         assert_eq!(partition.bytes as usize, answer.body().len());
         let batch = Batch::parse(answer.body()).unwrap();
         assert_eq!((batch.header().base_offset, batch.header().partition_leader_epoch, batch.count()), (0, 1, 3));
 
         let Message::Fetched(rest) = poller.ask(world.poll(30_000, 3), None).await.message else {
-            panic!("not fetched")
+            panic!("expected Fetched")
         };
         assert_eq!(rest.partitions[0].high_watermark, 6);
+
         let started = Instant::now();
         let empty = poller.ask(world.poll(50, 6), None).await;
-        assert_eq!(started.elapsed(), Duration::from_millis(50), "at its deadline, neither sooner nor later");
+        assert_eq!(started.elapsed(), Duration::from_millis(50), "an empty fetch should return at its deadline");
         assert_eq!((empty.message, empty.body), (api::Fetched::default().into(), Vec::new()));
-        assert_eq!(world.gateway.pools().response.taken(), 0, "what has left is given back");
+        assert_eq!(world.gateway.pools().response.taken(), 0, "memory should be released after sending");
         assert_eq!(world.gateway.pools().produce.taken(), 0);
         assert_eq!(world.gateway.pools().control.taken(), 0);
     })
     .await;
 }
 
-/// Successive fetches on one link (a stream of requests) start at successive partitions, also when two links fetch in
-/// turn.
+/// Successive fetches on one stream start at successive partitions, even when two streams fetch alternately.
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() {
     local(async {
@@ -324,6 +338,7 @@ async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() 
         for partition in [0, 0, 0, 1, 1, 1] {
             client.ask(world.produce(partition), Some(batch(1))).await;
         }
+
         let mut pollers = [client.open().await, client.open().await];
         let mut served = [Vec::new(), Vec::new()];
         for _ in 0..6 {
@@ -331,8 +346,10 @@ async fn an_answer_that_has_room_for_one_batch_goes_to_the_partitions_in_turn() 
                 let offset = |partition| served.iter().filter(|one| **one == partition).count() as u64;
                 let partitions = [0, 1].map(|partition| world.want(partition, offset(partition))).into();
                 let fetch = Fetch { bytes_max: 1, partitions, ..Fetch::default() };
-                let Message::Fetched(fetched) = poller.ask(fetch, None).await.message else { panic!("not fetched") };
-                let [one] = &fetched.partitions[..] else { panic!("one batch: {fetched:?}") };
+                let Message::Fetched(fetched) = poller.ask(fetch, None).await.message else {
+                    panic!("expected Fetched")
+                };
+                let [one] = &fetched.partitions[..] else { panic!("expected one batch: {fetched:?}") };
                 served.push(one.partition);
             }
         }
@@ -349,11 +366,13 @@ async fn answers_come_in_the_order_of_requests_and_other_links_do_not_wait() {
         let first = client.send(world.poll(500, 0), None).await;
         let second = client.send(api::Metadata::default(), None).await;
         let third = client.send(world.produce(1), Some(batch(1))).await;
+
         let mut other = client.open().await;
         let started = Instant::now();
         other.ask(api::Metadata::default(), None).await;
         assert_eq!(started.elapsed(), Duration::ZERO);
-        // The produce behind the fetch wakes it.
+
+        // The produce after the fetch wakes it.
         let frames = [client.receive().await, client.receive().await, client.receive().await];
         assert_eq!(frames.clone().map(|frame| frame.correlation), [first, second, third]);
         assert_eq!(frames.map(|frame| frame.message.kind()), [Kind::Fetched, Kind::MetadataAnswer, Kind::Produced]);
@@ -366,6 +385,7 @@ async fn bad_requests_get_words_and_the_link_goes_on() {
     local(async {
         let world = world().await;
         let mut client = world.client().await;
+
         let whole = batch(3);
         let mut wrong_checksum = whole.to_vec();
         *wrong_checksum.last_mut().unwrap() ^= 1;
@@ -378,6 +398,7 @@ async fn bad_requests_get_words_and_the_link_goes_on() {
         old[16] = 1;
         let unknown_topic = api::Produce { topic: TopicId([9; 16]), ..world.produce(0) };
         let follower = api::Produce { partition: 2, ..world.produce(0) };
+
         let table: Vec<(Message, Vec<u8>, Code, &str)> = vec![
             (world.produce(0).into(), vec![], Code::BadRequest, "at least one record batch"),
             (world.produce(0).into(), whole[..40].to_vec(), Code::BadBatch, "40"),
@@ -388,16 +409,18 @@ async fn bad_requests_get_words_and_the_link_goes_on() {
             (world.produce(0).into(), old, Code::BadBatch, "magic"),
             (unknown_topic.into(), whole.to_vec(), Code::UnknownTopic, "there is no topic"),
             (follower.into(), whole.to_vec(), Code::UnknownPartition, "2 partitions"),
-            (api::Metadata::default().into(), vec![1], Code::BadRequest, "has no body"),
+            (api::Metadata::default().into(), vec![1], Code::BadRequest, "unexpected body"),
             (Hello::default().into(), vec![], Code::BadRequest, "another one"),
             (api::Produced::default().into(), vec![], Code::BadRequest, "only a broker sends it"),
         ];
+
         for (message, body, code, words) in table {
             let kind = message.kind();
             let body = (!body.is_empty()).then(|| body.into());
             let (found, said) = client.refused(message, body).await;
             assert!(found == code && said.contains(words), "{kind:?}: {found:?} {said}");
         }
+
         assert_eq!(client.ask(world.produce(0), Some(whole)).await.message.kind(), Kind::Produced);
     })
     .await;
@@ -413,10 +436,10 @@ async fn partitions_of_a_fetch_are_refused_one_by_one() {
         let partitions = vec![unknown, world.want(0, 1), world.want(7, 0), world.want(1, 100)];
         let fetch = Fetch { wait_ms_max: 30_000, partitions, ..Fetch::default() };
         let frame = client.ask(fetch, None).await;
-        let Message::Fetched(fetched) = frame.message else { panic!("not fetched") };
+        let Message::Fetched(fetched) = frame.message else { panic!("expected Fetched") };
         let told: Vec<_> = fetched.partitions.iter().map(|p| p.refused.as_ref().map(|refused| refused.code)).collect();
         assert_eq!(told, [Some(Code::UnknownTopic), None, Some(Code::UnknownPartition), Some(Code::NotReady)]);
-        assert!(fetched.partitions[1].bytes > 0, "who is not refused gets its records");
+        assert!(fetched.partitions[1].bytes > 0, "the valid partition should return records");
     })
     .await;
 }
@@ -427,6 +450,7 @@ async fn offsets_are_listed_by_meaning() {
         let world = world().await;
         let mut client = world.client().await;
         client.ask(world.produce(0), Some(batch(5))).await;
+
         let query = |partition, at| api::OffsetQuery { topic: world.topic, partition, at };
         let partitions = vec![
             query(0, Position::Earliest),
@@ -437,19 +461,21 @@ async fn offsets_are_listed_by_meaning() {
             query(4, Position::Latest),
         ];
         let Message::ListedOffsets(listed) = client.ask(api::ListOffsets { partitions }, None).await.message else {
-            panic!("not listed")
+            panic!("expected ListedOffsets")
         };
+
         let found: Vec<_> =
             listed.partitions.iter().map(|p| p.refused.as_ref().map_or(Ok(p.offset), |r| Err(r.code))).collect();
         let wanted = [Ok(0), Ok(5), Ok(3), Err(Code::OffsetOutOfRange), Ok(0), Err(Code::UnknownPartition)];
         assert_eq!(found, wanted);
-        assert_eq!(listed.partitions[3].offset, 5, "the nearest that is there");
+        assert_eq!(listed.partitions[3].offset, 5, "the nearest valid offset");
+
         let partitions = vec![query(4, Position::Latest); crate::limits::PARTITIONS_PER_SESSION_MAX as usize + 1];
         let Message::ListedOffsets(listed) = client.ask(api::ListOffsets { partitions }, None).await.message else {
-            panic!("not listed")
+            panic!("expected ListedOffsets")
         };
-        let refused = |place: usize| listed.partitions[place].refused.as_ref().map(|refused| refused.code);
-        assert_eq!([refused(9_999), refused(10_000)], [Some(Code::UnknownPartition), Some(Code::BadRequest)]);
+        let code_at = |place: usize| listed.partitions[place].refused.as_ref().map(|refused| refused.code);
+        assert_eq!([code_at(9_999), code_at(10_000)], [Some(Code::UnknownPartition), Some(Code::BadRequest)]);
     })
     .await;
 }
@@ -464,12 +490,14 @@ async fn whoever_waits_is_told_when_the_leader_moves() {
         let subscribe = api::Subscribe { partitions: vec![world.want(0, 0)], records: 10, bytes: 1 << 20 };
         listener.send(subscribe, None).await;
         settle().await;
+
         set_role(&world.replica_handles[0], 2, false);
-        let Message::Fetched(fetched) = client.receive().await.message else { panic!("not fetched") };
+        let Message::Fetched(fetched) = client.receive().await.message else { panic!("expected Fetched") };
         let refused = fetched.partitions[0].refused.as_ref().unwrap();
         assert_eq!((refused.code, refused.leader, refused.leader_epoch), (Code::NotLeader, Some(NodeId(2)), 2));
-        let Message::Delivery(delivery) = listener.receive().await.message else { panic!("not told") };
+        let Message::Delivery(delivery) = listener.receive().await.message else { panic!("expected Delivery") };
         assert_eq!(delivery.partition.refused.unwrap().code, Code::NotLeader);
+
         let (code, _) = client.refused(world.produce(0), Some(batch(1))).await;
         assert_eq!(code, Code::NotLeader);
         let unacknowledged = api::Produce { ack: AckLevel::None, ..world.produce(0) };
@@ -487,6 +515,7 @@ async fn what_was_read_for_a_listener_that_left_meanwhile_holds_no_bytes() {
         client.ask(world.produce(1), Some(batch(3))).await;
         let partitions = vec![world.want(0, 0), world.want(1, 0)];
         let subscribe = || api::Subscribe { partitions: partitions.clone(), records: 10, bytes: 1 << 20 };
+
         // Both frames go in one write, so that a read is under way when the subscription ends, or (second case) loses a
         // partition.
         for left in [vec![], vec![(world.topic, 0)]] {
@@ -514,19 +543,22 @@ async fn a_listener_gets_what_it_has_credit_for_and_no_more() {
         for partition in [0, 1, 0, 1] {
             client.ask(world.produce(partition), Some(batch(4))).await;
         }
+
         let mut taken = BTreeMap::from([(0, 0), (1, 0)]);
         let mut take = |frame: Frame| {
-            let Message::Delivery(delivery) = &frame.message else { panic!("{frame:?} is no delivery") };
+            let Message::Delivery(delivery) = &frame.message else { panic!("expected Delivery, got {frame:?}") };
             assert_eq!(frame.correlation, correlation);
             let at = taken.get_mut(&delivery.partition.partition).unwrap();
-            // The first batch may begin before what is wanted; the rest of the last one comes again.
+            // The first batch may start before the requested offset; the rest of the last one is delivered again.
             let first = Batch::parse(frame.body().slice(..batch(4).len())).unwrap();
             assert!(u64::try_from(first.header().base_offset).unwrap() <= *at);
             *at += u64::from(delivery.records);
             delivery.records
         };
+
         assert_eq!(take(listener.receive().await) + take(listener.receive().await), 5);
         settle().await;
+
         listener.send(api::Grant { records: 100, bytes: 1 << 20 }, None).await;
         let mut rest = 0;
         while rest < 11 {
@@ -536,7 +568,7 @@ async fn a_listener_gets_what_it_has_credit_for_and_no_more() {
 
         client.ask(world.produce(1), Some(batch(4))).await;
         let ended = listener.send(api::Unsubscribe::default(), None).await;
-        assert_eq!(listener.receive().await.message.kind(), Kind::Delivery, "made before the end");
+        assert_eq!(listener.receive().await.message.kind(), Kind::Delivery, "queued before Unsubscribe");
         let done = listener.receive().await;
         assert_eq!((done.correlation, done.message), (ended, api::Done {}.into()));
         assert_eq!(world.gateway.pools().response.taken(), 0);
@@ -572,8 +604,9 @@ async fn versions_that_do_not_meet_are_told_so() {
             (hello(3, 9), Code::UnsupportedVersion, "3 to 9"),
             (hello(0, 0), Code::UnsupportedVersion, "0 to 0"),
             (hello(9, 1), Code::UnsupportedVersion, "9 to 1"),
-            (api::Metadata::default().into(), Code::BadRequest, "begins with Hello"),
+            (api::Metadata::default().into(), Code::BadRequest, "expected Hello"),
         ];
+
         for (first, code, words) in table {
             let connection = Arc::new(world.gateway.connect());
             let mut client = Client { link: connection.open().await.unwrap(), next: 0, connection };
@@ -581,12 +614,15 @@ async fn versions_that_do_not_meet_are_told_so() {
             assert!(found == code && said.contains(words), "{found:?} {said}");
             assert_eq!(client.link.receiver.receive().await.unwrap_err().0, said);
         }
+
         let connection = Arc::new(world.gateway.connect());
         let mut client = Client { link: connection.open().await.unwrap(), next: 0, connection };
         assert_eq!(client.ask(hello(0, 40), None).await.message.kind(), Kind::Welcome);
+
         let silent = world.gateway.connect();
         let mut link = silent.open().await.unwrap();
-        assert_eq!(link.receiver.receive().await.unwrap_err().0, "no Hello within 10 s");
+        assert_eq!(link.receiver.receive().await.unwrap_err().0, "timed out after 10 s waiting for Hello");
+
         drop(client);
         settle().await;
         assert_eq!(world.gateway.connections(), 0);
@@ -601,20 +637,22 @@ async fn a_node_that_shuts_down_lets_go_of_its_clients() {
         let mut client = world.client().await;
         client.send(world.poll(30_000, 0), None).await;
         settle().await;
+
         world.phases.enter(Phase::Draining);
         settle().await;
-        // Partitions that it still leads are written and read.
+        // Partitions that the node still leads accept writes and reads.
         let mut producer = client.open().await;
         assert_eq!(producer.ask(world.produce(0), Some(batch(1))).await.message.kind(), Kind::Produced);
         assert_eq!(client.receive().await.message.kind(), Kind::Fetched);
         let Message::Fetched(fetched) = client.ask(world.poll(30_000, 0), None).await.message else {
-            panic!("not fetched")
+            panic!("expected Fetched")
         };
         assert_eq!((fetched.partitions[0].high_watermark, &fetched.partitions[0].refused), (1, &None));
+
         client.send(world.poll(30_000, 1), None).await;
         settle().await;
         world.phases.enter(Phase::Closing);
-        let Message::Refused(refused) = client.receive().await.message else { panic!("not refused") };
+        let Message::Refused(refused) = client.receive().await.message else { panic!("expected an error response") };
         assert_eq!(refused.code, Code::ShuttingDown);
         assert_eq!(client.link.receiver.receive().await.unwrap_err().0, "this node is shutting down");
         settle().await;
@@ -629,22 +667,27 @@ async fn the_cluster_is_described() {
         let world = world().await;
         let mut client = world.client().await;
         let Message::MetadataAnswer(metadata) = client.ask(api::Metadata::default(), None).await.message else {
-            panic!("no metadata")
+            panic!("expected metadata")
         };
         let topic = &metadata.topics[0];
         assert_eq!((topic.name.as_str(), topic.id, topic.partitions.len()), ("orders", world.topic, 2));
         assert_eq!((topic.partitions[0].leader, topic.partitions[0].leader_epoch), (Some(NodeId(1)), 1));
+
         let Message::ClusterStatusAnswer(status) = client.ask(api::ClusterStatus {}, None).await.message else {
-            panic!("no status")
+            panic!("expected cluster status")
         };
         assert_eq!((status.cluster_id, status.partitions, status.leaderless), (77, 2, 0));
         assert_eq!((status.nodes[0].alive, status.nodes[0].leaders, status.nodes[0].replicas), (true, 2, 2));
+
         let ids: Vec<_> = [client.ask(api::InitProducer {}, None).await, client.ask(api::InitProducer {}, None).await]
             .into_iter()
             .map(|frame| frame.message)
             .collect();
-        let [Message::ProducerReady(first), Message::ProducerReady(second)] = &ids[..] else { panic!("no producers") };
+        let [Message::ProducerReady(first), Message::ProducerReady(second)] = &ids[..] else {
+            panic!("expected ProducerReady")
+        };
         assert_ne!(first.producer, second.producer);
+
         let create = api::CreateTopic {
             name: "orders".parse().unwrap(),
             id: None,
@@ -668,21 +711,26 @@ async fn metadata_wait_for_news() {
         let told = async |client: &mut Client, after| {
             let begun = Instant::now();
             let asked = api::Metadata { topics: None, wait_ms, after };
-            let Message::MetadataAnswer(answer) = client.ask(asked, None).await.message else { panic!("no metadata") };
+            let Message::MetadataAnswer(answer) = client.ask(asked, None).await.message else {
+                panic!("expected metadata")
+            };
             (answer.news, answer.topics[0].partitions[1].leader_epoch, begun.elapsed().as_millis())
         };
+
         let (news, epoch, waited) = told(&mut client, 0).await;
-        assert_eq!((epoch, waited), (1, 0), "all is news at first");
-        assert_eq!(told(&mut client, news).await, (news, 1, u128::from(wait_ms)), "there was nothing to tell");
+        assert_eq!((epoch, waited), (1, 0), "the first poll should return at once");
+        assert_eq!(told(&mut client, news).await, (news, 1, u128::from(wait_ms)), "no change");
+
         let (later, ()) = futures_util::join!(told(&mut client, news), async {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            assert_eq!(world.gateway.pools().control.taken(), 0, "what commits need");
+            assert_eq!(world.gateway.pools().control.taken(), 0, "a long poll should not hold the control pool");
             set_role(&world.replica_handles[1], 2, true);
         });
-        assert_eq!((later.1, later.2), (2, 1_003), "with what came in the 3 ms after");
+        assert_eq!((later.1, later.2), (2, 1_003), "changes are coalesced for 3 ms");
         assert_ne!(later.0, news);
+
         let (again, _, waited) = told(&mut client, news).await;
-        assert_eq!((again, waited), (later.0, 3), "who has not heard it waits for nothing");
+        assert_eq!((again, waited), (later.0, 3), "a stale client should not wait for another change");
     })
     .await;
 }
@@ -709,9 +757,12 @@ async fn the_same_over_quic_and_garbage_ends_only_its_own_connection() {
     local(async {
         let world = World::new(Env::real(), config::Pools::default()).await;
         let authority = tls::Authority::create("test", 10, Env::real().now_ms()).unwrap();
-        let (certificates, roots) = (certificates(&authority), authority.roots().unwrap());
+        let certificates = certificates(&authority);
+        let roots = authority.roots().unwrap();
+
         let open = world.gateway.listen(&listener(ListenerKind::Native, [0, 0, 0, 0]), &certificates);
         assert!(matches!(open.err().unwrap(), super::ListenError::Admission(AdmissionError::OpenToNetwork { .. })));
+
         let native = world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates).unwrap();
         let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
         let config = quic::client_config(tls::client_config(&roots, None).unwrap(), quic::Way::Loopback).unwrap();
@@ -724,6 +775,7 @@ async fn the_same_over_quic_and_garbage_ends_only_its_own_connection() {
             assert_eq!(client.ask(hello, None).await.message.kind(), Kind::Welcome);
             (client, connection)
         };
+
         let (mut client, connection) = dial().await;
         let mut poller = client.open().await;
         poller.send(world.poll(30_000, 0), None).await;
@@ -734,7 +786,7 @@ async fn the_same_over_quic_and_garbage_ends_only_its_own_connection() {
         let whole = crate::wire::tests::samples();
         for message in &whole {
             let mut bytes = Frame::new(1, message.clone()).encode_head().to_vec();
-            // Makes the head's map announce one more field than it has.
+            // Makes the encoded message's map declare one more field than it has.
             bytes[16] += 1;
             let (_, bad) = dial().await;
             let (mut send, _receive) = bad.quinn().open_bi().await.unwrap();
@@ -743,6 +795,7 @@ async fn the_same_over_quic_and_garbage_ends_only_its_own_connection() {
             assert!(why.contains("does not decode"), "{:?}: {why}", message.kind());
         }
         assert_eq!(client.ask(world.produce(0), Some(batch(1))).await.message.kind(), Kind::Produced);
+
         world.phases.enter(Phase::Closing);
         assert_eq!(connection.closed().await.0, "this node is shutting down");
         native.close().await;
@@ -774,7 +827,12 @@ async fn a_second_subscription_on_a_link_ends_the_connection_with_words() {
         let subscribe = || api::Subscribe { partitions: vec![world.want(0, 0)], records: 10, bytes: 1 << 20 };
         listener.send(subscribe(), None).await;
         listener.send(api::Unsubscribe::default(), None).await;
-        assert_eq!(listener.receive().await.message.kind(), Kind::Done, "one behind the other is well");
+        assert_eq!(
+            listener.receive().await.message.kind(),
+            Kind::Done,
+            "Unsubscribe should end the first subscription"
+        );
+
         listener.send(subscribe(), None).await;
         listener.send(subscribe(), None).await;
         let ended = listener.link.receiver.receive().await.unwrap_err().0;

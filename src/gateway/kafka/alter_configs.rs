@@ -1,4 +1,4 @@
-//! AlterConfigs, which sets all of a topic's settings anew, and IncrementalAlterConfigs, which changes some.
+//! AlterConfigs, which replaces all configs of a topic, and IncrementalAlterConfigs, which changes some.
 
 use super::{
     answer::{Serve, repeated},
@@ -13,13 +13,13 @@ use super::{
 };
 use crate::{api, types::TopicName};
 
-/// Kafka's codes for operations on a setting.
+/// Kafka's codes for operations on a config.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// A requested change of one setting: its name, Kafka's code of the operation, and the value.
+/// A requested change of one config: its name, Kafka's code of the operation, and the value.
 type Edit<'a> = (&'a str, i8, Option<&'a str>);
 
 impl Serve for AlterConfigsRequest {
@@ -27,7 +27,7 @@ impl Serve for AlterConfigsRequest {
         let mut responses = Vec::new();
         for resource in self.resources {
             let named = resource.configs.iter().map(|config| (&*config.name, SET, config.value.as_deref()));
-            // Settings that are not named go back to their defaults.
+            // Configs that the request omits are reset to their defaults.
             let others = SETTINGS.iter().filter(|setting| named.clone().all(|(name, ..)| name != setting.name));
             let edits = named.clone().chain(others.map(|setting| (setting.name, DELETE, None))).collect();
             let changed = alter(client, resource.resource_type, &resource.resource_name, edits, self.validate_only);
@@ -72,17 +72,20 @@ fn told(changed: Result<(), Refusal>) -> (ErrorCode, Option<StrBytes>) {
 async fn alter(client: &Client, kind: i8, name: &str, edits: Vec<Edit<'_>>, only_checks: bool) -> Result<(), Refusal> {
     let bad = |said| Refusal(ErrorCode::InvalidConfig, said);
     if kind != TOPIC {
-        let said = "settings of brokers stand in their config files: only those of topics can be changed here";
+        let said = "only topic configs can be altered; change broker configs in the node's config file";
         return Err(Refusal(ErrorCode::InvalidRequest, said.into()));
     }
-    let unknown = || Refusal(ErrorCode::UnknownTopicOrPartition, "there is no such topic".into());
+
+    let unknown = || Refusal(ErrorCode::UnknownTopicOrPartition, "topic does not exist".into());
     let topic: TopicName = name.parse().map_err(|_| unknown())?;
     let found =
         client.topics(Some(vec![topic.clone()])).await.map_err(|refused| Refusal::of(refused, About::Cluster))?;
+
     let settings: Vec<_> = changes(&found.first().ok_or_else(unknown)?.settings, edits)?.into_iter().collect();
     for (name, value) in &settings {
         configs::check(&client.broker, name, value.as_deref()).map_err(bad)?;
     }
+
     let alter = api::AlterTopic { name: topic, settings, partitions: 0 };
     if only_checks || alter.settings.is_empty() {
         return client.may(alter);
@@ -93,8 +96,9 @@ async fn alter(client: &Client, kind: i8, name: &str, edits: Vec<Edit<'_>>, only
 /// Translates Kafka's edits into changes of a topic whose present settings are `current`.
 fn changes(current: &[(String, String)], edits: Vec<Edit<'_>>) -> Result<Changes, Refusal> {
     if !repeated(edits.iter().map(|(name, ..)| *name)).is_empty() {
-        return Err(Refusal(ErrorCode::InvalidRequest, "the request has a setting twice".into()));
+        return Err(Refusal(ErrorCode::InvalidRequest, "duplicate config key in request".into()));
     }
+
     let bad = |said| Refusal(ErrorCode::InvalidConfig, said);
     let mut changes = Changes::new();
     for (name, operation, value) in edits {
@@ -107,7 +111,7 @@ fn changes(current: &[(String, String)], edits: Vec<Edit<'_>>) -> Result<Changes
                 let others = before.filter(|old| !old.is_empty() && items.split(',').all(|item| item != *old));
                 Some(others.chain((operation == APPEND).then_some(items)).collect::<Vec<_>>().join(","))
             }
-            _ => return Err(bad(format!("{name} is no list that can be added to or taken from"))),
+            _ => return Err(bad(format!("invalid operation on {name}: APPEND and SUBTRACT require a list config"))),
         };
         setting.change(value.as_deref(), &mut changes).map_err(bad)?;
     }

@@ -25,6 +25,7 @@ impl Api for ApiVersionsRequest {
             },
             _ => (ErrorCode::UnsupportedVersion, 0),
         };
+
         let key = |served: &super::apis::Served| {
             message!(ApiVersion { api_key: served.key, min_version: served.oldest, max_version: served.newest })
         };

@@ -8,7 +8,7 @@ use super::{
 use crate::{api::Kind, auth::Right, limits};
 use std::rc::Rc;
 
-/// A request that clients may send, with its oldest and newest version.
+/// A Kafka API that clients may use, with its range of versions.
 pub(in crate::gateway) struct Served {
     pub(in crate::gateway) key: i16,
     pub(super) oldest: i16,
@@ -23,10 +23,10 @@ macro_rules! apis {
         pub(in crate::gateway) const $list: &[Served] =
             &[$(Served { key: $key, oldest: $oldest, newest: $newest, kind: Kind::$kind }),*];)*
 
-        async fn begin_served(client: &Rc<Client>, call: Call) -> PendingReply {
+        async fn dispatch_by_key(client: &Rc<Client>, call: Call) -> PendingReply {
             match call.key {
                 $($($key => <wire::$request as Api>::begin(client, call).await,)*)*
-                key => failed(format!("request {key} is not served")),
+                key => failed(format!("unsupported API key {key}")),
             }
         }
 
@@ -73,7 +73,7 @@ apis! {
         74 ListConfigResourcesRequest 0 1 as Metadata,
         75 DescribeTopicPartitionsRequest 0 0 as Metadata,
     }
-    /// Requests that are not advertised, and are answered with an error.
+    /// Requests that are not advertised, and get an error response.
     REFUSED {
         17 SaslHandshakeRequest 0 1 as Hello,
         25 AddOffsetsToTxnRequest 0 4 as Hello,
@@ -99,18 +99,18 @@ const PRODUCE_OLDEST: i16 = 3;
 /// Size limit of handshake requests and unknown requests, in bytes. A client id alone may have 32 KiB.
 const SMALL_FRAME_BYTES_MAX: u32 = 64 << 10;
 
-/// Finds a request in `SERVED` or `REFUSED`, if the gateway answers this version of it.
+/// Finds an API in `SUPPORTED` or `UNSUPPORTED`, if the gateway responds to this version of it.
 fn find(key: i16, version: i16) -> Option<&'static Served> {
     SERVED.iter().chain(REFUSED).find(|served| served.key == key).filter(|served| match key {
         PRODUCE => (PRODUCE_OLDEST..=served.newest).contains(&version),
-        // A version that is too new is answered too, with the list of supported versions.
+        // A version that is too new also gets a response, with the list of supported versions.
         API_VERSIONS => version >= served.oldest,
         _ => (served.oldest..=served.newest).contains(&version),
     })
 }
 
 /// Returns the size limit of a request's frame, in bytes. The limit does not depend on earlier requests: a client that
-/// knows the versions from another connection may begin with any request, and would repeat a refused one for ever.
+/// knows the versions from another connection may start with any request, and would retry a rejected one forever.
 pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
     match key {
         _ if find(key, version).is_none() => SMALL_FRAME_BYTES_MAX,
@@ -124,12 +124,12 @@ pub(super) fn frame_bytes_max(key: i16, version: i16) -> u32 {
 pub(super) async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
     let Call { key, version, .. } = call;
     let Some(served) = find(key, version) else {
-        return failed(format!("request {key} of version {version} is not served"));
+        return failed(format!("unsupported request: API key {key}, version {version}"));
     };
     match client.broker.caller().may(served.kind) {
-        // An administrative request is denied item by item, in `Client::ask`: its client expects a code for each topic
-        // or group.
+        // An administrative request is denied item by item, in `Client::call_broker`: its client expects a code for
+        // each topic or consumer group.
         Err(refused) if Right::needed_for(served.kind) != Some(Right::Manage) => failed(refused.message),
-        _ => begin_served(client, call).await,
+        _ => dispatch_by_key(client, call).await,
     }
 }

@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-/// Longest wait for an answer about topics or groups.
+/// Timeout of a broker request about topics or consumer groups.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// State of one Kafka connection, which its request handlers share.
@@ -60,7 +60,7 @@ impl Client {
         self.session.get()
     }
 
-    /// Returns the endpoints of the reachable nodes that serve Kafka's clients.
+    /// Returns the endpoints of the reachable nodes that serve Kafka clients.
     pub(super) fn nodes(&self) -> BTreeMap<NodeId, Endpoint> {
         let endpoint = |(node, address): (NodeId, String)| {
             let (host, port) = address.rsplit_once(':')?;
@@ -73,7 +73,7 @@ impl Client {
     /// Sends a native request to the broker, with the same authorisation and logging as for native clients.
     pub(super) async fn ask(&self, message: impl Into<Message>) -> Result<Message, Refused> {
         let answer = tokio::time::timeout(ANSWER_WAIT_MAX, self.broker.clone().ask(message.into())).await;
-        answer.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "no answer in time: try again")))
+        answer.unwrap_or_else(|_| Err(Refused::new(Code::TimedOut, "request timed out; try again")))
     }
 
     /// Authorises a native request without sending it, for a dry run.
@@ -99,12 +99,12 @@ impl Client {
     ) -> Result<Vec<api::TopicMetadata>, Refused> {
         match self.ask(api::Metadata { topics: names, ..api::Metadata::default() }).await? {
             Message::MetadataAnswer(answer) => Ok(answer.topics),
-            other => Err(Refused::new(Code::Internal, format!("metadata were answered with {:?}", other.kind()))),
+            other => Err(Refused::new(Code::Internal, format!("unexpected response to Metadata: {:?}", other.kind()))),
         }
     }
 }
 
-/// Builds the identity of the member that sends a group request.
+/// Builds the identity of the member that sends a consumer group request.
 pub(super) fn who(
     client: &Client,
     group: &str,
@@ -114,13 +114,13 @@ pub(super) fn who(
 ) -> Result<Who, ErrorCode> {
     let group = group_id::parse(group).map_err(|_| ErrorCode::InvalidGroupId)?;
     if !client.broker.may_act_as(member) {
-        // On this code a client whose certificate was replaced joins anew.
+        // On this code a client whose certificate was replaced rejoins.
         return Err(ErrorCode::UnknownMemberId);
     }
     Ok(Who { group, member: member.to_string(), instance: instance.map(StrBytes::into_string), generation })
 }
 
-/// Converts the outcome of a group request to Kafka's error code.
+/// Converts the outcome of a consumer group request to Kafka's error code.
 pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> ErrorCode {
     match outcome {
         Ok(Ok(_)) => ErrorCode::None,
@@ -128,7 +128,7 @@ pub(super) fn group_code<T>(outcome: Result<Result<T, Wrong>, Refused>) -> Error
         Err(refused) => match ErrorCode::of(&refused, About::Group) {
             // The group has native members, so a Kafka client cannot be a member.
             ErrorCode::NonEmptyGroup => ErrorCode::UnknownMemberId,
-            // A coordinator that is cut off from its peers may never become ready: its members must look for the new
+            // A coordinator that is isolated from its peers may never become ready: its members must look for the new
             // one.
             ErrorCode::CoordinatorLoadInProgress => ErrorCode::NotCoordinator,
             code => code,

@@ -1,16 +1,16 @@
-//! Kafka's topic settings, and their mapping to this broker's.
+//! Kafka's topic configs, and their mapping to Highwater's topic settings.
 
 use crate::broker::Broker;
 use std::collections::BTreeMap;
 
-/// The way a Kafka setting maps to this broker.
+/// How a Kafka topic config maps to Highwater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// The Kafka setting maps to the Highwater topic setting that the variant names.
+    /// The config maps to the Highwater topic setting that the variant names.
     Ours(&'static str),
-    /// Only the default is supported; other values are refused.
+    /// Only the default is supported; other values are rejected.
     Only,
-    /// The setting tunes a feature that Highwater lacks. The topic stores the value as `kafka.NAME`, since tools read
+    /// The config tunes a feature that Highwater lacks. The topic stores the value as `kafka.NAME`, since tools read
     /// it back and compare it with what they set.
     Kept,
 }
@@ -33,11 +33,11 @@ impl From<Type> for i8 {
     }
 }
 
-/// A setting that Kafka's topics have.
+/// The definition of a Kafka topic config.
 pub(super) struct Setting {
     pub(super) name: &'static str,
     pub(super) kind: Type,
-    /// The value for a topic that does not have this setting.
+    /// The value for a topic that does not set this config.
     pub(super) default: &'static str,
     pub(super) effect: Effect,
 }
@@ -48,7 +48,7 @@ const fn setting(name: &'static str, kind: Type, default: &'static str, effect: 
 
 const LONGEST: &str = "9223372036854775807";
 
-/// All topic settings of Kafka 4.2.
+/// All topic configs of Kafka 4.2.
 pub(super) const SETTINGS: &[Setting] = &[
     setting("cleanup.policy", Type::List, "delete", Effect::Only),
     setting("compression.gzip.level", Type::Int, "-1", Effect::Kept),
@@ -86,20 +86,20 @@ pub(super) const SETTINGS: &[Setting] = &[
     setting("unclean.leader.election.enable", Type::Boolean, "false", Effect::Kept),
 ];
 
-/// The value that means "no limit" in [`Effect::Ours`] settings; Kafka writes it as −1.
+/// The value that means "no limit" in [`ConfigMapping::Native`] settings; Kafka writes it as −1.
 const UNLIMITED: &str = "unlimited";
 /// Kafka's default for `max.message.bytes`, which tools send unchanged: this broker's limit of 1 MiB plus 12 bytes for
 /// Kafka's log overhead.
 const MESSAGE_BYTES_OF_KAFKA: &str = "1048588";
 
-/// Stored name of the only `Effect::Kept` setting that has an effect: Produce refuses records that are older than it
-/// allows.
+/// Stored name of the only `ConfigMapping::StoredOnly` config that has an effect: Produce rejects records that are
+/// older than it allows.
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "kafka.message.timestamp.before.max.ms";
 
 /// Changes of a topic's settings, keyed by this broker's setting names; `None` restores the default.
 pub(super) type Changes = BTreeMap<String, Option<String>>;
 
-/// Finds a setting by Kafka's name.
+/// Finds a topic config by its Kafka name.
 pub(super) fn named(name: &str) -> Result<&'static Setting, String> {
     SETTINGS
         .iter()
@@ -119,11 +119,12 @@ impl Setting {
         format!("kafka.{}", self.name)
     }
 
-    /// Validates a value for this setting, and adds to `changes` the topic settings that store it; `None` restores the
+    /// Validates a value for this config, and adds to `changes` the topic settings that store it; `None` restores the
     /// default.
     pub(super) fn change(&self, value: Option<&str>, changes: &mut Changes) -> Result<(), String> {
         let value = value.map(str::trim);
         value.map_or(Ok(()), |value| self.check(value))?;
+
         let (ours, kept) = match (self.effect, self.name, value) {
             // Values that the broker's own setting lacks leave it at its default.
             (Effect::Only | Effect::Kept, ..)
@@ -132,6 +133,7 @@ impl Setting {
             (_, "compression.type", Some("uncompressed")) => (Some("none"), None),
             (Effect::Ours(_), ..) => (value, None),
         };
+
         if let Effect::Ours(name) = self.effect {
             changes.insert(name.into(), ours.map(str::to_owned));
         }
@@ -148,16 +150,17 @@ impl Setting {
             Type::Double => value.parse::<f64>().is_ok(),
             Type::String | Type::List => true,
         };
+
         if !is_of_type {
             return Err(format!("Invalid value {value:.100} for configuration {name}: not of type {kind:?}"));
         }
         if *effect == Effect::Only && value != *default {
-            return Err(format!("{name} cannot be {value:.100} here: only {default} is served"));
+            return Err(format!("Invalid value {value:.100} for configuration {name}: only {default} is supported"));
         }
         Ok(())
     }
 
-    /// Returns this setting's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set
+    /// Returns this config's value among a topic's `settings`, in Kafka's notation; `None` if the topic does not set
     /// it.
     pub(super) fn value_in<'a>(&self, settings: &'a [(String, String)]) -> Option<&'a str> {
         let find = |name: &str| settings.iter().find(|(set, _)| set == name).map(|(_, value)| value.as_str());

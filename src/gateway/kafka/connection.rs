@@ -1,4 +1,4 @@
-//! Serving of one Kafka connection: reads its requests, and writes their answers in order.
+//! Serving of one Kafka connection: reads its requests, and writes their responses in order.
 
 use super::{
     answer::{Ended, PendingReply, Reply},
@@ -22,11 +22,11 @@ use tokio::{
     time::timeout,
 };
 
-/// Maximum unanswered requests of a connection; at the limit the connection is not read.
+/// Maximum in-flight requests of a connection; at the limit the connection is not read.
 const REQUESTS_MAX: usize = 128;
-/// Longest time for which a client may read no byte of its answers.
+/// Longest time for which a write to the client may make no progress.
 const TAKES_NOTHING_MAX: Duration = Duration::from_secs(30);
-/// Time allowed for sending the remaining answers once no more requests come.
+/// Time allowed for sending the remaining responses once no more requests come.
 const GOODBYE_WAIT: Duration = Duration::from_secs(2);
 /// Longest time that a new connection waits for this node to learn the cluster's topics, which it does not know just
 /// after its start.
@@ -35,15 +35,15 @@ const INFORMED_WAIT_MAX: Duration = Duration::from_secs(10);
 const PIECES_MAX: usize = 1_024;
 
 impl Gateway {
-    /// Serves a connection on the current thread until the connection ends. `seat` is its slot under the node's
-    /// connection limit, and `listener` the index of its listener among the node's Kafka listeners.
+    /// Serves a connection on the current thread until it closes. `slot` counts it against the node's connection limit,
+    /// and `listener_index` is the index of its listener among the node's Kafka listeners.
     pub(in crate::gateway) async fn serve_kafka<S>(self, stream: S, seat: Seat, caller: Caller, listener: usize)
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let from = caller.address.clone();
-        let Ended(why) = self.converse(stream, seat, caller, listener).await;
-        tracing::debug!(from, why, "a connection of a Kafka client ended");
+        let Ended(reason) = self.converse(stream, seat, caller, listener).await;
+        tracing::debug!(from, reason, "Kafka connection closed");
     }
 
     async fn converse<S>(self, stream: S, mut seat: Seat, mut caller: Caller, listener: usize) -> Ended
@@ -56,18 +56,21 @@ impl Gateway {
             Ok(first) => first,
             Err(ended) => return ended,
         };
+
         match wire::client_id(first.frame.clone()) {
             Ok(name) => caller.client = name.unwrap_or_default().to_string(),
-            Err(error) => return format!("the first request has no header: {error}").into(),
+            Err(error) => return format!("failed to decode the header of the first request: {error}").into(),
         }
         if let Err(refused) = seat.name(&caller.client) {
             self.0.clients.refused("hello", &caller.address, &refused.message);
             return refused.message.into();
         }
+
         // A client that is told its topics do not exist forgets them and its positions, so wait for metadata first.
         if timeout(INFORMED_WAIT_MAX, self.0.broker.informed()).await.is_err() {
-            return "this node does not know its cluster yet".into();
+            return "timed out waiting for cluster metadata".into();
         }
+
         let client = Rc::new(Client::new(self.0.broker.for_caller(caller), self.0.env.clone(), listener));
         let (pending, answers) = mpsc::channel(REQUESTS_MAX);
         let asking = client.clone();
@@ -75,7 +78,7 @@ impl Gateway {
             let mut call = first;
             loop {
                 if pending.send(apis::begin(&asking, call).await).await.is_err() {
-                    return Ended("it takes no answers".into());
+                    return Ended("response writer stopped".into());
                 }
                 call = match frames.next().await {
                     Ok(call) => call,
@@ -84,6 +87,7 @@ impl Gateway {
             }
         };
         let mut writing = std::pin::pin!(write(to, answers));
+
         let ended = tokio::select! {
             biased;
             () = self.0.phases.reached(Phase::Closing) => {
@@ -93,7 +97,8 @@ impl Gateway {
             ended = &mut writing => return close(&client, ended),
             ended = reading => ended,
         };
-        // Pending requests are answered even if the client has stopped sending.
+
+        // Pending requests get their responses even if the client has stopped sending.
         let _ = timeout(GOODBYE_WAIT, writing).await;
         close(&client, ended)
     }
@@ -104,7 +109,7 @@ fn close(client: &Client, ended: Ended) -> Ended {
     ended
 }
 
-/// Answers that are sent together in one write.
+/// Responses that are sent together in one write.
 #[derive(Default)]
 struct Outgoing {
     replies: Vec<Reply>,
@@ -118,7 +123,7 @@ impl Outgoing {
     }
 }
 
-/// Sends answers in the order of their requests, until there are no more or one of them ends the connection.
+/// Sends responses in the order of their requests, until there are no more or one of them closes the connection.
 async fn write(mut to: impl AsyncWrite + Unpin, mut answers: mpsc::Receiver<PendingReply>) -> Ended {
     let mut next: Option<PendingReply> = None;
     loop {
@@ -126,15 +131,17 @@ async fn write(mut to: impl AsyncWrite + Unpin, mut answers: mpsc::Receiver<Pend
             Some(answer) => answer,
             None => match answers.recv().await {
                 Some(answer) => answer,
-                None => return Ended("it has ended".into()),
+                None => return Ended("request reader stopped".into()),
             },
         };
+
         let mut outgoing = Outgoing::default();
         let mut ended = None;
         match answer.await {
             Ok(reply) => outgoing.add(reply),
             Err(why) => ended = Some(why),
         }
+
         while ended.is_none() && outgoing.bytes < limits::WRITER_YIELD_BYTES {
             let Ok(mut more) = answers.try_recv() else { break };
             match (&mut more).now_or_never() {
@@ -146,6 +153,7 @@ async fn write(mut to: impl AsyncWrite + Unpin, mut answers: mpsc::Receiver<Pend
                 }
             }
         }
+
         let pieces = outgoing.replies.iter_mut().flat_map(|reply| std::mem::take(&mut reply.pieces)).collect();
         if let Err(why) = send(&mut to, pieces).await {
             return why;
@@ -162,11 +170,12 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), mut pieces: VecDeque<Bytes>) -
     while !pieces.is_empty() {
         let slices: Vec<_> = pieces.iter().take(PIECES_MAX).map(|piece| IoSlice::new(piece)).collect();
         let mut sent = match timeout(TAKES_NOTHING_MAX, to.write_vectored(&slices)).await {
-            Ok(Ok(0)) => return Err("the client's line is closed".into()),
+            Ok(Ok(0)) => return Err("connection closed by client".into()),
             Ok(Ok(sent)) => sent,
-            Ok(Err(error)) => return Err(format!("the client went away: {error}").into()),
-            Err(_) => return Err("the client does not take its answers".into()),
+            Ok(Err(error)) => return Err(format!("failed to write response: {error}").into()),
+            Err(_) => return Err("write timed out: client is not reading responses".into()),
         };
+
         while let Some(piece) = pieces.front_mut().filter(|_| sent > 0) {
             let part = sent.min(piece.len());
             sent -= part;
@@ -176,10 +185,11 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), mut pieces: VecDeque<Bytes>) -
             }
         }
     }
+
     // TLS buffers the last bytes until they are flushed.
     match timeout(TAKES_NOTHING_MAX, to.flush()).await {
-        Ok(flushed) => flushed.map_err(|error| format!("the client went away: {error}").into()),
-        Err(_) => Err("the client does not take its answers".into()),
+        Ok(flushed) => flushed.map_err(|error| format!("failed to flush responses: {error}").into()),
+        Err(_) => Err("write timed out: client is not reading responses".into()),
     }
 }
 
@@ -213,6 +223,6 @@ mod tests {
         let reply = Reply { pieces: vec![Bytes::from_static(b"answer")], _permit: None };
         pending.try_send(std::future::ready(Ok(Some(reply))).boxed_local()).ok().unwrap();
         let ended = timeout(Duration::from_secs(3_600), write(Stuck, answers)).await;
-        assert_eq!(ended.unwrap().0, "the client does not take its answers");
+        assert_eq!(ended.unwrap().0, "write timed out: client is not reading responses");
     }
 }

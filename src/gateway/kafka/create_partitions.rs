@@ -31,23 +31,28 @@ impl Serve for CreatePartitionsRequest {
 }
 
 async fn create(client: &Client, topic: &CreatePartitionsTopic, only_checks: bool) -> Result<(), Refusal> {
-    let unknown = || Refusal(ErrorCode::UnknownTopicOrPartition, "there is no such topic".into());
+    let unknown = || Refusal(ErrorCode::UnknownTopicOrPartition, "topic does not exist".into());
     let name: crate::types::TopicName = topic.name.parse().map_err(|_| unknown())?;
     let found =
         client.topics(Some(vec![name.clone()])).await.map_err(|refused| Refusal::of(refused, About::Cluster))?;
     let there = found.first().map(|topic| topic.partitions.len()).ok_or_else(unknown)?;
+
     let assigned = topic.assignments.iter().flatten().map(|one| one.broker_ids.as_slice()).collect::<Vec<_>>();
     check_assignments(client, &assigned)?;
+
     let wanted = u32::try_from(topic.count).ok().filter(|n| *n as usize > there);
     let Some(partitions) = wanted.filter(|n| *n <= limits::PARTITIONS_PER_TOPIC_MAX) else {
-        let most = limits::PARTITIONS_PER_TOPIC_MAX;
-        let said = format!("the topic has {there} partitions, and can have more, up to {most}: not {}", topic.count);
+        let max = limits::PARTITIONS_PER_TOPIC_MAX;
+        let count = topic.count;
+        let said = format!("invalid partition count {count}: must be above the current {there} and at most {max}");
         return Err(Refusal(ErrorCode::InvalidPartitions, said));
     };
     if !assigned.is_empty() && assigned.len() != partitions as usize - there {
-        let said = format!("{} partitions are added, and {} are assigned", partitions as usize - there, assigned.len());
+        let added = partitions as usize - there;
+        let said = format!("expected {added} replica assignments, one per new partition, got {}", assigned.len());
         return Err(Refusal(ErrorCode::InvalidReplicaAssignment, said));
     }
+
     let alter = api::AlterTopic { name, settings: Vec::new(), partitions };
     if only_checks {
         return client.may(alter);

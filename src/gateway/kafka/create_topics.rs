@@ -1,4 +1,4 @@
-//! CreateTopics: validates and creates topics, translating their settings from Kafka's names.
+//! CreateTopics: validates and creates topics, translating their configs from Kafka's names.
 
 use super::{
     answer::{Serve, repeated},
@@ -18,7 +18,7 @@ use crate::{
     limits,
 };
 
-/// Maximum topics in one request, since the answer lists all settings of each.
+/// Maximum topics in one request, since the response lists all configs of each.
 const TOPICS_MAX: usize = 2_000;
 
 /// Settings of a topic, under this broker's names for them rather than Kafka's.
@@ -31,11 +31,12 @@ impl Serve for CreateTopicsRequest {
         for topic in &self.topics {
             let created = match twice.contains(&topic.name) {
                 _ if self.topics.len() > TOPICS_MAX => {
-                    Err(Refusal(ErrorCode::InvalidRequest, format!("a request creates {TOPICS_MAX} topics at most")))
+                    Err(Refusal(ErrorCode::InvalidRequest, format!("too many topics in request (max {TOPICS_MAX})")))
                 }
-                true => Err(Refusal(ErrorCode::InvalidRequest, "the request has the topic twice".into())),
+                true => Err(Refusal(ErrorCode::InvalidRequest, "duplicate topic name in request".into())),
                 false => create(client, topic, self.validate_only).await,
             };
+
             topics.push(match created {
                 Ok((created, settings)) => message!(CreatableTopicResult {
                     name: topic.name.clone(),
@@ -82,36 +83,40 @@ async fn create(
     only_checks: bool,
 ) -> Result<(api::TopicCreated, Settings), Refusal> {
     let name = topic.name.parse().map_err(|error| Refusal(ErrorCode::InvalidTopicException, format!("{error}")))?;
-    // Clients that create their topics at every start expect this answer also while a node is down.
+    // Clients that create their topics at every start expect this error even while a node is down.
     if client.broker.topic_named(&topic.name).is_some() {
         return Err(Refusal(ErrorCode::TopicAlreadyExists, format!("Topic '{}' already exists.", topic.name)));
     }
+
     let assigned = topic.assignments.iter().map(|one| one.broker_ids.as_slice()).collect::<Vec<_>>();
     let replicas = check_assignments(client, &assigned)?;
     let numbers = match replicas {
         Some(replicas) => (i32::try_from(assigned.len()).unwrap_or(i32::MAX), replicas),
         None => (topic.num_partitions, topic.replication_factor),
     };
+
     // −1 is the cluster's default.
     let partitions = match numbers.0 {
         -1 => 0,
         n => u32::try_from(n).ok().filter(|n| (1..=limits::PARTITIONS_PER_TOPIC_MAX).contains(n)).ok_or_else(|| {
-            let said = format!("a topic has 1 to {} partitions, not {n}", limits::PARTITIONS_PER_TOPIC_MAX);
+            let said = format!("invalid partition count {n}: expected 1 to {}", limits::PARTITIONS_PER_TOPIC_MAX);
             Refusal(ErrorCode::InvalidPartitions, said)
         })?,
     };
+
     let nodes = client.broker.nodes().len();
     let replication_factor = match numbers.1 {
         -1 => 0,
         n => u32::try_from(n).ok().filter(|n| (1..=limits::REPLICATION_FACTOR_MAX).contains(n)).ok_or_else(|| {
-            let said = format!("a partition has 1 to {} replicas, not {n}", limits::REPLICATION_FACTOR_MAX);
+            let said = format!("invalid replication factor {n}: expected 1 to {}", limits::REPLICATION_FACTOR_MAX);
             Refusal(ErrorCode::InvalidReplicationFactor, said)
         })?,
     };
     if replication_factor as usize > nodes {
-        let said = format!("{replication_factor} replicas need as many nodes, and {nodes} are there");
+        let said = format!("replication factor {replication_factor} exceeds the number of brokers ({nodes})");
         return Err(Refusal(ErrorCode::InvalidReplicationFactor, said));
     }
+
     let settings = settings(client, topic).map_err(|said| Refusal(ErrorCode::InvalidConfig, said))?;
     let create = api::CreateTopic { name, id: None, partitions, replication_factor, settings: settings.clone() };
     if only_checks {
@@ -122,9 +127,10 @@ async fn create(
         let replication_factor = or(replication_factor, defaults.1.min(u32::try_from(nodes).unwrap_or(u32::MAX)));
         return Ok((api::TopicCreated { partitions, replication_factor, ..api::TopicCreated::default() }, settings));
     }
+
     match client.ask(create).await {
         Ok(Message::TopicCreated(created)) => Ok((created, settings)),
-        Ok(_) => Err(Refusal(ErrorCode::UnknownServerError, "the topic was answered with something else".into())),
+        Ok(_) => Err(Refusal(ErrorCode::UnknownServerError, "unexpected response to CreateTopic".into())),
         Err(refused) => Err(Refusal::of(refused, About::Cluster)),
     }
 }
@@ -138,11 +144,13 @@ pub(super) fn check_assignments(client: &Client, partitions: &[&[i32]]) -> Resul
         let twice = !repeated(one.iter()).is_empty();
         !twice && !one.is_empty() && one.len() == first.len() && one.iter().all(|node| nodes.contains(node))
     };
+
     match partitions.iter().all(is_sound) {
         true => Ok(Some(i16::try_from(first.len()).unwrap_or(i16::MAX))),
         false => {
             let said = format!(
-                "each partition is to have as many replicas as the others, on different ones of the nodes {nodes:?}"
+                "invalid replica assignment: every partition needs the same number of replicas, on distinct brokers \
+                 from {nodes:?}"
             );
             Err(Refusal(ErrorCode::InvalidReplicaAssignment, said))
         }

@@ -1,4 +1,4 @@
-//! DeleteGroups: deletes groups that have no members.
+//! DeleteGroups: deletes consumer groups that have no members.
 
 use super::{
     answer::Serve,

@@ -43,6 +43,7 @@ async fn delete(client: &Client, topic: &str, asked: &DeleteRecordsPartition) ->
     let said = |refused| ErrorCode::of(&refused, About::Partition);
     let at = client.partition(topic, asked.partition_index)?;
     let marks = client.broker.led(at).map_err(said)?;
+
     let offset = match asked.offset {
         ALL => marks.high_watermark,
         offset => u64::try_from(offset).map_err(|_| ErrorCode::OffsetOutOfRange)?,
@@ -50,6 +51,7 @@ async fn delete(client: &Client, topic: &str, asked: &DeleteRecordsPartition) ->
     if offset > marks.high_watermark {
         return Err(ErrorCode::OffsetOutOfRange);
     }
+
     client.ask(api::DeleteRecords { topic: at.topic, partition: at.partition, offset }).await.map_err(said)?;
     Ok(client.broker.led(at).map_err(said)?.log_start)
 }

@@ -35,14 +35,16 @@ async fn delete(client: &Client, version: i16, name: Option<StrBytes>, id: Topic
         None => (client.broker.name_of(id), ErrorCode::UnknownTopicId),
     };
     let id = found.as_ref().and_then(|name| client.broker.topic_named(name.as_str()));
+
     let (code, said) = match found.clone().zip(id) {
-        None => (unknown, Some("there is no such topic".to_owned())),
+        None => (unknown, Some("topic does not exist".to_owned())),
         // Delete by id, so that a repeated request spares a topic that was created under the same name meanwhile.
         Some((name, id)) => match client.ask(api::DeleteTopic { name, id: Some(id) }).await {
             Ok(_) => (ErrorCode::None, None),
             Err(refused) => (ErrorCode::of(&refused, About::Cluster), Some(refused.message)),
         },
     };
+
     message!(DeletableTopicResult {
         name: name.or_else(|| found.map(|name| name.as_str().into())),
         topic_id: if version >= BY_ID { id.map_or(Uuid::ZERO, uuid) } else { Uuid::ZERO },

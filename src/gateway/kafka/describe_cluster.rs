@@ -16,10 +16,12 @@ const BROKERS: i8 = 1;
 impl Serve for DescribeClusterRequest {
     async fn serve(self, client: &Client, _: i16) -> DescribeClusterResponse {
         if self.endpoint_type != BROKERS {
-            let error_message = Some("this is a broker's endpoint: use --bootstrap-server".into());
+            let error_message =
+                Some("this is a broker endpoint, not a controller endpoint; use --bootstrap-server".into());
             let error_code = ErrorCode::MismatchedEndpointType.into();
             return message!(DescribeClusterResponse { error_code, error_message });
         }
+
         let cluster_authorized_operations =
             operations::allowed(client, operations::CLUSTER, self.include_cluster_authorized_operations);
         let nodes = client.nodes();
@@ -29,6 +31,7 @@ impl Serve for DescribeClusterRequest {
             let rack = client.broker.rack_of(node).map(Into::into);
             message!(DescribeClusterBroker { broker_id: id_of(node), host, port, rack })
         };
+
         message!(DescribeClusterResponse {
             cluster_id: metadata::cluster_id(client),
             controller_id,

@@ -1,4 +1,4 @@
-//! DescribeConfigs: topic settings under Kafka's names, and the broker settings that tools look for.
+//! DescribeConfigs: topic configs, and the broker configs that tools look for.
 
 use super::{
     answer::{Serve, distinct},
@@ -16,7 +16,7 @@ use super::{
 pub(super) const TOPIC: i8 = 2;
 pub(super) const BROKER: i8 = 4;
 
-/// Kafka's codes for the source of a setting's value: the topic, the node's config, or the built-in default.
+/// Kafka's codes for the source of a config's value: the topic, the node's config, or the built-in default.
 const OF_TOPIC: i8 = 1;
 const OF_NODE: i8 = 4;
 const DEFAULT: i8 = 5;
@@ -28,18 +28,20 @@ impl Serve for DescribeConfigsRequest {
             (one.resource_type, one.resource_name.clone(), one.configuration_keys.clone())
         }) {
             let DescribeConfigsResource { resource_type, resource_name, configuration_keys, .. } = resource;
-            // An empty list of keys, like an absent one, asks for all settings.
+            // An empty list of keys, like an absent one, asks for all configs.
             let configuration_keys = configuration_keys.filter(|keys| !keys.is_empty());
             let is_wanted =
                 |name: &str| configuration_keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *name));
+
             let found = match resource_type {
                 TOPIC => of_topic(client, &resource_name, self.include_synonyms).await,
                 // An empty name asks for the dynamic defaults of all brokers, of which there are none.
                 BROKER if resource_name.is_empty() => Ok(Vec::new()),
                 BROKER if *resource_name == *client.broker.node().to_string() => Ok(of_broker(client)),
-                BROKER => Err((ErrorCode::InvalidRequest, "a broker tells its own settings alone: ask that one")),
-                _ => Err((ErrorCode::InvalidRequest, "only topics and brokers have settings here")),
+                BROKER => Err((ErrorCode::InvalidRequest, "unexpected broker id; send the request to that broker")),
+                _ => Err((ErrorCode::InvalidRequest, "unsupported resource type: expected topic or broker")),
             };
+
             results.push(match found {
                 Ok(mut configs) => {
                     configs.retain(|config| is_wanted(&config.name));
@@ -65,14 +67,14 @@ impl Serve for DescribeConfigsRequest {
     }
 }
 
-/// Returns a setting's documentation: its effect on this broker, which Kafka's own manual cannot tell.
+/// Returns a config's documentation: its effect on this broker, which Kafka's own manual cannot tell.
 fn documentation(name: &str) -> &'static str {
     match configs::named(name).map(|setting| setting.effect) {
-        Ok(Effect::Only) => "Only the default is served.",
-        Ok(Effect::Kept) if configs::TIMESTAMP_BEFORE_MAX_MS.ends_with(name) => "Checked for Kafka's producers only.",
-        Ok(Effect::Kept) => "Stored and described, without an effect.",
-        Ok(Effect::Ours(_)) => "A setting of the topic, for Kafka's and native clients alike.",
-        Err(_) => "From the node's config file, or fixed.",
+        Ok(Effect::Only) => "Only the default value is supported.",
+        Ok(Effect::Kept) if configs::TIMESTAMP_BEFORE_MAX_MS.ends_with(name) => "Enforced for Kafka producers only.",
+        Ok(Effect::Kept) => "Stored for compatibility; has no effect.",
+        Ok(Effect::Ours(_)) => "Applies to both Kafka and native clients.",
+        Err(_) => "Read-only: fixed, or set in the node's config file.",
     }
 }
 
@@ -81,15 +83,15 @@ async fn of_topic(
     name: &str,
     with_synonyms: bool,
 ) -> Result<Vec<DescribeConfigsResourceResult>, (ErrorCode, &'static str)> {
-    let unknown = (ErrorCode::UnknownTopicOrPartition, "there is no such topic");
-    let name = name.parse().map_err(|_| (ErrorCode::InvalidTopicException, "no topic can have this name"))?;
+    let unknown = (ErrorCode::UnknownTopicOrPartition, "topic does not exist");
+    let name = name.parse().map_err(|_| (ErrorCode::InvalidTopicException, "invalid topic name"))?;
     let topics = client.topics(Some(vec![name])).await.unwrap_or_default();
     let topic = topics.first().ok_or(unknown)?;
     let replicas = topic.partitions.first().map_or(0, |partition| partition.replicas.len());
     Ok(SETTINGS.iter().map(|setting| shown(client, &topic.settings, replicas, setting, with_synonyms)).collect())
 }
 
-/// Describes one setting of a topic, given the topic's own `settings` and its replication factor `replicas`.
+/// Describes one config of a topic, given the topic's own `settings` and its replication factor `replicas`.
 pub(super) fn shown(
     client: &Client,
     settings: &[(String, String)],
@@ -106,6 +108,7 @@ pub(super) fn shown(
     };
     let source = if *default == *setting.default { DEFAULT } else { OF_NODE };
     let own = setting.value_in(settings).map(StrBytes::from);
+
     let synonym = |value: &StrBytes, source| {
         message!(DescribeConfigsSynonym { name: setting.name.into(), value: Some(value.clone()), source })
     };
@@ -114,6 +117,7 @@ pub(super) fn shown(
         synonyms.extend(own.iter().map(|own| synonym(own, OF_TOPIC)));
         synonyms.push(synonym(&default, source));
     }
+
     message!(DescribeConfigsResourceResult {
         name: setting.name.into(),
         config_source: if own.is_some() { OF_TOPIC } else { source },
@@ -123,12 +127,13 @@ pub(super) fn shown(
     })
 }
 
-/// Returns the broker settings that tools look for. All come from the node's config file or are fixed.
+/// Returns the broker configs that tools look for. All come from the node's config file or are fixed.
 fn of_broker(client: &Client) -> Vec<DescribeConfigsResourceResult> {
     let (ms, bytes) = client.broker.retention();
     let (partitions, replicas) = client.broker.new_topics();
     let majority = client.broker.nodes().len().min(replicas as usize) / 2 + 1;
     let node = client.broker.node().to_string();
+
     let config = |name: &str, value: String, kind: Type| {
         message!(DescribeConfigsResourceResult {
             name: name.into(),
@@ -138,6 +143,7 @@ fn of_broker(client: &Client) -> Vec<DescribeConfigsResourceResult> {
             config_type: kind.into(),
         })
     };
+
     let listener = client.nodes().remove(&client.broker.node());
     let listener = listener.map(|at| format!("PLAINTEXT://{}:{}", at.host, at.port)).unwrap_or_default();
     vec![

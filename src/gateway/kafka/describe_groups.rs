@@ -36,6 +36,7 @@ async fn describe(client: &Client, version: i16, group_id: StrBytes) -> Describe
         }
         Err(_) => Err(ErrorCode::InvalidGroupId),
     };
+
     let member = |member: Member| {
         message!(DescribedGroupMember {
             member_id: member.id.into(),
@@ -46,6 +47,7 @@ async fn describe(client: &Client, version: i16, group_id: StrBytes) -> Describe
             member_assignment: member.assignment,
         })
     };
+
     match found {
         Ok(Some(found)) => message!(DescribedGroup {
             group_id,

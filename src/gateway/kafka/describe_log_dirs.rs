@@ -19,6 +19,7 @@ impl Serve for DescribeLogDirsRequest {
             };
             self.topics.as_ref().is_none_or(|topics| topics.iter().any(of))
         };
+
         let mut topics: BTreeMap<StrBytes, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
         for (at, bytes) in client.broker.sizes().await {
             let (Some(name), Ok(partition_index)) = (client.broker.name_of(at.topic), i32::try_from(at.partition))
@@ -31,6 +32,7 @@ impl Serve for DescribeLogDirsRequest {
                 topics.entry(name.as_str().into()).or_default().push(partition);
             }
         }
+
         let topic = |(name, partitions)| message!(DescribeLogDirsTopic { name, partitions });
         let log_dir = client.broker.data_dir().into();
         let result = message!(DescribeLogDirsResult {

@@ -36,6 +36,7 @@ async fn producers(client: &Client, topic: &str, partition: i32) -> Result<Vec<P
     let at = client.partition(topic, partition)?;
     let found = client.broker.producers(at).await;
     let found = found.map_err(|refused| ErrorCode::of(&refused, About::Partition))?;
+
     let state = |(producer, last): (crate::batch::Producer, u64)| {
         message!(ProducerState {
             producer_id: producer.id.0,

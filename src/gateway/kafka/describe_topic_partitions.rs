@@ -20,7 +20,7 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// Maximum partitions in one answer, as in Kafka.
+/// Maximum partitions in one response, as in Kafka.
 const PARTITIONS_MAX: usize = 2_000;
 
 impl Serve for DescribeTopicPartitionsRequest {
@@ -28,18 +28,22 @@ impl Serve for DescribeTopicPartitionsRequest {
         let nodes = client.nodes();
         let found = client.topics(None).await.unwrap_or_default();
         let found: BTreeMap<&str, &TopicMetadata> = found.iter().map(|topic| (topic.name.as_str(), topic)).collect();
+
         let mut names: Vec<StrBytes> = match self.topics.is_empty() {
             true => found.keys().map(|name| (*name).into()).collect(),
             false => self.topics.into_iter().map(|topic| topic.name).collect(),
         };
         names.sort();
         names.dedup();
+
         let (first, mut from) = match self.cursor {
             Some(cursor) => (cursor.topic_name, usize::try_from(cursor.partition_index).unwrap_or(0)),
             None => (StrBytes::default(), 0),
         };
         let mut left = usize::try_from(self.response_partition_limit).unwrap_or(0).clamp(1, PARTITIONS_MAX);
-        let (mut topics, mut next_cursor) = (Vec::new(), None);
+        let mut topics = Vec::new();
+        let mut next_cursor = None;
+
         for name in names.into_iter().filter(|name| *name >= first) {
             let from = if name == first { std::mem::take(&mut from) } else { 0 };
             let Some(topic) = found.get(name.as_str()) else {
@@ -51,10 +55,12 @@ impl Serve for DescribeTopicPartitionsRequest {
                     .push(message!(DescribeTopicPartitionsResponseTopic { error_code: code.into(), name: Some(name) }));
                 continue;
             };
+
             if left == 0 {
                 next_cursor = Some(message!(Cursor { topic_name: name, partition_index: 0 }));
                 break;
             }
+
             let all = (0..).zip(&topic.partitions).skip(from);
             let partitions: Vec<_> = all.take(left).map(|(index, one)| of_partition(index, one, &nodes)).collect();
             left -= partitions.len();
@@ -66,6 +72,7 @@ impl Serve for DescribeTopicPartitionsRequest {
                 partitions,
                 topic_authorized_operations: operations::allowed(client, operations::TOPIC, true),
             }));
+
             if end < topic.partitions.len() {
                 let partition_index = i32::try_from(end).unwrap_or(i32::MAX);
                 next_cursor = Some(message!(Cursor { topic_name: name, partition_index }));

@@ -1,5 +1,5 @@
 //! ElectLeaders: starts no election, since Raft elects leaders and nodes move leadership back to preferred replicas by
-//! themselves. The answer reports the partitions that do not have the wanted leader yet.
+//! themselves. The response reports the partitions that do not have the requested leader yet.
 
 use super::{
     answer::Serve,
@@ -27,6 +27,7 @@ impl Serve for ElectLeadersRequest {
             Some(asked) => asked.into_iter().map(|one| (one.topic, one.partitions)).collect(),
             None => topics.iter().map(|(name, all)| ((*name).into(), (0..).take(all.len()).collect())).collect(),
         };
+
         let of_topic = |(topic, indexes): (StrBytes, Vec<i32>)| {
             let result = |partition_id| {
                 let found = topics.get(topic.as_str()).and_then(|all| all.get(usize::try_from(partition_id).ok()?));
@@ -37,6 +38,7 @@ impl Serve for ElectLeadersRequest {
             let partition_result = indexes.into_iter().filter_map(result).collect();
             message!(ReplicaElectionResult { topic, partition_result })
         };
+
         message!(ElectLeadersResponse { replica_election_results: asked.into_iter().map(of_topic).collect() })
     }
 }

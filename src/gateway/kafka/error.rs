@@ -1,4 +1,4 @@
-//! Kafka's error codes, and the mapping of the broker's refusals to them.
+//! Kafka's error codes, and the mapping of the broker's errors to them.
 
 use crate::{
     api::{Code, Refused},
@@ -90,7 +90,7 @@ impl From<&Wrong> for ErrorCode {
     }
 }
 
-/// Requests whose answers may carry only certain error codes: Java clients fail on a code that they do not expect.
+/// Requests whose responses may carry only certain error codes: Java clients fail on a code that they do not expect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     OffsetFetch,
@@ -98,7 +98,7 @@ pub(super) enum Asked {
 }
 
 impl ErrorCode {
-    /// Maps this code to an equivalent that clients expect for the request `asked`.
+    /// Maps this code to an equivalent that clients expect in a response of `api`.
     pub(super) fn for_who(self, asked: Asked) -> Self {
         match (self, asked) {
             (Self::CoordinatorNotAvailable, Asked::OffsetFetch) => Self::CoordinatorLoadInProgress,
@@ -111,7 +111,7 @@ impl ErrorCode {
     }
 }
 
-/// A refusal: Kafka's error code and a message for people.
+/// A Kafka error code with a human-readable message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Refusal(pub(super) ErrorCode, pub(super) String);
 
@@ -131,7 +131,7 @@ pub(super) enum About {
 }
 
 impl ErrorCode {
-    /// Maps a refusal to Kafka's error code.
+    /// Maps a broker error to Kafka's error code.
     pub(super) fn of(refused: &Refused, about: About) -> Self {
         let by = |partition, group, cluster| match about {
             About::Partition => partition,
@@ -208,6 +208,6 @@ mod tests {
                 false => format!("{}: {partition:?} / {group:?} / {cluster:?}", code.name()),
             }
         };
-        insta::assert_snapshot!(Code::ALL.iter().map(said).collect::<Vec<_>>().join("\n"));
+        insta::assert_snapshot!("error_codes", Code::ALL.iter().map(said).collect::<Vec<_>>().join("\n"));
     }
 }

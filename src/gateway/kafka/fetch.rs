@@ -1,4 +1,4 @@
-//! Fetch: a long poll over all partitions. Records leave as slices of the log, so their framing is encoded by hand.
+//! Fetch: a long poll over all partitions. Records are sent as slices of the log, so their framing is encoded by hand.
 
 mod encode;
 
@@ -24,14 +24,16 @@ const BY_ID: i16 = 13;
 /// Id of the request stream under which all fetches enter the consumer session: a Kafka connection has only one such
 /// stream.
 const LINK: u64 = 1;
-/// The back-off, in milliseconds, for a client that could not be served for lack of memory or of a ready leader.
+/// The backoff, in milliseconds, for a client that could not be served for lack of memory or of a ready leader.
 const REST_MS: u16 = 100;
 
 impl Api for FetchRequest {
     async fn begin(client: &Rc<Client>, call: Call) -> PendingReply {
         let client = client.clone();
         async move {
-            let (request, version, correlation) = (call.decode::<Self>()?, call.version, call.correlation);
+            let request = call.decode::<Self>()?;
+            let version = call.version;
+            let correlation = call.correlation;
             // A fetch that waits for records holds no bytes of the pool.
             drop(call);
             fetch(&client, version, correlation, request).await
@@ -50,15 +52,18 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
         let pieces = encode::answer(correlation, version, 0, ErrorCode::FetchSessionIdNotFound, &mut [])?;
         return Ok(Some(Reply { pieces, _permit: None }));
     }
+
     let unsigned = |n: i32| u32::try_from(n).unwrap_or(0);
-    // A fetch without `min_bytes` is answered at once, and so is one with a refused partition.
+    // A fetch without `min_bytes` returns at once, and so does one with a partition error.
     let mut wait_ms_max = if request.min_bytes <= 0 { 0 } else { unsigned(request.max_wait_ms) };
-    let (mut topics, mut wants) = (Vec::new(), Vec::new());
+    let mut topics = Vec::new();
+    let mut wants = Vec::new();
     for topic in request.topics {
         let id = match version {
             ..BY_ID => client.broker.topic_named(&topic.topic),
             BY_ID.. => Some(TopicId(topic.topic_id.to_bytes())).filter(|id| client.broker.name_of(*id).is_some()),
         };
+
         let mut parts = Vec::new();
         for partition in topic.partitions {
             let mut part = Part { partition: partition.partition, ..Part::default() };
@@ -78,6 +83,7 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
         }
         topics.push(Topic { name: topic.topic, id: topic.topic_id, parts });
     }
+
     let (mut found, permit, throttle_ms) = match wants.is_empty() {
         true => {
             let rest = if topics.is_empty() { 0 } else { wait_ms_max.min(REST_MS.into()) };
@@ -95,6 +101,7 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
             poll(client, fetch).await?
         }
     };
+
     for part in topics.iter_mut().flat_map(|topic| &mut topic.parts) {
         fill(client, version, part, &mut found);
     }
@@ -102,11 +109,11 @@ async fn fetch(client: &Client, version: i16, correlation: i32, request: FetchRe
     Ok(Some(Reply { pieces, _permit: permit }))
 }
 
-/// The reason why a partition of a fetch is answered without reading records.
+/// The reason why no records are read for a partition of a fetch.
 enum Unread {
     Refused {
         code: ErrorCode,
-        /// Whether an immediate retry would get the same refusal. The answer may then be delayed briefly, since Java
+        /// Whether an immediate retry would get the same error. The response may then be delayed briefly, since Java
         /// clients retry at once.
         lasts: bool,
     },
@@ -130,7 +137,7 @@ impl From<Refused> for Unread {
 }
 
 /// Validates a partition of the request and returns its native fetch entry. Records the partition's watermarks in
-/// `part`.
+/// `data`.
 async fn want(
     client: &Client,
     version: i16,
@@ -143,13 +150,16 @@ async fn want(
     let topic = topic.ok_or(unknown)?;
     let index = u32::try_from(partition.partition).map_err(|_| ErrorCode::UnknownTopicOrPartition)?;
     let at = TopicPartition { topic, partition: index };
+
     let marks = if rack.is_empty() { client.broker.led(at) } else { client.broker.replicated(at) }?;
     check_epoch(partition.current_leader_epoch, marks.epoch)?;
     (part.high_watermark, part.log_start) = (offset_of(marks.high_watermark), offset_of(marks.log_start));
+
     let offset = u64::try_from(partition.fetch_offset).map_err(|_| ErrorCode::OffsetOutOfRange)?;
     if offset < marks.log_start {
         return Err(ErrorCode::OffsetOutOfRange.into());
     }
+
     let from_follower = !rack.is_empty() && marks.leader != Some(client.broker.node());
     if !from_follower {
         check_position(client, at, (partition.last_fetched_epoch, offset)).await?;
@@ -158,6 +168,7 @@ async fn want(
             return Err(Unread::Nearer(node));
         }
     }
+
     // At least 1, because the session takes 0 for no limit.
     let bytes_max = u32::try_from(partition.partition_max_bytes).unwrap_or(0).max(1);
     Ok(api::FetchPartition { topic, partition: index, offset, bytes_max, from_follower })
@@ -170,12 +181,13 @@ async fn check_position(client: &Client, at: TopicPartition, (last_epoch, offset
         // This node may have been deposed without knowing it: confirm its leadership with a quorum first.
         let query = OffsetQuery { topic: at.topic, partition: at.partition, at: Position::Offset(offset) };
         let listed = client.broker.list_offsets(api::ListOffsets { partitions: vec![query] }).await;
-        match listed.partitions.into_iter().find_map(|found| found.refused) {
+        match listed.partitions.into_iter().find_map(|partition| partition.refused) {
             Some(refused) if refused.code != Code::OffsetOutOfRange => return Err(refused.into()),
             refused => is_beyond = refused.is_some(),
         }
     }
-    // Epochs begin at 1; clients that track none send −1 or leave the field at 0.
+
+    // Epochs start at 1; clients that track none send −1 or leave the field at 0.
     if last_epoch > 0 {
         let (epoch, end) = end_of_epoch(client, at, last_epoch).await?.ok_or(ErrorCode::OffsetOutOfRange)?;
         if end < offset_of(offset) {
@@ -195,7 +207,7 @@ pub(super) fn check_epoch(known: i32, epoch: u64) -> Result<(), ErrorCode> {
     }
 }
 
-/// Waits for records. A refusal of the whole fetch becomes an empty result with a throttle time.
+/// Waits for records. An error for the entire fetch becomes an empty result with a throttle time.
 async fn poll(client: &Client, fetch: api::Fetch) -> Result<(Found, Option<BytePermit>, i32), Ended> {
     let (slot, polled) = ReplySlot::channel();
     client.session().fetch(LINK, fetch, slot);
@@ -204,13 +216,15 @@ async fn poll(client: &Client, fetch: api::Fetch) -> Result<(Found, Option<ByteP
         Err(refused) if refused.code == Code::ShuttingDown => return Err(refused.message.into()),
         Err(_) => return Ok((Found::new(), None, REST_MS.into())),
     };
+
     let mut pieces = polled.body.into_iter();
     let mut found = Found::new();
     for fetched in polled.fetched.partitions {
-        let (mut left, mut own) = (fetched.bytes as usize, Vec::new());
+        let mut left = fetched.bytes as usize;
+        let mut own = Vec::new();
         while left > 0 {
-            let piece = pieces.next().ok_or("a fetch has fewer bytes than it says")?;
-            left = left.checked_sub(piece.len()).ok_or("a fetch has more bytes than it says")?;
+            let piece = pieces.next().ok_or("fetch result is shorter than its declared size")?;
+            left = left.checked_sub(piece.len()).ok_or("fetch result is longer than its declared size")?;
             own.push(piece);
         }
         let at = TopicPartition { topic: fetched.topic, partition: fetched.partition };
@@ -222,7 +236,8 @@ async fn poll(client: &Client, fetch: api::Fetch) -> Result<(Found, Option<ByteP
 fn fill(client: &Client, version: i16, part: &mut Part, found: &mut Found) {
     let Some(wanted) = part.of.take() else { return };
     let at = TopicPartition { topic: wanted.topic, partition: wanted.partition };
-    // Removed from `found`, because a request may name a partition many times and its records are sent only once.
+
+    // Removed from `results`, because a request may name a partition many times and its records are sent only once.
     if let Some((fetched, records)) = found.remove(&at) {
         (part.high_watermark, part.log_start) = (offset_of(fetched.high_watermark), offset_of(fetched.log_start));
         part.records = records;
@@ -237,6 +252,7 @@ fn fill(client: &Client, version: i16, part: &mut Part, found: &mut Found) {
             Err(refused) => part.error = ErrorCode::of(&refused, About::Partition),
         }
     }
+
     if wanted.from_follower && part.error == ErrorCode::None && offset_of(wanted.offset) > part.high_watermark {
         // Send the client to the leader: a follower cannot tell whether it lags or the offset is out of range.
         part.error = ErrorCode::NotLeaderOrFollower;

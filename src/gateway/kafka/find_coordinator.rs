@@ -30,6 +30,7 @@ impl Serve for FindCoordinatorRequest {
                 }),
             };
         }
+
         let mut coordinators = Vec::new();
         for key in self.coordinator_keys {
             coordinators.push(match find(client, self.key_type, &key).await {
@@ -52,18 +53,21 @@ async fn find(client: &Client, kind: i8, key: &str) -> Result<(i32, Endpoint), R
         GROUP => {}
         // Clients treat this code as fatal and show the message; they would retry on others.
         TRANSACTION => {
-            let said = "transactions are not served: leave out transactional.id";
-            return Err(Refusal(ErrorCode::TransactionalIdAuthorizationFailed, said.into()));
+            let message = "transactions are not supported; unset transactional.id";
+            return Err(Refusal(ErrorCode::TransactionalIdAuthorizationFailed, message.into()));
         }
         _ => return Err(Refusal(ErrorCode::InvalidRequest, "only consumer groups have a coordinator".into())),
     }
+
     let group = group_id::parse(key).map_err(|error| Refusal(ErrorCode::InvalidGroupId, format!("{error}")))?;
-    let said = |refused| Refusal::of(refused, About::Group);
-    let found = match client.ask(FindGroup { group }).await.map_err(said)? {
+    let to_api_error = |refused| Refusal::of(refused, About::Group);
+    let found = match client.ask(FindGroup { group }).await.map_err(to_api_error)? {
         Message::GroupFound(found) => found.node,
         _ => None,
     };
-    let nowhere = || Refusal(ErrorCode::CoordinatorNotAvailable, "the group's coordinator elects: try again".into());
+
+    let nowhere =
+        || Refusal(ErrorCode::CoordinatorNotAvailable, "group coordinator election in progress; try again".into());
     let node = found.ok_or_else(nowhere)?;
     let endpoint = client.nodes().remove(&node).ok_or_else(nowhere)?;
     Ok((id_of(node), endpoint))

@@ -35,7 +35,7 @@ const FIRST_WAIT_MAX: Duration = Duration::from_secs(10);
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// Longest wait for the next bytes of a partly received frame.
 const BYTES_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Longest wait for room in a frame's pool. Meanwhile the socket's buffers fill up, which slows the client.
+/// Longest wait for capacity in a frame's pool. Meanwhile the socket's buffers fill up, which slows the client.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Reader of a connection's request frames.
@@ -56,20 +56,24 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         let len = match timeout(wait, self.from.read_i32()).await {
             Ok(Ok(len)) => len,
             Ok(Err(error)) => return Err(gone(&error)),
-            Err(_) => return Err(format!("no request within {} s", wait.as_secs()).into()),
+            Err(_) => return Err(format!("idle timeout: no request for {} s", wait.as_secs()).into()),
         };
         let len =
             usize::try_from(len).ok().filter(|len| (HEAD_BYTES..=limits::FRAME_BODY_BYTES_MAX as usize).contains(len));
-        let len = len.ok_or("a frame announces a length that none has")?;
+        let len = len.ok_or("invalid frame length")?;
+
         let mut bytes = BytesMut::with_capacity(HEAD_BYTES);
         self.fill(&mut bytes, HEAD_BYTES).await?;
         let field = |at: usize| i16::from_be_bytes([bytes[at], bytes[at + 1]]);
-        let (key, version) = (field(0), field(2));
+        let key = field(0);
+        let version = field(2);
         let correlation = i32::from_be_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]);
+
         let max = frame_bytes_max(key, version) as usize;
         if len > max {
-            return Err(format!("request {key} has {len} bytes, at most {max} are taken").into());
+            return Err(format!("request with API key {key} is too large: {len} bytes (max {max})").into());
         }
+
         let pool = if key == PRODUCE { self.pools.produce.clone() } else { self.pools.control.clone() };
         let mut permit = room(&pool, len.min(FIRST_BYTES), 0).await?;
         self.fill(&mut bytes, len.min(FIRST_BYTES)).await?;
@@ -82,6 +86,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             let end = bytes.len() + step;
             self.fill(&mut bytes, end).await?;
         }
+
         self.is_first = false;
         Ok(Call { key, version, correlation, frame: bytes.freeze(), permit })
     }
@@ -92,10 +97,10 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         while bytes.len() < end {
             let left = end - bytes.len();
             match timeout(BYTES_WAIT_MAX, self.from.read_buf(&mut (&mut *bytes).limit(left))).await {
-                Ok(Ok(0)) => return Err("the client went away within a frame".into()),
+                Ok(Ok(0)) => return Err("connection closed by client in the middle of a frame".into()),
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(gone(&error)),
-                Err(_) => return Err("the client stopped within a frame".into()),
+                Err(_) => return Err("timed out reading the rest of a frame".into()),
             }
         }
         Ok(())
@@ -103,7 +108,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
 }
 
 fn gone(error: &io::Error) -> Ended {
-    format!("the client went away: {error}").into()
+    format!("failed to read request: {error}").into()
 }
 
 /// Reserves `bytes` of the pool for a frame that holds `held` bytes of the pool already.
@@ -119,7 +124,7 @@ async fn room(pool: &BytePool, bytes: usize, held: u64) -> Result<BytePermit, En
         }
     };
     let waited = timeout(ROOM_WAIT_MAX, taken).await;
-    waited.map_err(|_| "the node has no room for more requests".into())
+    waited.map_err(|_| "timed out waiting for memory in the request pool".into())
 }
 
 #[cfg(test)]
@@ -137,7 +142,7 @@ mod tests {
             let mut frame = vec![0_u8; 4 + 0x1_0001];
             frame[..8].copy_from_slice(&[0, 1, 0, 1, 0, key, 0, version]);
             let mut frames = Frames::new(&frame[..], Pools::new(&config::Pools::default()));
-            assert_eq!(frames.next().await.is_ok(), is_read, "request {key} of version {version}");
+            assert_eq!(frames.next().await.is_ok(), is_read, "API key {key}, version {version}");
         }
     }
 
@@ -146,7 +151,7 @@ mod tests {
         let (mut client, there) = tokio::io::duplex(64);
         client.write_u32(limits::FRAME_BODY_BYTES_MAX + 1).await.unwrap();
         let Ended(why) = Frames::new(there, Pools::new(&config::Pools::default())).next().await.err().unwrap();
-        assert_eq!(why, "a frame announces a length that none has");
+        assert_eq!(why, "invalid frame length");
     }
 
     #[tokio::test(start_paused = true)]
@@ -158,6 +163,7 @@ mod tests {
             begun[3] = 3;
             client.write_u32(limits::FRAME_BODY_BYTES_MAX).await.unwrap();
             client.write_all(&begun).await.unwrap();
+
             let taken = async {
                 tokio::time::sleep(BYTES_WAIT_MAX / 2).await;
                 usize::try_from(pools.produce.taken()).unwrap()
@@ -173,6 +179,7 @@ mod tests {
         let pools = Pools::new(&config::Pools::default());
         let mut frame = vec![0; 4 + (1 << 20)];
         frame[..6].copy_from_slice(&[0, 0x10, 0, 0, 0, 3]);
+
         let (mut client, there) = tokio::io::duplex(64);
         client.write_all(&frame[..12]).await.unwrap();
         let mut frames = Frames::new(there, pools.of_connection());
@@ -180,17 +187,19 @@ mod tests {
         assert_eq!(taken, FIRST_BYTES as u64);
 
         let sent = frame.repeat(8);
-        let (mut frames, mut calls) = (Frames::new(&sent[..], pools.of_connection()), Vec::new());
+        let mut frames = Frames::new(&sent[..], pools.of_connection());
+        let mut calls = Vec::new();
         while let Ok(call) = frames.next().await {
             calls.push(call);
         }
-        assert_eq!(calls.len(), 4, "half of the pool");
+        assert_eq!(calls.len(), 4, "one connection may hold half of the pool");
     }
 
     #[tokio::test(start_paused = true)]
     async fn requests_that_fill_the_pool_together_do_not_wait_for_each_other() {
         const LEN: usize = 1 << 20;
         let pools = Pools::new(&config::Pools { produce_bytes: 3 << 19, ..config::Pools::default() });
+
         let read = |pools: Pools| async move {
             let (mut client, there) = tokio::io::duplex(64 << 10);
             let mut frames = Frames::new(there, pools);
@@ -206,6 +215,7 @@ mod tests {
                 ended = sent => ended,
             }
         };
+
         let (one, other) = join(read(pools.clone()), read(pools.clone())).await;
         assert_eq!((one.unwrap(), other.unwrap()), (LEN, LEN));
         assert_eq!(pools.produce.taken(), 0);

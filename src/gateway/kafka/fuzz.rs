@@ -42,7 +42,7 @@ pub(crate) fn frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Byt
     if R::is_flexible(version) {
         frame.put_u8(0);
     }
-    request.encode_into(&mut frame, version).expect("the request has only fields of its version");
+    request.encode_into(&mut frame, version).expect("request should use only fields of its version");
     frame.freeze()
 }
 
@@ -51,11 +51,15 @@ pub(crate) fn frame<R: KafkaRequest>(key: i16, version: i16, request: &R) -> Byt
 /// that Produce accepts.
 pub(crate) fn request(data: &[u8]) {
     let [_, key, _, version, ..] = *data else { return };
-    let (key, version, bytes) = (i16::from(key), i16::from(version), Bytes::copy_from_slice(data));
+    let key = i16::from(key);
+    let version = i16::from(version);
+    let bytes = Bytes::copy_from_slice(data);
     let Some(decoder) = DECODERS.iter().find(|one| one.key == key && one.versions.contains(&version)) else { return };
+
     if let Some(again) = (decoder.recode)(key, version, bytes.clone()) {
         assert_eq!((decoder.recode)(key, version, again.clone()), Some(again));
     }
+
     if key == PRODUCE && (decoder.empty)(key, version).is_some() {
         let parts = |request: ProduceRequest| -> Vec<_> {
             let parts = request.topic_data.into_iter().flat_map(|topic| topic.partition_data);

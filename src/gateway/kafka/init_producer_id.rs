@@ -1,4 +1,4 @@
-//! InitProducerId: gives each idempotent producer an id that was never used before.
+//! InitProducerId: assigns each idempotent producer an id that was never used before.
 
 use super::{
     answer::Serve,
@@ -16,6 +16,7 @@ impl Serve for InitProducerIdRequest {
         if self.transactional_id.is_some() {
             return refused(ErrorCode::TransactionalIdAuthorizationFailed);
         }
+
         let _ = client.broker.enable_kafka_commands().await;
         match client.ask(InitProducer {}).await {
             Ok(Message::ProducerReady(ready)) => {

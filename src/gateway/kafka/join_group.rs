@@ -1,4 +1,4 @@
-//! JoinGroup: waits until all members of the group have joined.
+//! JoinGroup: waits until all members of the consumer group have joined.
 
 use super::{
     answer::Serve,
@@ -30,20 +30,23 @@ impl Serve for JoinGroupRequest {
                 member_id: member,
             })
         };
+
         let Ok(group) = group_id::parse(&self.group_id) else {
             return refused(ErrorCode::InvalidGroupId, self.member_id);
         };
         if !client.broker.may_act_as(&self.member_id) {
             return refused(ErrorCode::UnknownMemberId, self.member_id);
         }
+
         let has_queue =
             |topic: &&str| client.broker.topic_named(topic).is_some_and(|topic| client.broker.has_queue(topic, &group));
         let subscription = self.protocols.first().filter(|_| *self.protocol_type == *"consumer");
         let topics = subscription.and_then(|protocol| subscribed(&protocol.metadata)).unwrap_or_default();
         if let Some(topic) = topics.into_iter().find(has_queue) {
-            tracing::info!(%group, topic, "a client of Kafka's cannot join: the group is a work queue of the topic");
+            tracing::info!(%group, topic, "rejected Kafka JoinGroup: group id names a work queue of the topic");
             return refused(ErrorCode::InconsistentGroupProtocol, self.member_id);
         }
+
         let ms = |ms: i32| Duration::from_millis(u64::try_from(ms).unwrap_or(0));
         let session = ms(self.session_timeout_ms);
         let name = if client.broker.caller().client.is_empty() { "member" } else { &client.broker.caller().client };
@@ -69,12 +72,14 @@ impl Serve for JoinGroupRequest {
             is_asked_twice: version >= ASKS_TWICE,
             may_skip: version >= MAY_SKIP,
         };
+
         let _ = client.broker.enable_kafka_commands().await;
         let joined = match client.broker.groups().join_classic(join).await {
             Ok(Ok(joined)) => joined,
             Ok(Err(Wrong::MemberIdRequired(member))) => return refused(ErrorCode::MemberIdRequired, member.into()),
             other => return refused(group_code(other), self.member_id),
         };
+
         let member = |(id, instance, metadata): (String, Option<String>, Bytes)| {
             message!(JoinGroupResponseMember {
                 member_id: id.into(),

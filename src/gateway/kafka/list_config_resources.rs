@@ -1,4 +1,4 @@
-//! ListConfigResources: the resources that have settings.
+//! ListConfigResources: the resources that have configs.
 
 use super::{
     answer::Serve,
@@ -12,7 +12,7 @@ use super::{
 
 impl Serve for ListConfigResourcesRequest {
     async fn serve(self, client: &Client, version: i16) -> ListConfigResourcesResponse {
-        // The oldest version asks for clients' metrics alone, of which there are none.
+        // The oldest version asks for client metrics resources only, of which there are none.
         let is_wanted = |kind| version > 0 && (self.resource_types.is_empty() || self.resource_types.contains(&kind));
         let resource = |name: StrBytes, kind| message!(ConfigResource { resource_name: name, resource_type: kind });
         let mut config_resources = Vec::new();

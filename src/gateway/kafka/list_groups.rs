@@ -1,4 +1,4 @@
-//! ListGroups: lists the groups that this node coordinates. Clients ask every node.
+//! ListGroups: lists the consumer groups that this node coordinates. Clients query every broker.
 
 use super::{
     answer::Serve,
@@ -21,11 +21,13 @@ impl Serve for ListGroupsRequest {
         if !matches!(client.ask(ListGroups {}).await, Ok(Message::GroupList(list)) if list.missing.is_empty()) {
             return message!(ListGroupsResponse { error_code: ErrorCode::CoordinatorLoadInProgress.into() });
         }
+
         let groups = client.broker.groups().overview().await;
         let is_in =
             |list: &[StrBytes], word: &str| list.is_empty() || list.iter().any(|one| one.eq_ignore_ascii_case(word));
         let is_wanted =
             |group: &Overview| is_in(&self.states_filter, group.state) && is_in(&self.types_filter, CLASSIC);
+
         let listed = |group: Overview| {
             message!(ListedGroup {
                 group_id: group_id::show(&group.group).into(),

@@ -18,7 +18,7 @@ use crate::{
 };
 use futures_util::{StreamExt, stream};
 
-/// Maximum partitions that one request looks up concurrently: each look-up may read from the disk.
+/// Maximum partitions that one request looks up concurrently: each lookup may read from the disk.
 const LOOK_UPS_AT_ONCE: usize = 64;
 
 /// Special values that clients send in place of a timestamp: for the latest offset, the earliest, and that of the
@@ -31,7 +31,7 @@ const EARLIEST_LOCAL: i64 = -4;
 /// Special timestamps that ask for offsets in tiered storage or awaiting upload, of which this broker has none.
 const ELSEWHERE: std::ops::RangeInclusive<i64> = -6..=-5;
 
-/// Result of a look-up: offset, its record's timestamp, and leader epoch. Only the end of the log is given an epoch:
+/// Result of a lookup: offset, its record's timestamp, and leader epoch. Only the end of the log is given an epoch:
 /// clients commit the epoch with the offset, and librdkafka then commits no position that has an older epoch.
 struct Found(i64, i64, i32);
 
@@ -78,6 +78,7 @@ async fn find(client: &Client, topic: &str, asked: &ListOffsetsPartition) -> Res
     let said = |refused: Refused| ErrorCode::of(&refused, About::Partition);
     let at = client.partition(topic, asked.partition_index)?;
     check_epoch(asked.current_leader_epoch, client.broker.led(at).map_err(said)?.epoch)?;
+
     let position = match asked.timestamp {
         LATEST => Position::Latest,
         EARLIEST | EARLIEST_LOCAL => Position::Earliest,
@@ -89,6 +90,7 @@ async fn find(client: &Client, topic: &str, asked: &ListOffsetsPartition) -> Res
         time if ELSEWHERE.contains(&time) => return Ok(NONE),
         _ => return Err(ErrorCode::InvalidRequest),
     };
+
     let listed = client.broker.list_offsets(ListOffsets {
         partitions: vec![OffsetQuery { topic: at.topic, partition: at.partition, at: position }],
     });

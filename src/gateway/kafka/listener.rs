@@ -1,5 +1,5 @@
 //! TCP listener for Kafka's protocol. Plaintext and TLS share a port, and are told apart by the client's first byte: no
-//! valid frame begins like a TLS handshake.
+//! valid frame starts like a TLS handshake.
 
 use crate::{
     auth::{Admission, Caller, admission},
@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 const HANDSHAKE: u8 = 22;
 /// Timeout for a client's first byte, and for its TLS handshake.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The pause after a failed accept, for example when file descriptors run out.
+/// The delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// State shared by a listener's connections.
@@ -36,7 +36,7 @@ struct Shared {
 }
 
 impl Gateway {
-    /// Accepts Kafka clients until the node begins to shut down, and returns the bound address. `place` is the
+    /// Accepts Kafka clients until the node starts to shut down, and returns the bound address. `listener_index` is the
     /// listener's index among the node's Kafka listeners. Must be called within a tokio runtime.
     pub async fn listen_kafka(
         &self,
@@ -46,10 +46,11 @@ impl Gateway {
     ) -> Result<SocketAddr, ListenError> {
         let needs_tls = admission(listener)? == Admission::Certificate;
         let answer = |mut tls: ServerConfig| {
-            // The config's ALPN name is that of the native protocol, which Kafka's clients do not offer.
+            // The config's ALPN name is that of the native protocol, which Kafka clients do not offer.
             tls.alpn_protocols.clear();
             Some(Arc::new(tls))
         };
+
         let tls = Arc::new(ArcSwapOption::empty());
         match certificates.identity().and_then(|own| Ok((certificates.answer(&own, listener)?, own))) {
             Ok((config, identity)) => {
@@ -58,17 +59,20 @@ impl Gateway {
                 let renewed = tls.clone();
                 let take = move |config| renewed.store(answer(config));
                 let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
-                self.0.env.spawn(vital(self.0.env.clone(), "the renewal of a listener's certificate", renewal));
+                self.0.env.spawn(vital(self.0.env.clone(), "the certificate reload task", renewal));
             }
             Err(error) if needs_tls => return Err(error.into()),
-            Err(error) => tracing::debug!(%error, "Kafka's clients are served without TLS alone"),
+            Err(error) => tracing::debug!(%error, "no usable certificate: Kafka listener accepts plaintext only"),
         }
+
         let refused = |error: std::io::Error| ListenError::Bind { bind: listener.bind, why: error.to_string() };
         let socket = TcpListener::bind(listener.bind).await.map_err(refused)?;
         let address = socket.local_addr().map_err(refused)?;
-        let admits = if needs_tls { "who shows a certificate for this cluster" } else { "everybody who reaches it" };
-        tracing::info!(listener = %address, admits, manage = listener.manage, "listening for clients of Kafka");
+
+        let auth = if needs_tls { "client certificate" } else { "none" };
+        tracing::info!(listener = %address, auth, manage = listener.manage, "listening for Kafka clients");
         self.0.broker.announce_rack();
+
         let shared = Shared { tls, needs_tls, caller: Caller::at(address, listener.manage), listener: place };
         self.0.env.spawn(vital(self.0.env.clone(), "the Kafka listener", self.clone().accept_kafka(socket, shared)));
         Ok(address)
@@ -85,14 +89,16 @@ impl Gateway {
             let (stream, address) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::debug!(%error, "a connection could not be accepted");
+                    tracing::debug!(%error, "failed to accept Kafka connection");
                     tokio::time::sleep(ACCEPT_AGAIN).await;
                     continue;
                 }
             };
+
             match self.0.clients.admit(Some(address.ip())) {
                 Ok(seat) => {
-                    let (gateway, shared) = (self.clone(), shared.clone());
+                    let gateway = self.clone();
+                    let shared = shared.clone();
                     // Detached from this runtime, so that only the connection's arbiter polls the socket.
                     let Ok(stream) = stream.into_std() else { continue };
                     self.start(move || gateway.greet_kafka(stream, address, seat, shared));
@@ -105,10 +111,12 @@ impl Gateway {
     async fn greet_kafka(self, stream: std::net::TcpStream, address: SocketAddr, seat: Seat, shared: Shared) {
         let address = address.to_string();
         let Ok(stream) = TcpStream::from_std(stream) else { return };
-        // Answers are written whole, so Nagle's algorithm would only delay them.
+        // Each response is written in one go, so Nagle's algorithm would only delay them.
         let _ = stream.set_nodelay(true);
+
         let mut first = [0];
         let Ok(Ok(1)) = timeout(HANDSHAKE_WAIT_MAX, stream.peek(&mut first)).await else { return };
+
         let caller = Caller { address, ..shared.caller };
         match (shared.tls.load_full(), first[0] == HANDSHAKE) {
             (Some(tls), true) => match timeout(HANDSHAKE_WAIT_MAX, TlsAcceptor::from(tls).accept(stream)).await {
@@ -118,11 +126,11 @@ impl Gateway {
                     self.serve_kafka(stream, seat, caller, shared.listener).await;
                 }
                 Ok(Err(error)) => self.0.clients.refused("handshake", &caller.address, &error.to_string()),
-                Err(_) => tracing::debug!(from = caller.address, "no handshake in time"),
+                Err(_) => tracing::debug!(from = caller.address, "TLS handshake timed out"),
             },
             (_, false) if shared.needs_tls => {
                 let why =
-                    "it does not begin with TLS, and this listener asks for a certificate: set security.protocol=SSL";
+                    "plaintext connection to a listener that requires client certificates; set security.protocol=SSL";
                 self.0.clients.refused("handshake", &caller.address, why);
             }
             (_, false) => self.serve_kafka(stream, seat, caller, shared.listener).await,
@@ -130,7 +138,7 @@ impl Gateway {
                 self.0.clients.refused(
                     "handshake",
                     &caller.address,
-                    "it begins with TLS, and this node has no certificate",
+                    "client started a TLS handshake, but this node has no certificate",
                 );
             }
         }

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 /// The first version that finds topics by their ids.
 const BY_ID: i16 = 12;
 
-/// The endpoints at which Kafka's clients reach the live nodes.
+/// The endpoints at which Kafka clients reach the live nodes.
 pub(super) type Nodes = BTreeMap<NodeId, Endpoint>;
 
 impl Serve for MetadataRequest {
@@ -42,12 +42,15 @@ impl Serve for MetadataRequest {
             }
             _ => client.topics(None).await.unwrap_or_default().iter().map(|topic| shown(topic, &nodes)).collect(),
         };
+
         let allowed = operations::allowed(client, operations::TOPIC, self.include_topic_authorized_operations);
         topics.iter_mut().for_each(|topic| topic.topic_authorized_operations = allowed);
         let cluster_authorized_operations =
             operations::allowed(client, operations::CLUSTER, self.include_cluster_authorized_operations);
+
         let broker = |(node, endpoint): (&NodeId, &Endpoint)| {
-            let (Endpoint { host, port }, rack) = (endpoint.clone(), client.broker.rack_of(*node).map(StrBytes::from));
+            let Endpoint { host, port } = endpoint.clone();
+            let rack = client.broker.rack_of(*node).map(StrBytes::from);
             message!(MetadataResponseBroker { node_id: id_of(*node), host, port, rack })
         };
         message!(MetadataResponse {
@@ -73,6 +76,7 @@ async fn some(client: &Client, nodes: &Nodes, wanted: Vec<Wanted>, creates: bool
         Wanted::Id(id) => client.broker.name_of(*id),
     };
     let names: Vec<TopicName> = wanted.iter().filter_map(name_of).collect();
+
     let mut refused = BTreeMap::new();
     if creates && client.broker.auto_creates() {
         for name in names.iter().filter(|name| client.broker.topic_named(name.as_str()).is_none()) {
@@ -81,6 +85,7 @@ async fn some(client: &Client, nodes: &Nodes, wanted: Vec<Wanted>, creates: bool
             }
         }
     }
+
     let found = client.topics(Some(names)).await.unwrap_or_default();
     let found: BTreeMap<&str, &TopicMetadata> = found.iter().map(|topic| (topic.name.as_str(), topic)).collect();
     let answer = |wanted: Wanted| {
@@ -177,7 +182,7 @@ pub(super) fn cluster_id(client: &Client) -> StrBytes {
     format!("highwater-{:012x}", client.broker.cluster_id() & 0xffff_ffff_ffff).into()
 }
 
-/// Picks the node to advertise as controller. Any node takes administrative requests, so the answering node is
+/// Picks the node to advertise as controller. Any node takes administrative requests, so this node is
 /// preferred.
 pub(super) fn controller(client: &Client, nodes: &Nodes) -> i32 {
     let here = client.broker.node();

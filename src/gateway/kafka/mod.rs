@@ -2,18 +2,18 @@
 //!
 //! ```text
 //!  socket → frames → apis (key, versions) → one file per request → Broker, Session
-//!                      └ wire: the codec                └ answers leave in the order of requests
+//!                      └ wire: the codec                └ responses keep the order of requests
 //! ```
 //! **Invariants**
-//! - A count or length that a client claims allocates nothing: memory grows with the bytes that came.
+//! - A count or length that a client claims allocates nothing: memory grows with the bytes received.
 //! - A frame's bytes are reserved in a pool before they are buffered. While the pool is full the connection is not
 //!   read, as in Kafka; if it stays full for long, the connection is closed.
-//! - Only [`apis::SERVED`] is advertised. [`apis::REFUSED`] gets an error code; any other request closes its
+//! - Only [`apis::SUPPORTED`] is advertised. [`apis::UNSUPPORTED`] gets an error code; any other request closes its
 //!   connection, as in Kafka.
-//! - Records go into the log as they came, and out of it as slices. Only a batch's header may be rewritten.
-//! - Requests that change the cluster are authorised and logged like native ones ([`client::Client::ask`]).
+//! - Records go into the log as received, and out of it as slices. Only a batch's header may be rewritten.
+//! - Requests that change the cluster are authorised and logged like native ones ([`client::Client::call_broker`]).
 //!
-//! Not here: transactions, logins, share groups, quotas. `README.md` in this folder is the manual.
+//! Not supported: transactions, SASL, share groups, quotas. `README.md` in this directory is the manual.
 
 mod alter_configs;
 mod answer;

@@ -1,7 +1,7 @@
-//! OffsetCommit: commits a group's offsets, to the same log as the commits of native members.
+//! OffsetCommit: commits a consumer group's offsets, to the same log as the commits of native members.
 //!
-//! A negative offset means "none", and deletes the committed one. kafkajs uses this to start anew when its offset is
-//! out of range.
+//! A negative offset means "none", and deletes the committed one. kafkajs uses this to reset its position when its
+//! offset is out of range.
 
 use super::{
     answer::Serve,
@@ -22,10 +22,14 @@ const BY_ID: i16 = 10;
 
 impl Serve for OffsetCommitRequest {
     async fn serve(self, client: &Client, version: i16) -> OffsetCommitResponse {
-        let (mut topics, mut offsets, mut places) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut deleted, mut deleted_places) = (Vec::new(), Vec::new());
+        let mut topics = Vec::new();
+        let mut offsets = Vec::new();
+        let mut places = Vec::new();
+        let mut deleted = Vec::new();
+        let mut deleted_places = Vec::new();
         let who =
             who(client, &self.group_id, &self.member_id, self.group_instance_id, self.generation_id_or_member_epoch);
+
         for topic in self.topics {
             let (id, unknown) = match version {
                 ..BY_ID => (client.broker.topic_named(&topic.name), ErrorCode::UnknownTopicOrPartition),
@@ -35,6 +39,7 @@ impl Serve for OffsetCommitRequest {
                 }
             };
             let is_queue = id.zip(who.as_ref().ok()).is_some_and(|(id, who)| client.broker.has_queue(id, &who.group));
+
             let mut partitions = Vec::new();
             for partition in topic.partitions {
                 let metadata = partition.committed_metadata.unwrap_or_default();
@@ -64,10 +69,12 @@ impl Serve for OffsetCommitRequest {
             }
             topics.push(message!(OffsetCommitResponseTopic { name: topic.name, topic_id: topic.topic_id, partitions }));
         }
+
         if places.is_empty() && deleted_places.is_empty() {
             // An empty commit would create the group.
             return message!(OffsetCommitResponse { topics });
         }
+
         let _ = client.broker.enable_kafka_commands().await;
         let committed = match who {
             Ok(who) => match client.broker.groups().commit_classic(who.clone(), offsets).await {
@@ -76,6 +83,7 @@ impl Serve for OffsetCommitRequest {
             },
             Err(code) => Err(code),
         };
+
         let mut tell = |(topic, partition): (usize, usize), code: ErrorCode| {
             topics[topic].partitions[partition].error_code = code.into();
         };

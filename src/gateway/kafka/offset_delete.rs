@@ -1,4 +1,5 @@
-//! OffsetDelete: deletes committed offsets, so that a group starts in those partitions as if it had never read them.
+//! OffsetDelete: deletes committed offsets, so that a consumer group starts in those partitions as if it had never read
+//! them.
 
 use super::{
     answer::Serve,
@@ -20,6 +21,7 @@ impl Serve for OffsetDeleteRequest {
     async fn serve(self, client: &Client, _: i16) -> OffsetDeleteResponse {
         let refused = |code: ErrorCode| message!(OffsetDeleteResponse { error_code: code.into() });
         let Ok(group) = group_id::parse(&self.group_id) else { return refused(ErrorCode::InvalidGroupId) };
+
         let find = |topic: &str, index: i32| {
             let at = TopicPartition { topic: client.broker.topic_named(topic)?, partition: index.try_into().ok()? };
             client.broker.has_partition(at).then_some(at)
@@ -30,10 +32,12 @@ impl Serve for OffsetDeleteRequest {
                 wanted.entry(at.topic).or_default().push((at.topic, at.partition));
             }
         }
+
         let read = match delete(client, group, wanted).await {
             Ok(read) => read,
             Err(code) => return refused(code),
         };
+
         let topics = self.topics.iter().map(|topic| {
             let partitions = topic.partitions.iter().map(|asked| {
                 let partition_index = asked.partition_index;
@@ -63,8 +67,9 @@ async fn delete(
         Err(refused) if refused.code == api::Code::GroupNotEmpty => Ok(false),
         Err(refused) => Err(ErrorCode::of(&refused, About::Group)),
     };
+
     let mut read = BTreeSet::new();
-    // The coordinator takes or refuses a request as a whole.
+    // The coordinator accepts or rejects a request as a whole.
     if !is_deleted(wanted.values().flatten().copied().collect()).await? {
         for (topic, partitions) in wanted {
             if !is_deleted(partitions).await? {

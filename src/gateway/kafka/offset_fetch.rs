@@ -1,4 +1,4 @@
-//! OffsetFetch: a group's committed offsets, from native and Kafka members alike.
+//! OffsetFetch: a consumer group's committed offsets, from native and Kafka members alike.
 
 use super::{
     answer::{Serve, distinct},
@@ -35,12 +35,14 @@ impl Serve for OffsetFetchRequest {
             }
             return message!(OffsetFetchResponse { groups });
         }
+
         let topic = |topic: super::wire::offset_fetch_request::OffsetFetchRequestTopic| {
             message!(OffsetFetchRequestTopics { name: topic.name, partition_indexes: topic.partition_indexes })
         };
         let topics = self.topics.map(|topics| topics.into_iter().map(topic).collect());
         let asked = message!(OffsetFetchRequestGroup { group_id: self.group_id, topics });
         let answer = of_group(client, version, asked).await;
+
         let partition = |one: OffsetFetchResponsePartitions| {
             message!(OffsetFetchResponsePartition {
                 partition_index: one.partition_index,
@@ -54,6 +56,7 @@ impl Serve for OffsetFetchRequest {
             let partitions = topic.partitions.into_iter().map(partition).collect();
             message!(OffsetFetchResponseTopic { name: topic.name, partitions })
         };
+
         // Version 1 has no top-level error code.
         let error_code = if version < 2 { 0 } else { answer.error_code };
         message!(OffsetFetchResponse { topics: answer.topics.into_iter().map(topic).collect(), error_code })
@@ -78,6 +81,7 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
         Ok(group) => client.broker.groups().committed(group).await.map_err(|error| ErrorCode::of(&error, About::Group)),
         Err(_) => Err(ErrorCode::InvalidGroupId),
     };
+
     let names = asked.topics.iter().flatten().filter(|_| version < BY_ID);
     let is_unknown = |name: &StrBytes| client.broker.topic_named(name).is_none();
     let asks_unknown = asked.topics.is_none() || names.map(|topic| &topic.name).any(is_unknown);
@@ -88,6 +92,7 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
         Ok(committed) => (committed, ErrorCode::None),
         Err(code) => (Vec::new(), code),
     };
+
     let committed: BTreeMap<_, _> = committed.into_iter().map(|one| (one.at, one)).collect();
     let partition = |topic: Option<TopicId>, index: i32| {
         let at = topic.zip(u32::try_from(index).ok()).map(|(topic, partition)| TopicPartition { topic, partition });
@@ -105,6 +110,7 @@ async fn of_group(client: &Client, version: i16, asked: OffsetFetchRequestGroup)
             metadata: Some(found.map(|one| StrBytes::from(one.metadata.as_str())).unwrap_or_default()),
         })
     };
+
     let mut seen = BTreeSet::new();
     let topics = match asked.topics {
         Some(topics) => topics
@@ -149,7 +155,7 @@ mod tests {
         let committed = vec![CommittedOffset { at, offset: 7, leader_epoch: 1, metadata: String::new() }];
         let told = |asks_unknown, has_name| told(committed.clone(), asks_unknown, |_| has_name);
         assert_eq!(told(true, false), Err(ErrorCode::CoordinatorLoadInProgress));
-        assert_eq!(told(true, true), Ok(committed.clone()), "another topic, which is not there");
+        assert_eq!(told(true, true), Ok(committed.clone()), "the requested topic does not exist");
         assert_eq!(told(false, false), Ok(committed.clone()));
     }
 }

@@ -46,8 +46,8 @@ async fn end(client: &Client, topic: &str, asked: &OffsetForLeaderPartition) -> 
     Ok(end_of_epoch(client, at, asked.leader_epoch).await.map_err(said)?.unwrap_or((-1, -1)))
 }
 
-/// Finds the newest leader epoch at or below `asked`, and the offset at which that epoch ended. Returns `None` if
-/// `asked` is negative or has not begun.
+/// Finds the newest leader epoch at or below `requested_epoch`, and the offset at which that epoch ended. Returns
+/// `None` if `requested_epoch` is negative or has not started.
 pub(super) async fn end_of_epoch(
     client: &Client,
     at: TopicPartition,
@@ -55,13 +55,15 @@ pub(super) async fn end_of_epoch(
 ) -> Result<Option<(i32, i64)>, Refused> {
     let marks = client.broker.led(at)?;
     let Ok(epoch) = u64::try_from(asked) else { return Ok(None) };
+
     if epoch > marks.epoch {
-        // This node may have been deposed without hearing of the newer epoch: confirm its leadership with a quorum
+        // This node may have been deposed without learning of the newer epoch: confirm its leadership with a quorum
         // first.
         let query = OffsetQuery { topic: at.topic, partition: at.partition, at: Position::Latest };
         let listed = client.broker.list_offsets(ListOffsets { partitions: vec![query] }).await;
         return listed.partitions.into_iter().find_map(|found| found.refused).map_or(Ok(None), Err);
     }
+
     let found = if epoch < marks.epoch { client.broker.end_of_epoch(at, epoch).await? } else { None };
     // The current epoch ends with the log, whether it wrote or not; so does any epoch of a log that retention emptied.
     let (epoch, end) = found.unwrap_or((epoch, marks.high_watermark));

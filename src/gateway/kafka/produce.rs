@@ -1,4 +1,4 @@
-//! Produce: one batch for each partition. Nothing is appended unless the whole request decodes.
+//! Produce: one batch for each partition. Nothing is appended unless the entire request decodes.
 
 use super::{
     answer::{Api, Call, Ended, PendingReply, failed, reply},
@@ -50,13 +50,16 @@ impl Api for ProduceRequest {
         let Call { version, correlation, frame, mut permit, .. } = call;
         let mut request = match decode::request(frame, version) {
             Ok(request) => request,
-            Err(error) => return failed(format!("Produce of version {version} does not decode: {error}")),
+            Err(error) => return failed(format!("failed to decode Produce v{version}: {error}")),
         };
+
         let mut topics = Vec::new();
         for asked in std::mem::take(&mut request.topic_data) {
             topics.push(topic(client, version, &request, asked, &mut permit).await);
         }
-        let (client, acks) = (client.clone(), request.acks);
+
+        let client = client.clone();
+        let acks = request.acks;
         async move {
             let mut responses = Vec::new();
             let mut failed = false;
@@ -69,11 +72,12 @@ impl Api for ProduceRequest {
                 }
                 responses.push(message!(TopicProduceResponse { name, topic_id: id, partition_responses }));
             }
-            // Bytes of refused batches count until here: the topics' names keep the whole frame in memory.
+
+            // Bytes of rejected batches count until here: the topics' names keep the whole frame in memory.
             drop(permit);
             match acks {
                 // With acks=0 there is no response, so closing the connection is the only way to report an error.
-                0 if failed => Err(Ended("records of a producer that waits for no answer were refused".into())),
+                0 if failed => Err(Ended("Produce with acks=0 failed".into())),
                 0 => Ok(None),
                 _ => reply::<Self>(correlation, version, &message!(ProduceResponse { responses })),
             }
@@ -94,13 +98,17 @@ async fn topic(
         ..BY_ID => client.broker.topic_named(&asked.name).ok_or(ErrorCode::UnknownTopicOrPartition),
         BY_ID.. => client.broker.name_of(id).map(|_| id).ok_or(ErrorCode::UnknownTopicId),
     };
+
     let found = match (&request.transactional_id, request.acks) {
         (Some(_), _) => {
-            Err(Refusal(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not served".into()))
+            Err(Refusal(ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not supported".into()))
         }
-        (None, -1..=1) => found.map_err(|code| Refusal(code, "there is no such topic".into())),
-        (None, acks) => Err(Refusal(ErrorCode::InvalidRequiredAcks, format!("acks is 0, 1 or -1, not {acks}"))),
+        (None, -1..=1) => found.map_err(|code| Refusal(code, "topic does not exist".into())),
+        (None, acks) => {
+            Err(Refusal(ErrorCode::InvalidRequiredAcks, format!("invalid acks {acks}: expected 0, 1 or -1")))
+        }
     };
+
     let mut parts = Vec::new();
     for part in asked.partition_data {
         let is_compressed = part.records.as_deref().is_some_and(records::is_compressed);
@@ -122,18 +130,22 @@ fn produce(
     part: PartitionProduceData,
     permit: &mut BytePermit,
 ) -> Result<Pending, Refusal> {
-    let unknown = |_| Refusal(ErrorCode::UnknownTopicOrPartition, "there is no such partition".into());
+    let unknown = |_| Refusal(ErrorCode::UnknownTopicOrPartition, "partition does not exist".into());
     let partition = u32::try_from(part.index).map_err(unknown)?;
     let batch = records::checked(part.records, version)?;
+
     let log_append_time = client.broker.log_append_time(topic);
     if log_append_time.is_none() {
         check_timestamps(client, topic, &batch).map_err(|said| Refusal(ErrorCode::InvalidTimestamp, said))?;
     }
-    // An answer to acks=1 has an offset, which is sure only when a majority has the records.
+
+    // A response to acks=1 has an offset, which is final only when a majority has the records.
     let ack = if request.acks == 0 { AckLevel::None } else { AckLevel::Quorum };
     let produce = api::Produce { topic, partition, ack, timeout_ms: u32::try_from(request.timeout_ms).unwrap_or(0) };
     let permit = permit.split(batch.bytes_len().into());
-    let (partition, producer) = (TopicPartition { topic, partition }, batch.producer());
+
+    let partition = TopicPartition { topic, partition };
+    let producer = batch.producer();
     let resumes = |producer| client.sequences.borrow_mut().arrived(partition, producer, clock::now());
     let produced = match producer.is_some_and(resumes) {
         true => client.broker.resume(&produce, batch, permit, log_append_time),
@@ -172,7 +184,7 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
                         client.sequences.borrow_mut().acknowledged(partition, producer);
                     }
                     let time = match log_append_time.and(produced.base_offset) {
-                        // A retry is told the time of the first attempt.
+                        // A retry gets the time of the first attempt.
                         Some(offset) if produced.duplicate => client.broker.timestamp_of_batch(partition, offset).await,
                         _ => log_append_time,
                     };
@@ -187,6 +199,7 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
             }
         }
     };
+
     let Refusal(code, said) = wrong;
     message!(PartitionProduceResponse {
         index,
@@ -198,7 +211,7 @@ async fn answer(client: &Client, version: i16, index: i32, part: Result<Pending,
     })
 }
 
-/// Translates a partition's refusal to Kafka's error code. For a producer that the partition does not know, see
+/// Translates a partition's error to Kafka's error code. For a producer that the partition does not know, see
 /// [`sequences`].
 async fn refusal(client: &Client, at: TopicPartition, producer: Option<Producer>, refused: Refused) -> Refusal {
     if let Some(producer) = producer
@@ -207,8 +220,8 @@ async fn refusal(client: &Client, at: TopicPartition, producer: Option<Producer>
     {
         return match client.sequences.borrow_mut().unknown(at, producer) {
             true => Refusal(ErrorCode::OutOfOrderSequenceNumber, "an earlier batch of this producer is missing".into()),
-            // All clients retry on this code, and take it that nothing was appended.
-            false => Refusal(ErrorCode::NotEnoughReplicas, "the partition does not know this producer: retry".into()),
+            // All clients retry on this code, and assume that nothing was appended.
+            false => Refusal(ErrorCode::NotEnoughReplicas, "producer id is unknown to the partition; retry".into()),
         };
     }
     Refusal(ErrorCode::of(&refused, About::Partition), refused.message)

@@ -8,41 +8,45 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// The oldest version of Produce whose clients know zstd.
+/// The oldest version of Produce whose clients support zstd.
 const KNOWS_ZSTD: i16 = 7;
 /// The position of the magic byte (the format's version) in a batch, the same as in older formats.
 const MAGIC_AT: usize = 16;
 
 /// Validates a partition's batch, and sets its largest timestamp from its records: some clients omit that field, and
-/// look-ups by time need it.
+/// lookups by time need it.
 pub(super) fn checked(records: Option<Bytes>, version: i16) -> Result<Batch, Refusal> {
     let invalid = |why: &str| Refusal(ErrorCode::InvalidRecord, why.to_owned());
     let records = records.unwrap_or_default();
     if records.get(MAGIC_AT).is_some_and(|magic| *magic != 2) {
-        return Err(invalid("the records have an old format: use a client of Kafka 0.11 or later"));
+        return Err(invalid("unsupported message format version; use a client for Kafka 0.11 or later"));
     }
+
     let mut batches = batch::split(records);
-    let batch = batches.next().ok_or_else(|| invalid("there is no record batch"))?.map_err(|error| of_batch(&error))?;
+    let batch = batches.next().ok_or_else(|| invalid("missing record batch"))?.map_err(|error| of_batch(&error))?;
     if batches.next().is_some() {
-        return Err(invalid("a partition is given one record batch by a request, here are more"));
+        return Err(invalid("expected exactly one record batch per partition, got more"));
     }
+
     // Kafka ignores epoch and sequence without a producer id; kafkajs and others send 0 there.
     let Header { producer_id, producer_epoch, base_sequence, .. } = *batch.header();
     let has_leftovers = producer_id == -1 && (producer_epoch, base_sequence) != (-1, -1);
     let batch = if has_leftovers { batch.without_producer() } else { batch };
+
     let header = batch.header();
     if header.is_log_append_time() {
-        let said = "a producer does not set the timestamp type to LogAppendTime";
+        let said = "producers must not set the timestamp type to LogAppendTime";
         return Err(Refusal(ErrorCode::InvalidTimestamp, said.into()));
     }
     batch.check_produced().map_err(|error| of_batch(&error))?;
     if header.base_offset != 0 {
-        return Err(invalid("the offset of a produced batch is 0"));
+        return Err(invalid("base offset of a produced batch must be 0"));
     }
     if version < KNOWS_ZSTD && header.compression() == Ok(Compression::Zstd) {
-        let said = "zstd needs a client that knows it: this request is older";
+        let said = "zstd compression requires Produce v7 or later; use a newer client";
         return Err(Refusal(ErrorCode::UnsupportedCompressionType, said.into()));
     }
+
     let newest = batch.check_records().map_err(|error| of_records(&error))?;
     Ok(if newest == header.max_timestamp { batch } else { batch.with_max_timestamp(newest) })
 }
@@ -105,19 +109,24 @@ mod tests {
             bytes[at] = byte;
             bytes
         };
+
         use ErrorCode as E;
         assert_eq!(code(batch(), 13), E::None);
         assert_eq!(checked(None, 13).unwrap_err().0, E::InvalidRecord);
         assert_eq!(code(Bytes::new(), 13), E::InvalidRecord);
         assert_eq!([0, 1].map(|magic| code(changed(16, magic), 13)), [E::InvalidRecord; 2]);
-        assert_eq!(code(changed(70, 7), 13), E::CorruptMessage, "another byte in the records");
+        assert_eq!(code(changed(70, 7), 13), E::CorruptMessage, "corrupted record byte");
         assert_eq!(code([batch(), batch()].concat(), 13), E::InvalidRecord);
         assert_eq!(code(batch().slice(..70), 13), E::InvalidRecord);
         assert_eq!(code(with(|header| header.attributes = 1 << 5), 13), E::InvalidRecord, "a control batch");
         assert_eq!(code(with(|header| header.attributes = 1 << 3), 13), E::InvalidTimestamp);
         assert_eq!(code(with(|header| header.attributes = 5), 13), E::UnsupportedCompressionType);
-        assert_eq!(code(with(|header| header.attributes = 4), 3), E::UnsupportedCompressionType, "zstd, too early");
-        assert_eq!(code(with(|header| header.attributes = 1), 3), E::InvalidRecord, "no gzip at all");
+        assert_eq!(
+            code(with(|header| header.attributes = 4), 3),
+            E::UnsupportedCompressionType,
+            "zstd before Produce v7"
+        );
+        assert_eq!(code(with(|header| header.attributes = 1), 3), E::InvalidRecord, "invalid gzip data");
         assert_eq!(code(with(|header| header.base_offset = 7), 13), E::InvalidRecord);
         assert_eq!(code(with(|header| header.last_offset_delta = 5), 13), E::InvalidRecord);
         assert_eq!(code(with(|header| header.records_count = i32::MAX), 13), E::InvalidRecord);
@@ -141,6 +150,7 @@ mod tests {
         (header.base_timestamp, header.max_timestamp) = (-1, -1);
         header.batch_length = i32::try_from(record.len() + batch::HEADER_LEN - 12).unwrap();
         header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.to_bytes()[21..]), &record);
+
         let taken = checked(Some([&header.to_bytes()[..], &record].concat().into()), 13).unwrap();
         let read = taken.records().next().unwrap().unwrap();
         assert_eq!((read.timestamp, read.headers.len(), read.headers[0].name.as_str()), (-1, 4_096, "\u{fffd}"));
@@ -150,13 +160,14 @@ mod tests {
     fn the_largest_timestamp_is_that_of_the_records() {
         let newest = |records| checked(Some(records), 13).unwrap().header().max_timestamp;
         assert_eq!(newest(batch()), 1_000);
-        assert_eq!(newest(with(|header| header.max_timestamp = -1)), 1_000, "some clients leave it out");
+        assert_eq!(newest(with(|header| header.max_timestamp = -1)), 1_000, "some clients omit max_timestamp");
     }
 
     #[test]
     fn what_others_compress_is_read() {
         let plain = Batch::parse(batch()).unwrap();
         let records = &plain.bytes()[batch::HEADER_LEN..];
+
         let gzip = {
             use std::io::Write as _;
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
@@ -173,6 +184,7 @@ mod tests {
             compressor.include_contentsize(false).unwrap();
             compressor.compress(records).unwrap()
         };
+
         for (codec, compressed) in [(1, gzip), (2, snappy), (2, blocks), (4, zstd)] {
             let mut header = *plain.header();
             header.attributes = codec;

@@ -1,4 +1,4 @@
-//! SyncGroup: hands each member the assignment that the group's leader made for it.
+//! SyncGroup: returns to each member the assignment that the group leader computed for it.
 
 use super::{
     answer::Serve,
@@ -17,6 +17,7 @@ impl Serve for SyncGroupRequest {
             Ok(who) => who,
             Err(code) => return refused(code),
         };
+
         let assignments = self.assignments.into_iter().map(|one| (one.member_id.into_string(), one.assignment));
         let sync = Sync {
             who,
@@ -24,6 +25,7 @@ impl Serve for SyncGroupRequest {
             protocol: self.protocol_name.map(StrBytes::into_string),
             assignments: assignments.collect(),
         };
+
         match client.broker.groups().sync_classic(sync).await {
             Ok(Ok(synced)) => message!(SyncGroupResponse {
                 protocol_type: (version >= 5).then(|| synced.kind.into()),

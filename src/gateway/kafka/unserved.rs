@@ -1,5 +1,5 @@
-//! Answers to Kafka requests that the gateway does not support or advertise. Clients take a closed connection for a
-//! network fault and retry for ever; these error codes make them stop and report the reason.
+//! Responses to Kafka requests that the gateway does not support or advertise. Clients treat a closed connection as a
+//! network fault and retry forever; these error codes make them stop and report the reason.
 
 use super::{
     answer::Serve,
@@ -8,24 +8,24 @@ use super::{
     wire::{self, message},
 };
 
-const NO_ACLS: &str = "ACLs are not served: listeners decide what their clients may do";
-const NO_GROUP_PROTOCOL: &str = "the consumer group protocol is not served: set group.protocol=classic";
-const NO_LOGINS: &str = "SASL is not served: set security.protocol to PLAINTEXT or SSL";
-const NO_QUOTAS: &str = "client quotas are not served";
-const NO_SHARE_GROUPS: &str = "share groups are not served";
+const NO_ACLS: &str = "ACLs are not supported; permissions are configured per listener";
+const NO_GROUP_PROTOCOL: &str = "group.protocol=consumer is not supported; set group.protocol=classic";
+const NO_LOGINS: &str = "SASL is not supported; set security.protocol to PLAINTEXT or SSL";
+const NO_QUOTAS: &str = "client quotas are not supported";
+const NO_SHARE_GROUPS: &str = "share groups are not supported";
 
-/// Refuses requests whose answers have a single top-level error code.
-macro_rules! refuse {
-    ($($request:ident $code:ident $($said:ident)?,)*) => {$(
+/// Rejects requests whose responses have a single top-level error code.
+macro_rules! reject {
+    ($($request:ident $code:ident $($text:ident)?,)*) => {$(
         impl Serve for wire::$request {
             async fn serve(self, _: &Client, _: i16) -> Self::Response {
-                message!(Self::Response { error_code: ErrorCode::$code.into() $(, error_message: Some($said.into()))? })
+                message!(Self::Response { error_code: ErrorCode::$code.into() $(, error_message: Some($text.into()))? })
             }
         }
     )*};
 }
 
-refuse! {
+reject! {
     SaslHandshakeRequest UnsupportedSaslMechanism,
     SaslAuthenticateRequest IllegalSaslState NO_LOGINS,
     AddOffsetsToTxnRequest TransactionalIdAuthorizationFailed,
@@ -38,7 +38,8 @@ refuse! {
 
 impl Serve for wire::CreateAclsRequest {
     async fn serve(self, _: &Client, _: i16) -> Self::Response {
-        let (error_code, error_message) = (ErrorCode::SecurityDisabled.into(), Some(NO_ACLS.into()));
+        let error_code = ErrorCode::SecurityDisabled.into();
+        let error_message = Some(NO_ACLS.into());
         let result = message!(wire::create_acls_response::AclCreationResult { error_code, error_message });
         message!(Self::Response { results: vec![result; self.creations.len()] })
     }
@@ -46,7 +47,8 @@ impl Serve for wire::CreateAclsRequest {
 
 impl Serve for wire::DeleteAclsRequest {
     async fn serve(self, _: &Client, _: i16) -> Self::Response {
-        let (error_code, error_message) = (ErrorCode::SecurityDisabled.into(), Some(NO_ACLS.into()));
+        let error_code = ErrorCode::SecurityDisabled.into();
+        let error_message = Some(NO_ACLS.into());
         let result = message!(wire::delete_acls_response::DeleteAclsFilterResult { error_code, error_message });
         message!(Self::Response { filter_results: vec![result; self.filters.len()] })
     }
@@ -54,12 +56,12 @@ impl Serve for wire::DeleteAclsRequest {
 
 impl Serve for wire::AlterClientQuotasRequest {
     async fn serve(self, _: &Client, _: i16) -> Self::Response {
-        use wire::{alter_client_quotas_request as asked, alter_client_quotas_response as told};
-        let entity = |one: asked::EntityData| {
-            message!(told::EntityData { entity_type: one.entity_type, entity_name: one.entity_name })
+        use wire::{alter_client_quotas_request as request, alter_client_quotas_response as response};
+        let entity = |entity: request::EntityData| {
+            message!(response::EntityData { entity_type: entity.entity_type, entity_name: entity.entity_name })
         };
-        let entry = |entry: asked::EntryData| {
-            message!(told::EntryData {
+        let entry = |entry: request::EntryData| {
+            message!(response::EntryData {
                 error_code: ErrorCode::UnsupportedVersion.into(),
                 error_message: Some(NO_QUOTAS.into()),
                 entity: entry.entity.into_iter().map(entity).collect(),

@@ -51,7 +51,7 @@ pub(super) fn client_id(frame: Bytes) -> Result<Option<StrBytes>, DecodeError> {
     Ok(RequestHeader::decode(&mut decoder, ApiVersion::new(request_header_version(false)))?.client_id)
 }
 
-/// Encodes an answer with its length prefix and header.
+/// Encodes a response with its length prefix and header.
 pub(super) fn encode<R: RequestResponsePair>(
     correlation: i32,
     version: i16,
@@ -66,15 +66,16 @@ pub(super) fn encode<R: RequestResponsePair>(
         // No tagged fields.
         out.put_u8(0);
     }
+
     answer
         .encode(&mut Encoder::new(&mut out), version)
-        .map_err(|error| format!("an answer does not encode: {error}"))?;
-    let len = i32::try_from(out.len() - 4).map_err(|_| "an answer is too long".to_owned())?;
+        .map_err(|error| format!("failed to encode response: {error}"))?;
+    let len = i32::try_from(out.len() - 4).map_err(|_| "response is too large".to_owned())?;
     out[..4].copy_from_slice(&len.to_be_bytes());
     Ok(out.freeze())
 }
 
-/// Converts a topic's id to the UUID that Kafka's clients see.
+/// Converts a topic's id to the UUID that Kafka clients see.
 pub(super) fn uuid(topic: TopicId) -> Uuid {
     Uuid::from_bytes(topic.0)
 }

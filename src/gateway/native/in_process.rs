@@ -12,7 +12,7 @@ impl Gateway {
     pub fn connect(&self) -> MemoryConnection {
         let (here, there) = memory_connection();
         let gateway = self.clone();
-        let seat = self.0.clients.admit(None).expect("clients in this process are not counted against the limit");
+        let seat = self.0.clients.admit(None).expect("in-process clients are exempt from the connection limit");
         self.start(move || gateway.serve(Arc::new(here), seat, Caller::in_process()));
         there
     }

@@ -1,4 +1,4 @@
-//! Serving of one link (an ordered stream of frames): reads requests, and writes their answers in order, with push
+//! Serving of one stream of a native connection: reads requests, and writes their responses in order, with push
 //! deliveries in between.
 
 use crate::{
@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use std::{collections::VecDeque, future::Future, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
-/// Maximum unanswered requests of a link; at the limit the link is not read.
+/// Maximum in-flight requests of a stream; at the limit the stream is not read.
 pub(super) const REQUESTS_PER_LINK_MAX: usize = 256;
 
-/// A reply to a request; `permit`, the reservation of its memory, is held until the reply is sent.
+/// A response to a request; `permit`, the reservation of its memory, is held until the response is sent.
 pub(super) struct Reply {
     pub(super) message: Message,
     pub(super) body: Vec<Bytes>,
@@ -36,8 +36,8 @@ impl From<Refused> for Reply {
     }
 }
 
-/// An answer that is ready, or a future of one. The future is polled once its request is the link's oldest unanswered
-/// one.
+/// A response that is ready, or a future of one. The future is polled once its request is the stream's oldest in-flight
+/// request.
 pub(super) enum PendingAnswer {
     Now(Reply),
     Later(LocalBoxFuture<'static, Reply>),
@@ -49,7 +49,7 @@ impl<T: Into<Reply>> From<T> for PendingAnswer {
     }
 }
 
-/// The admission results of received frames, in order: for each frame a reservation of its memory, or a refusal.
+/// The admission results of received frames, in order: for each frame a reservation of its memory, or an error.
 #[derive(Clone, Default)]
 pub(super) struct Judged(Arc<Mutex<VecDeque<Result<BytePermit, Refused>>>>);
 
@@ -58,10 +58,10 @@ impl Judged {
         self.0.lock().push_back(judged);
     }
 
-    /// Adds the admission result for more bytes of the last frame; a refusal applies to the whole frame.
+    /// Adds the admission result for more bytes of the last frame; an error applies to the entire frame.
     pub(super) fn grow(&self, more: Result<BytePermit, Refused>) {
         let mut judged = self.0.lock();
-        let last = judged.back_mut().expect("the gate was asked about the frame's first bytes");
+        let last = judged.back_mut().expect("admission check should have run for the frame's first bytes");
         match (last, more) {
             (Ok(permit), Ok(more)) => permit.merge(more),
             (last, Err(refused)) => *last = Err(refused),
@@ -71,20 +71,20 @@ impl Judged {
 
     pub(super) fn next(&self) -> Result<BytePermit, Refused> {
         let judged = self.0.lock().pop_front();
-        judged.expect("the gate was asked about every frame that arrived")
+        judged.expect("admission check should have run for every received frame")
     }
 }
 
-/// A request whose answer has not been sent yet.
+/// A request whose response has not been sent yet.
 pub(super) struct Pending {
     correlation: u32,
     answer: PendingAnswer,
-    /// Permits that count the request against the link's and the connection's limits.
+    /// Permits that count the request against the stream's and the connection's limits.
     _counted: [OwnedSemaphorePermit; 2],
 }
 
-/// Reads requests and passes each to `take`, until the link or the connection ends. `take` returns `None` for frames
-/// that need no answer.
+/// Reads requests and passes each to `handle`, until the stream or the connection closes. `handle` returns `None` for
+/// frames that need no response.
 pub(super) async fn read(
     mut receiver: Box<dyn LinkReceiver>,
     judged: Judged,
@@ -105,6 +105,7 @@ pub(super) async fn read(
             }
         }
     };
+
     tokio::select! {
         biased;
         _ = over.wait_for(|over| *over) => {}
@@ -140,23 +141,23 @@ impl Outgoing {
     }
 }
 
-/// Waits for the answer to the oldest request, and returns both.
+/// Waits for the response to the oldest request, and returns both.
 async fn oldest(waiting: &mut VecDeque<Pending>) -> (Pending, Reply) {
     let reply = match waiting.front_mut() {
         None => std::future::pending().await,
         Some(Pending { answer: PendingAnswer::Later(reply), .. }) => Some(reply.await),
         Some(_) => None,
     };
-    let mut pending = waiting.pop_front().expect("looked at above");
+    let mut pending = waiting.pop_front().expect("queue was checked to be non-empty");
     let reply =
         match (reply, std::mem::replace(&mut pending.answer, PendingAnswer::Later(Box::pin(std::future::pending())))) {
             (Some(reply), _) | (None, PendingAnswer::Now(reply)) => reply,
-            (None, PendingAnswer::Later(_)) => unreachable!("a wait was awaited above"),
+            (None, PendingAnswer::Later(_)) => unreachable!("deferred response was awaited above"),
         };
     (pending, reply)
 }
 
-/// Sends answers and push deliveries until the link has ended and all its requests are answered.
+/// Sends responses and push deliveries until the stream has closed and all its responses are sent.
 pub(super) async fn write(
     mut sender: Box<dyn LinkSender>,
     mut pending: mpsc::UnboundedReceiver<Pending>,
@@ -164,7 +165,9 @@ pub(super) async fn write(
     written: impl Fn(u64),
 ) {
     let mut waiting = VecDeque::new();
-    let (mut more, mut more_pushes) = (true, true);
+    let mut more = true;
+    let mut more_pushes = true;
+
     loop {
         let mut outgoing = Outgoing::default();
         tokio::select! {
@@ -173,9 +176,9 @@ pub(super) async fn write(
                 Some(push) => outgoing.push(push),
                 None => more_pushes = false,
             },
-            // Cancel-safe: a wait stays at the front until its reply is there.
+            // Cancel-safe: a request stays at the front until its response is ready.
             (request, reply) = oldest(&mut waiting), if !waiting.is_empty() => {
-                // Deliveries queued before the answer was made go first.
+                // Deliveries queued before the response was ready go first.
                 while let Ok(push) = pushes.try_recv() {
                     outgoing.push(push);
                 }
@@ -187,6 +190,7 @@ pub(super) async fn write(
             },
             else => return,
         }
+
         while outgoing.bytes < limits::WRITER_YIELD_BYTES {
             while let Ok(request) = pending.try_recv() {
                 waiting.push_back(request);
@@ -197,6 +201,7 @@ pub(super) async fn write(
             }
             outgoing.answer(request, reply);
         }
+
         if outgoing.frames.is_empty() {
             if !more && waiting.is_empty() {
                 while let Ok(push) = pushes.try_recv() {
@@ -209,9 +214,10 @@ pub(super) async fn write(
                 continue;
             }
         }
+
         let Outgoing { frames, permits, counted, pushed, .. } = outgoing;
-        // Only this link ends: a client cancels a request by dropping its link. `send` itself disconnects a client that
-        // reads nothing.
+        // Only this stream closes: a client cancels a request by dropping its stream. `send` itself disconnects a
+        // client that reads nothing.
         if sender.send(frames).await.is_err() {
             return;
         }
@@ -222,7 +228,7 @@ pub(super) async fn write(
     }
 }
 
-/// Wraps a future as a pending answer.
+/// Wraps a future as a pending response.
 pub(super) fn later<T: Into<Reply> + 'static>(reply: impl Future<Output = T> + 'static) -> PendingAnswer {
     PendingAnswer::Later(Box::pin(reply.map(Into::into)))
 }

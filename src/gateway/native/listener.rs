@@ -25,14 +25,15 @@ pub struct Native {
 }
 
 impl Gateway {
-    /// Accepts native clients until the node begins to shut down. Must be called within a tokio runtime, which drives
+    /// Accepts native clients until the node starts to shut down. Must be called within a tokio runtime, which drives
     /// the socket.
     pub fn listen(&self, listener: &Listener, certificates: &Certificates) -> Result<Native, ListenError> {
-        let admits = match admission(listener)? {
-            Admission::Anybody => "everybody who reaches it",
-            Admission::Certificate => "who shows a certificate for this cluster",
+        let auth = match admission(listener)? {
+            Admission::Anybody => "none",
+            Admission::Certificate => "client certificate",
         };
         let refused = |error: &dyn std::fmt::Display| ListenError::Bind { bind: listener.bind, why: error.to_string() };
+
         let identity = &certificates.identity()?;
         let configs = |tls: rustls::ServerConfig| {
             let config = |way| server_config(tls.clone(), way).map(Arc::new);
@@ -40,20 +41,25 @@ impl Gateway {
         };
         let tls = certificates.answer(identity, listener)?;
         let (loopback, network) = configs(tls).map_err(|error| refused(&error))?;
+
         let env = &self.0.env;
         let (socket, granted) = env.bind_udp(listener.bind, quic::bind).map_err(|error| refused(&error))?;
         if granted < quic::SOCKET_BUFFER_BYTES {
             tracing::warn!(
                 bytes = granted,
-                "small UDP receive buffer; allow more by: sysctl -w net.core.rmem_max={wanted} net.core.wmem_max={wanted}",
+                "UDP receive buffer is small; raise it with: sysctl -w net.core.rmem_max={wanted} \
+                 net.core.wmem_max={wanted}",
                 wanted = quic::SOCKET_BUFFER_BYTES
             );
         }
+
         let endpoint = env.endpoint(endpoint_config(identity, env), Some((*network).clone()), socket);
         let endpoint = endpoint.map_err(|error| refused(&error))?;
         self.note_end(listener, identity);
+
         let loopback = Arc::new(ArcSwap::new(loopback));
-        let (renewed, listening) = (loopback.clone(), endpoint.clone());
+        let renewed = loopback.clone();
+        let listening = endpoint.clone();
         let take = move |tls| {
             if let Ok((loopback, network)) = configs(tls) {
                 renewed.store(loopback);
@@ -61,9 +67,12 @@ impl Gateway {
             }
         };
         let renewal = self.clone().renew(certificates.clone(), listener.clone(), take);
-        env.spawn(vital(env.clone(), "the renewal of a listener's certificate", renewal));
-        tracing::info!(listener = %listener.bind, admits, manage = listener.manage, "listening for clients");
-        let (gateway, listening, caller) = (self.clone(), endpoint.clone(), Caller::at(listener.bind, listener.manage));
+        env.spawn(vital(env.clone(), "the certificate reload task", renewal));
+
+        tracing::info!(listener = %listener.bind, auth, manage = listener.manage, "listening for clients");
+        let gateway = self.clone();
+        let listening = endpoint.clone();
+        let caller = Caller::at(listener.bind, listener.manage);
         let env = env.clone();
         self.start(move || vital(env, "the native listener", gateway.accept(listening, loopback, caller)));
         Ok(Native { endpoint })
@@ -80,14 +89,14 @@ impl Gateway {
                         let from_here = Way::to(incoming.remote_address()) == Way::Loopback;
                         self.admit(incoming, from_here.then(|| loopback.load_full()), caller.clone());
                     }
-                    // The node would go on leading partitions that no client reaches.
-                    None => return self.0.env.fail("the native listener ended: its socket has failed".into()),
+                    // The node would keep leading partitions that no client can reach.
+                    None => return self.0.env.fail("the native listener stopped: socket failed".into()),
                 },
             }
         }
     }
 
-    /// Admits or refuses an incoming connection. `config`, if given, replaces the endpoint's QUIC config for this
+    /// Admits or rejects an incoming connection. `config`, if given, replaces the endpoint's QUIC config for this
     /// connection.
     fn admit(&self, incoming: Incoming, config: Option<Arc<ServerConfig>>, caller: Caller) {
         let clients = &self.0.clients;
@@ -96,6 +105,7 @@ impl Gateway {
             let _ = incoming.retry();
             return;
         }
+
         let address = incoming.remote_address();
         let seat = match clients.admit(Some(address.ip())) {
             Ok(seat) => seat,
@@ -104,6 +114,7 @@ impl Gateway {
                 return incoming.refuse();
             }
         };
+
         let gateway = self.clone();
         // Accepted on the connection's arbiter, so that its packets are built on that thread too.
         self.start(move || gateway.greet(incoming, config, seat, caller));
@@ -120,8 +131,8 @@ impl Gateway {
                 let caller = Caller { address, certificate, ..caller };
                 self.serve(Arc::new(QuicConnection::new(connection)), seat, caller).await;
             }
-            Err(NoHandshake::Refused(why)) => self.0.clients.refused("handshake", &address, &why),
-            Err(NoHandshake::GivenUp(why)) => tracing::debug!(address, why, "no handshake"),
+            Err(NoHandshake::Refused(reason)) => self.0.clients.refused("handshake", &address, &reason),
+            Err(NoHandshake::GivenUp(reason)) => tracing::debug!(address, reason, "QUIC handshake abandoned"),
         }
     }
 }
@@ -151,22 +162,23 @@ fn endpoint_config(identity: &Identity, env: &Env) -> EndpointConfig {
 
 /// The reason why a QUIC handshake did not complete.
 enum NoHandshake {
-    /// The handshake was refused by either side.
+    /// The handshake was rejected by either side.
     Refused(String),
-    /// The client went away, or took too long.
+    /// The client disconnected or timed out.
     GivenUp(String),
 }
 
 async fn handshake(incoming: Incoming, config: Option<Arc<ServerConfig>>) -> Result<quinn::Connection, NoHandshake> {
     use quinn::ConnectionError as E;
     let failed = |error: E| match &error {
-        // A client dials several addresses side by side, and closes those that were not the first to answer.
+        // A client dials several addresses in parallel, and closes all but the first to respond.
         E::ConnectionClosed(close) if close.error_code == quinn::TransportErrorCode::APPLICATION_ERROR => {
             NoHandshake::GivenUp(error.to_string())
         }
         E::TransportError(_) | E::ConnectionClosed(_) | E::VersionMismatch => NoHandshake::Refused(error.to_string()),
         _ => NoHandshake::GivenUp(error.to_string()),
     };
+
     let connecting = match config {
         Some(config) => incoming.accept_with(config),
         None => incoming.accept(),
@@ -174,7 +186,7 @@ async fn handshake(incoming: Incoming, config: Option<Arc<ServerConfig>>) -> Res
     let connecting = connecting.map_err(failed)?;
     match timeout(HANDSHAKE_WAIT_MAX, connecting).await {
         Ok(connection) => connection.map_err(failed),
-        Err(_) => Err(NoHandshake::GivenUp(format!("not done within {} s", HANDSHAKE_WAIT_MAX.as_secs()))),
+        Err(_) => Err(NoHandshake::GivenUp(format!("timed out after {} s", HANDSHAKE_WAIT_MAX.as_secs()))),
     }
 }
 
@@ -184,7 +196,7 @@ impl Native {
         self.endpoint.local_addr()
     }
 
-    /// Closes all remaining connections, and waits up to a second until their clients have been told.
+    /// Closes all remaining connections, and waits up to a second until their clients have been notified.
     pub async fn close(&self) {
         self.endpoint.close(quinn::VarInt::from_u32(0), b"this node is shutting down");
         let _ = timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;

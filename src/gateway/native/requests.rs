@@ -1,7 +1,6 @@
 //! Dispatch of native requests to their handlers.
 //!
-//! A link is one ordered stream of frames within a connection, and a frame's head is its encoded message. The control
-//! pool bounds the memory of all requests but produce; the response pool bounds that of answers.
+//! The control pool bounds the memory of all requests but produce; the response pool bounds that of responses.
 
 use super::link::{PendingAnswer, Reply, later};
 use crate::{
@@ -18,35 +17,37 @@ use bytes::{Bytes, BytesMut};
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::timeout};
 
-/// Timeout for an answer about metadata, offsets, groups or leases. The wait that a heartbeat asks for is added to it.
+/// Timeout for a response about metadata, offsets, consumer groups or leases. The wait that a heartbeat asks for is
+/// added to it.
 const CONTROL_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Longest time that a heartbeat may wait for its member's assignment to change.
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(300);
 
-/// Dispatcher of one link's requests.
+/// Dispatcher of one stream's requests.
 pub(super) struct Requests {
     pub(super) broker: Broker,
     pub(super) session: Session,
     /// Owner of the work-queue records that are leased to this connection.
     pub(super) holder: Leaseholder,
-    /// Size limit of an answer's head that the client accepts, in bytes.
+    /// Size limit of a response's encoded message that the client accepts, in bytes.
     pub(super) head_bytes_max: u32,
     pub(super) responses: BytePool,
     pub(super) link: u64,
     pub(super) pushes: mpsc::UnboundedSender<Push>,
     pub(super) to_close: Arc<dyn Connection>,
-    /// Whether a subscription was started on this link, with no `Unsubscribe` since.
+    /// Whether a subscription was started on this stream, with no `Unsubscribe` since.
     pub(super) is_subscribed: bool,
 }
 
 impl Requests {
-    /// Starts to handle the request in `frame`; returns `None` for requests that get no answer.
+    /// Starts to handle the request in `frame`; returns `None` for requests that get no response.
     pub(super) fn take(&mut self, frame: Frame, permit: BytePermit) -> Option<PendingAnswer> {
         let correlation = frame.correlation;
         let body = frame.body();
         if let Err(refused) = self.broker.allow(&frame.message) {
             return Some(Reply::from(refused).into());
         }
+
         Some(match frame.message {
             Message::Produce(produce) => match batches(body) {
                 Ok(batches) => {
@@ -71,10 +72,10 @@ impl Requests {
                 })
             }
             Message::Subscribe(subscribe) => {
-                // `Subscribe` has no answer, so the limit on unanswered requests would not bound how many of them queue
-                // up.
+                // `Subscribe` has no response, so the limit on in-flight requests would not bound how many of them
+                // queue up.
                 if std::mem::replace(&mut self.is_subscribed, true) {
-                    self.to_close.close("this link has a subscription: end it first, or open another link");
+                    self.to_close.close("stream already has a subscription; unsubscribe first, or open another stream");
                     return None;
                 }
                 self.session.subscribe(self.link, correlation, subscribe, self.pushes.clone());
@@ -119,8 +120,10 @@ impl Requests {
                 // A long poll releases its permit, since commits and joins need the control pool. Only one heartbeat
                 // per member is parked.
                 let waits = matches!(&request, Message::Metadata(wanted) if wanted.wait_ms > 0) || !parks.is_zero();
+
                 let asked = self.broker.clone().ask(request);
-                let (responses, head_bytes_max) = (self.responses.clone(), self.head_bytes_max);
+                let responses = self.responses.clone();
+                let head_bytes_max = self.head_bytes_max;
                 let told = async move { list(asked.await?, head_bytes_max, &responses) };
                 within(CONTROL_WAIT_MAX + parks, (!waits).then_some(permit), told)
             }
@@ -128,7 +131,7 @@ impl Requests {
     }
 }
 
-/// Puts a timeout on an answer. `permit` holds the request's bytes of the control pool until the answer is ready.
+/// Puts a timeout on a response. `permit` holds the request's bytes of the control pool until the response is ready.
 fn within(
     wait: Duration,
     permit: Option<BytePermit>,
@@ -138,17 +141,19 @@ fn within(
         let _permit = permit;
         match timeout(wait, answer).await {
             Ok(answer) => answer.unwrap_or_else(Reply::from),
-            Err(_) => Refused::new(Code::TimedOut, format!("no answer within {} s: try again", wait.as_secs())).into(),
+            Err(_) => {
+                Refused::new(Code::TimedOut, format!("request timed out after {} s; try again", wait.as_secs())).into()
+            }
         }
     })
 }
 
-/// The number of topics plus partitions from which a metadata answer's encoded size is checked.
+/// The number of topics plus partitions from which a metadata response's encoded size is checked.
 const ENTRIES_MANY: usize = 500;
-/// Size of a head, in bytes, above which an answer reserves bytes of the response pool until it is sent.
+/// Encoded size, in bytes, above which a response reserves bytes of the response pool until it is sent.
 const HEAD_BYTES_SMALL: usize = 64 << 10;
 
-/// Checks the size of an answer that may be a long list: a frame too large for the client would end its whole
+/// Checks the size of a response that may be a long list: a frame too large for the client would close its entire
 /// connection.
 fn list(message: Message, head_bytes_max: u32, responses: &BytePool) -> Result<Reply, Refused> {
     let may_be_long = match &message {
@@ -165,15 +170,18 @@ fn list(message: Message, head_bytes_max: u32, responses: &BytePool) -> Result<R
     if !may_be_long {
         return Ok(Reply::new(message));
     }
+
     let mut head = BytesMut::new();
     message.encode(&mut head);
     let bytes = head.len();
     if bytes > head_bytes_max as usize {
         let said = format!(
-            "the answer has {bytes} bytes, and this client takes {head_bytes_max}: use a newer client, or ask for less at a time"
+            "response of {bytes} bytes exceeds this client's limit of {head_bytes_max}; use a newer client, or \
+             request less at a time"
         );
         return Err(Refused::new(Code::Unsupported, said));
     }
+
     let permit = match bytes > HEAD_BYTES_SMALL {
         true => Some(responses.take(bytes as u64).map_err(|full| quota::overloaded(&full))?),
         false => None,
@@ -184,7 +192,7 @@ fn list(message: Message, head_bytes_max: u32, responses: &BytePool) -> Result<R
 /// Splits the body of a produce into batches, and validates each.
 fn batches(body: Bytes) -> Result<Vec<Batch>, Refused> {
     if body.is_empty() {
-        return Err(Refused::new(Code::BadRequest, "a Produce carries at least one record batch"));
+        return Err(Refused::new(Code::BadRequest, "Produce must contain at least one record batch"));
     }
     let checked = batch::split(body).map(|batch| {
         let batch = batch?;
@@ -217,14 +225,18 @@ mod tests {
         let topics = |count| {
             Message::from(api::MetadataAnswer { topics: (0..count).map(topic).collect(), ..Default::default() })
         };
+
         let responses = BytePool::new("response", limits::RESPONSE_POOL_BYTES_DEFAULT);
-        let (old, new) = (limits::FRAME_HEAD_BYTES_MAX, limits::ANSWER_HEAD_BYTES_MAX);
+        let old = limits::FRAME_HEAD_BYTES_MAX;
+        let new = limits::ANSWER_HEAD_BYTES_MAX;
+
         assert!(list(topics(100), old, &responses).unwrap().permit.is_none());
         let refused = list(topics(20_000), old, &responses).err().unwrap();
         assert_eq!(refused.code, Code::Unsupported);
-        assert!(refused.message.contains("this client takes 1048576"), "{}", refused.message);
+        assert!(refused.message.contains("this client's limit of 1048576"), "{}", refused.message);
+
         let answer = list(topics(20_000), new, &responses).ok().unwrap();
-        assert!(responses.taken() > 1 << 20, "it counts while it waits");
+        assert!(responses.taken() > 1 << 20, "an unsent response should count against the pool");
         drop(answer);
         assert_eq!(responses.taken(), 0);
     }

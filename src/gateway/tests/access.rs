@@ -1,4 +1,4 @@
-//! Tests of admission, authorisation and isolation between clients. Over QUIC on this machine.
+//! Tests of admission, authorisation and isolation between clients, over QUIC on loopback.
 
 use super::*;
 use crate::{api, wire::quic::QuicConnection};
@@ -22,7 +22,7 @@ impl Dial {
         quic::connect(&self.endpoint, config, self.address, "localhost").await.map_err(|closed| closed.0)
     }
 
-    /// Connects and sends `Hello`; returns the client, or the reason why it was refused.
+    /// Connects and sends `Hello`; returns the client, or the reason why it was rejected.
     async fn client(&self, roots: &tls::Roots, name: &str) -> Result<Client, String> {
         let connection = Arc::new(self.connect(roots, None).await?);
         let mut client = Client { link: connection.open().await.unwrap(), next: 0, connection };
@@ -30,7 +30,7 @@ impl Dial {
         match client.ask(hello, None).await.message {
             Message::Welcome(_) => Ok(client),
             Message::Refused(refused) => Err(refused.message),
-            other => panic!("{other:?} is no answer to a Hello"),
+            other => panic!("unexpected response to Hello: {other:?}"),
         }
     }
 }
@@ -68,9 +68,11 @@ async fn the_log_says_who_administers_and_a_listener_may_deny_it() {
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
     let _logging = tracing::subscriber::set_default(subscriber);
+
     local(async {
         let (world, authority) = real().await;
-        let (certificates, roots) = (certificates(&authority), authority.roots().unwrap());
+        let certificates = certificates(&authority);
+        let roots = authority.roots().unwrap();
         let with = |manage| Listener { manage, ..listener(ListenerKind::Native, [127, 0, 0, 1]) };
         let [applications, administrators] =
             [false, true].map(|manage| world.gateway.listen(&with(manage), &certificates).unwrap());
@@ -86,6 +88,7 @@ async fn the_log_says_who_administers_and_a_listener_may_deny_it() {
         let name = "__audit".parse().unwrap();
         let create = api::CreateTopic { name, id: None, partitions: 1, replication_factor: 1, settings: Vec::new() };
         assert_eq!(operator.refused(create, None).await.0, Code::BadName);
+
         let text = String::from_utf8(log.bytes().clone()).unwrap();
         for client in ["shop", "ada"] {
             let line = text.lines().find(|line| line.contains("delete topic orders") && line.contains(client));
@@ -102,7 +105,9 @@ async fn producers_behind_slow_lines_hold_what_they_sent_and_no_more() {
         let roots = authority.roots().unwrap();
         let native = world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &certificates(&authority));
         let dial = Dial::to(&native.unwrap());
-        let (mut clients, mut slow) = (Vec::new(), Vec::new());
+
+        let mut clients = Vec::new();
+        let mut slow = Vec::new();
         let announced = Frame::new(1, world.produce(0)).encode_head();
         for _ in 0..4 {
             let connection = Arc::new(dial.connect(&roots, None).await.unwrap());
@@ -110,14 +115,15 @@ async fn producers_behind_slow_lines_hold_what_they_sent_and_no_more() {
             client.ask(Hello { version_min: 1, version_max: 1, client: "edge".into() }, None).await;
             for _ in 0..20 {
                 let (mut send, receive) = connection.quinn().open_bi().await.unwrap();
-                let mut begun = announced.to_vec();
-                begun[12..16].copy_from_slice(&(1_u32 << 20).to_be_bytes());
-                begun.resize(1 << 10, 0);
-                send.write_all(&begun).await.unwrap();
+                let mut partial_frame = announced.to_vec();
+                partial_frame[12..16].copy_from_slice(&(1_u32 << 20).to_be_bytes());
+                partial_frame.resize(1 << 10, 0);
+                send.write_all(&partial_frame).await.unwrap();
                 slow.push((send, receive));
             }
             clients.push(client);
         }
+
         let mut other = dial.client(&roots, "centre").await.unwrap();
         let begun = |bytes: u64| bytes >= 80 * u64::from(crate::limits::REQUEST_BYTES_MIN);
         while !begun(world.gateway.pools().produce.taken()) {
@@ -152,7 +158,7 @@ async fn a_link_has_one_subscription_at_a_time() {
         client.send(subscribe(), None).await;
         client.send(subscribe(), None).await;
         let why = timeout(Duration::from_secs(100), client.link.receiver.receive()).await.unwrap().unwrap_err();
-        assert!(why.0.starts_with("this link has a subscription"), "{why}");
+        assert!(why.0.starts_with("stream already has a subscription"), "{why}");
     })
     .await;
 }
@@ -168,6 +174,7 @@ async fn a_certificate_is_warned_of_before_it_ends_and_renewed_without_a_restart
         let write = |authority: &tls::Authority, days| {
             authority.issue_node(NodeId(1), &[], days).unwrap().write(folder.path(), "node-1").unwrap();
         };
+
         write(&authority, 20);
         let native =
             world.gateway.listen(&listener(ListenerKind::Native, [127, 0, 0, 1]), &Certificates::new(&config, None));
@@ -177,11 +184,13 @@ async fn a_certificate_is_warned_of_before_it_ends_and_renewed_without_a_restart
             (ends - Env::real().now_ms() / 1_000).div_ceil(86_400)
         };
         assert_eq!((days_left(), world.gateway.warn_of_end()), (20, true));
+
         // Issued by another CA, so that a client that trusts only this CA connects only once the new certificate is in
         // use.
         let next = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
         let roots = next.roots().unwrap();
         assert!(dial.connect(&roots, None).await.is_err());
+
         write(&next, 90);
         timeout(Duration::from_secs(60), async { while dial.connect(&roots, None).await.is_err() {} }).await.unwrap();
         settle().await;
@@ -197,7 +206,8 @@ async fn the_more_clients_wait_for_news_the_longer_they_are_gathered() {
         let world = world().await;
         let answers = Rc::new(std::cell::Cell::new(0));
         for _ in 0..1_000 {
-            let (broker, answers) = (world.gateway.0.broker.clone(), answers.clone());
+            let broker = world.gateway.0.broker.clone();
+            let answers = answers.clone();
             tokio::task::spawn_local(async move {
                 let mut after = 0;
                 loop {
@@ -208,14 +218,16 @@ async fn the_more_clients_wait_for_news_the_longer_they_are_gathered() {
                 }
             });
         }
+
         settle().await;
         assert_eq!(answers.replace(0), 1_000);
+
         for term in 2..102 {
             set_role(&world.replica_handles[0], term, true);
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
-        assert!((1_000..=6_000).contains(&answers.get()), "{} answers", answers.get());
+        assert!((1_000..=6_000).contains(&answers.get()), "{} responses", answers.get());
     })
     .await;
 }
@@ -235,7 +247,7 @@ async fn a_refused_handshake_is_counted_and_one_that_the_client_drops_is_not() {
             timeout(Duration::from_secs(60), reached).await.unwrap();
         };
         let reason = crate::metrics::Reason { reason: "handshake" };
-        let refused = || world.gateway.0.broker.metrics().connections_refused.get_or_create(&reason).get();
+        let rejected_count = || world.gateway.0.broker.metrics().connections_refused.get_or_create(&reason).get();
 
         let tls = tls::client_config(&authority.roots().unwrap(), None).unwrap();
         let config = quic::client_config(tls, quic::Way::Loopback).unwrap();
@@ -243,12 +255,12 @@ async fn a_refused_handshake_is_counted_and_one_that_the_client_drops_is_not() {
         open(1).await;
         drop(begun);
         open(0).await;
-        assert_eq!(refused(), 0);
+        assert_eq!(rejected_count(), 0);
 
         let other = tls::Authority::create("test", 100, Env::real().now_ms()).unwrap();
         assert!(dial.connect(&other.roots().unwrap(), None).await.is_err());
         open(0).await;
-        assert_eq!(refused(), 1);
+        assert_eq!(rejected_count(), 1);
     })
     .await;
 }

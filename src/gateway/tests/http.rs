@@ -27,6 +27,7 @@ async fn health_and_metrics_over_http() {
     let http = listener(ListenerKind::Http, [127, 0, 0, 1]);
     let admin = Admin::listen(&http, Arc::new(Fixed), &Env::real(), until).await.unwrap();
     let address = admin.local_addr();
+
     let get = |path: &'static str| async move {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
@@ -35,6 +36,7 @@ async fn health_and_metrics_over_http() {
         stream.read_to_string(&mut answer).await.unwrap();
         answer
     };
+
     assert!(get("/health/live").await.starts_with("HTTP/1.1 200"));
     let ready = get("/health/ready").await;
     assert!(ready.starts_with("HTTP/1.1 503") && ready.ends_with("the controller is not known yet\n"), "{ready}");

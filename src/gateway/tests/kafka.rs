@@ -27,10 +27,11 @@ use tokio::{
 };
 
 impl World {
-    /// Registers node 2 with a feature level, which tells what kinds of log entry its release can read. Level 0 stands
-    /// for the first release, or for a node that has not reported yet.
+    /// Registers node 2 with a feature level, which determines which kinds of log entry its release can read. Level 0
+    /// stands for the first release, or for a node that has not reported yet.
     async fn second_node(&self, level: u32) {
-        let (node, directory) = (NodeId(2), highwater_raft::DirectoryId(Default::default()));
+        let node = NodeId(2);
+        let directory = highwater_raft::DirectoryId(Default::default());
         let register = Command::RegisterNode(RegisterNode { node, directory, addresses: Default::default() });
         self.controller.execute(register, Duration::from_secs(1)).await.unwrap();
         self.controller.replica_health().note_level(node, level);
@@ -69,7 +70,7 @@ impl Client {
         frame.put_slice(if flexible { b"\0" } else { b"" });
         frame.put_slice(body);
         self.stream.write_i32(i32::try_from(frame.len()).unwrap()).await.unwrap();
-        // A refused frame closes the connection before it is taken whole.
+        // A rejected frame closes the connection before it is read completely.
         let _ = self.stream.write_all(&frame).await;
     }
 
@@ -79,18 +80,23 @@ impl Client {
         self.stream.write_all(frame).await.unwrap();
     }
 
-    /// Sends a request and decodes all of its answer.
+    /// Sends a request and decodes its complete response.
     async fn ask<R: wire::RequestResponsePair>(&mut self, version: i16, request: R) -> R::Response {
         self.send_frame(&fuzz::frame(R::API_KEY.value(), version, &request)).await;
         let version = wire::ApiVersion::new(version);
-        let body = self.receive().await.expect("an answer").1.split_off(R::is_flexible(version).into());
+        let body = self
+            .receive()
+            .await
+            .expect("connection closed without a response")
+            .1
+            .split_off(R::is_flexible(version).into());
         let mut decoder = wire::Decoder::new(body.into(), wire::DecodeLimits::default()).unwrap();
         let response = R::Response::decode(&mut decoder, version).unwrap();
         decoder.finish().unwrap();
         response
     }
 
-    /// Edits a setting of the topic (operation 0 sets it), and returns the error code.
+    /// Alters a config of the topic (operation 0 sets it), and returns the error code.
     async fn alter(&mut self, name: &str, config_operation: i8, value: &str) -> i16 {
         use wire::{incremental_alter_configs_request::*, message};
         let configs =
@@ -100,7 +106,7 @@ impl Client {
         self.ask(1, message!(IncrementalAlterConfigsRequest { resources })).await.responses[0].error_code
     }
 
-    /// Returns the correlation id and the remaining bytes of the next answer; `None` when the connection was closed.
+    /// Returns the correlation id and the remaining bytes of the next response; `None` when the connection was closed.
     async fn receive(&mut self) -> Option<(i32, Vec<u8>)> {
         let answer = async {
             let len = self.stream.read_i32().await.ok()?;
@@ -109,7 +115,7 @@ impl Client {
             self.stream.read_exact(&mut rest).await.ok()?;
             Some((correlation, rest))
         };
-        timeout(Duration::from_secs(3_600), answer).await.expect("an answer, or an end")
+        timeout(Duration::from_secs(3_600), answer).await.expect("expected a response or a closed connection")
     }
 }
 
@@ -152,21 +158,25 @@ async fn what_is_produced_is_fetched_and_answers_keep_the_order_of_requests() {
         let mut client = Client::new(&world);
         client.send((18, 0), false, b"").await;
         assert_eq!(client.receive().await.unwrap().1[..2], [0, 0]);
-        // The fetch parks at the end of the log, and the answers to later requests of the connection wait behind it.
+
+        // The fetch parks at the end of the log, and the responses to later requests of the connection wait for it.
         client.send((1, 4), false, &fetch(0, 500)).await;
         client.send((0, 3), false, &produce(-1, &batch(3))).await;
         client.send((0, 3), false, &produce(0, &batch(2))).await;
         client.send((0, 3), false, &produce(-1, &batch(1))).await;
+
         let (first, fetched) = client.receive().await.unwrap();
         assert!(
             first == 2 && fetched.ends_with(&batch(1)[16..]),
-            "it woke, and all that came meanwhile is there: {fetched:?}"
+            "fetch should wake and return all produced records: {fetched:?}"
         );
+
         let answers = [client.receive().await.unwrap(), client.receive().await.unwrap()];
-        assert_eq!(answers.each_ref().map(|(correlation, _)| *correlation), [3, 5], "who wants no answer gets none");
+        assert_eq!(answers.each_ref().map(|(correlation, _)| *correlation), [3, 5], "acks=0 should get no response");
         // The body has topic, partition, error code, base offset, log append time and throttle time.
         let offset = |body: &[u8]| i64::from_be_bytes(body[22..30].try_into().unwrap());
         assert_eq!(answers.each_ref().map(|(_, body)| offset(body)), [0, 5]);
+
         settle().await;
         assert_eq!((world.gateway.pools().produce.taken(), world.gateway.pools().response.taken()), (0, 0));
     })
@@ -183,14 +193,15 @@ async fn a_newer_client_is_told_which_versions_there_are() {
         assert_eq!(body[..2], [0, 35]);
         let count = i32::from_be_bytes(body[2..6].try_into().unwrap());
         assert_eq!(body.len(), 6 + 6 * usize::try_from(count).unwrap());
-        assert_eq!(body[6..12], [0, 0, 0, 0, 0, 13], "Produce from 0 on: older clients compress only then");
+        assert_eq!(body[6..12], [0, 0, 0, 0, 0, 13], "Produce v0 must be advertised for older clients to compress");
+
         client.send((18, 3), true, b"\x02-\x021\0").await;
-        assert_eq!(client.receive().await.unwrap().1[..2], [0, 42], "a name of software that is none");
+        assert_eq!(client.receive().await.unwrap().1[..2], [0, 42], "invalid client software name");
     })
     .await;
 }
 
-/// Huge counts and other garbage get an answer or a closed connection, and leak neither pool bytes nor connections.
+/// Huge counts and other garbage get a response or a closed connection, and leak neither pool bytes nor connections.
 #[tokio::test(start_paused = true)]
 async fn no_bytes_do_more_than_end_their_connection() {
     local(async {
@@ -198,6 +209,7 @@ async fn no_bytes_do_more_than_end_their_connection() {
         let large: Vec<u8> = [0x7f, 0xff, 0xff, 0xff].repeat(16);
         let compact: Vec<u8> = [0xff, 0xff, 0xff, 0xff, 0x0f].repeat(16);
         let noise: Vec<u8> = (0..200_u32).map(|n| n.wrapping_mul(2_654_435_761).to_be_bytes()[0]).collect();
+
         for key in -1..=95 {
             for version in 0..=18 {
                 for body in [&large, &compact, &noise, &vec![0; 64], &Vec::new(), &vec![0xff; 64]] {
@@ -208,10 +220,12 @@ async fn no_bytes_do_more_than_end_their_connection() {
                 }
             }
         }
+
         let mut client = Client::new(&world);
         client.stream.write_all(&i32::MAX.to_be_bytes()).await.unwrap();
         client.stream.write_all(&[0; 8]).await.unwrap();
-        assert_eq!(client.receive().await, None, "no request is that long");
+        assert_eq!(client.receive().await, None, "oversized frame should close the connection");
+
         settle().await;
         let pools = world.gateway.pools();
         assert_eq!((pools.produce.taken(), pools.control.taken(), pools.response.taken()), (0, 0, 0));
@@ -234,7 +248,7 @@ async fn who_says_nothing_is_let_go() {
     .await;
 }
 
-/// A client that has learnt the versions from another node skips ApiVersions, and may begin with any request.
+/// A client that has learnt the versions from another node skips ApiVersions, and may start with any request.
 #[tokio::test(start_paused = true)]
 async fn the_first_request_may_be_a_large_one() {
     local(async {
@@ -257,7 +271,7 @@ async fn requests_that_wait_for_their_turn_hold_their_bytes() {
         }
         settle().await;
         let taken = || world.gateway.pools().control.taken();
-        assert_eq!(taken(), 3 * 1_024, "the first is parked, and holds none");
+        assert_eq!(taken(), 3 * 1_024, "only the three queued fetches should hold memory");
         for _ in 0..4 {
             client.receive().await.unwrap();
         }
@@ -280,7 +294,7 @@ async fn a_partition_that_is_asked_for_many_times_is_sent_once() {
     .await;
 }
 
-/// Java's clients repeat a refused fetch at once, for as long as the election takes, so the gateway delays its refusal.
+/// Java clients retry a failed fetch at once, for as long as the election takes, so the gateway delays the error.
 #[tokio::test(start_paused = true)]
 async fn who_wants_records_while_nobody_leads_rests_between_two_requests() {
     local(async {
@@ -290,6 +304,7 @@ async fn who_wants_records_while_nobody_leads_rests_between_two_requests() {
             Role { term: 2, leader: None, leading: false, ready: false, members: Default::default(), members_at: 0 };
         world.replica_handles[0].owner().event(Event::Role(role));
         settle().await;
+
         let begun = Instant::now();
         client.send((1, 4), false, &fetch(0, 500)).await;
         let (_, fetched) = client.receive().await.unwrap();
@@ -302,16 +317,20 @@ async fn who_wants_records_while_nobody_leads_rests_between_two_requests() {
 #[tokio::test(start_paused = true)]
 async fn a_node_that_does_not_know_its_cluster_yet_denies_no_topic() {
     local(async {
-        let (env, metrics, config) = (simulated(), Metrics::new(NodeId(1)), config::Config::default());
+        let env = simulated();
+        let metrics = Metrics::new(NodeId(1));
+        let config = config::Config::default();
         let controller = Controller::new(NodeId(1), Leaders::default(), Arc::new(Alone));
         let groups = Groups::new(Arc::new(controller.clone()), metrics.clone());
-        let (parts, pools) = ((Partitions::default(), controller, groups), Pools::new(&config.pools));
+        let parts = (Partitions::default(), controller, groups);
+        let pools = Pools::new(&config.pools);
         let broker = Broker::new(env.clone(), &config, metrics, parts, Arc::new(Alone), pools.response.clone());
         let phases = Phases::default();
         phases.enter(Phase::Serving);
+
         let mut client = Client::of(Gateway::new(env, Arbiters::here(), phases, pools, broker));
         client.send((3, 1), false, b"\0\0\0\x01\0\x06orders").await;
-        assert_eq!(client.receive().await, None, "it asks another one");
+        assert_eq!(client.receive().await, None, "connection should close, so that the client tries another node");
     })
     .await;
 }

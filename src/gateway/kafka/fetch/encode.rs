@@ -1,4 +1,4 @@
-//! Encoding of the answer to Fetch in pieces: framing, and records that are shared rather than copied.
+//! Encoding of a Fetch response in chunks: framing, and records that are shared rather than copied.
 
 use crate::{
     api::FetchPartition,
@@ -12,22 +12,22 @@ use bytes::{BufMut, Bytes, BytesMut};
 /// The first version whose fields are compact and may be tagged.
 const FLEXIBLE: i16 = 12;
 
-/// A topic in the answer to a Fetch, with the results of its partitions.
+/// A topic in a Fetch response, with the results of its partitions.
 pub(super) struct Topic {
     pub(super) name: StrBytes,
     pub(super) id: Uuid,
     pub(super) parts: Vec<Part>,
 }
 
-/// The result for one partition in the answer to a Fetch.
+/// The result for one partition in a Fetch response.
 pub(super) struct Part {
     pub(super) partition: i32,
-    /// Partition and offset to read; absent if the partition was refused before anything was read.
+    /// Partition and offset to read; absent if the partition was rejected before anything was read.
     pub(super) of: Option<FetchPartition>,
     pub(super) error: ErrorCode,
     pub(super) high_watermark: i64,
     pub(super) log_start: i64,
-    /// Id of the node that the client should read from instead; −1 tells it to stay with the answering node.
+    /// Id of the node that the client should read from instead; −1 tells it to stay with this node.
     pub(super) preferred_replica: i32,
     /// Diverging epoch and its end offset, if the client has read beyond the end of that epoch in this log.
     pub(super) diverging: Option<(i32, i64)>,
@@ -70,7 +70,7 @@ impl Writer {
 
     /// Writes the length of a list or of bytes; the compact encoding stores the length plus 1.
     fn len(&mut self, len: usize) -> Result<(), &'static str> {
-        let len = i32::try_from(len).ok().filter(|len| *len < i32::MAX).ok_or("an answer is too long")?;
+        let len = i32::try_from(len).ok().filter(|len| *len < i32::MAX).ok_or("response is too large")?;
         match self.is_flexible() {
             true => self.varint(len.unsigned_abs() + 1),
             false => self.head.put_i32(len),
@@ -87,7 +87,7 @@ impl Writer {
     fn name(&mut self, name: &StrBytes) -> Result<(), &'static str> {
         match self.is_flexible() {
             true => self.len(name.len())?,
-            false => self.head.put_i16(i16::try_from(name.len()).map_err(|_| "a name is too long")?),
+            false => self.head.put_i16(i16::try_from(name.len()).map_err(|_| "topic name is too long")?),
         }
         self.head.put_slice(name.as_bytes());
         Ok(())
@@ -102,6 +102,7 @@ impl Writer {
         if self.version >= 5 {
             self.head.put_i64(part.log_start);
         }
+
         // No list of aborted transactions.
         match self.is_flexible() {
             true => self.head.put_u8(0),
@@ -110,11 +111,13 @@ impl Writer {
         if self.version >= 11 {
             self.head.put_i32(part.preferred_replica);
         }
+
         self.len(part.records.iter().map(Bytes::len).sum())?;
         if !part.records.is_empty() {
             self.pieces.push(self.head.split().freeze());
             self.pieces.append(&mut part.records);
         }
+
         if let Some((epoch, end)) = part.diverging.filter(|_| self.is_flexible()) {
             // One tagged field: tag 0, of 13 bytes. Its last byte is its own empty list of tags.
             self.head.put_slice(&[1, 0, 13]);
@@ -126,7 +129,7 @@ impl Writer {
     }
 }
 
-/// Encodes the whole answer, with its length and header in front, moving the records into it.
+/// Encodes the complete response, with its length and header in front, moving the records into it.
 pub(super) fn answer(
     correlation: i32,
     version: i16,
@@ -143,6 +146,7 @@ pub(super) fn answer(
         // No session: each fetch names all its partitions.
         out.head.put_i32(0);
     }
+
     out.len(topics.len())?;
     for topic in topics {
         match version {
@@ -156,9 +160,10 @@ pub(super) fn answer(
         out.no_tags();
     }
     out.no_tags();
+
     let mut pieces = out.pieces;
     pieces.push(out.head.freeze());
-    let len = i32::try_from(pieces.iter().map(Bytes::len).sum::<usize>()).map_err(|_| "an answer is too long")?;
+    let len = i32::try_from(pieces.iter().map(Bytes::len).sum::<usize>()).map_err(|_| "response is too large")?;
     pieces[0] = Bytes::copy_from_slice(&len.to_be_bytes());
     Ok(pieces)
 }
@@ -190,6 +195,7 @@ mod tests {
                 ..Part::default()
             };
             let parts = vec![part(0, ErrorCode::None, &records), part(1, ErrorCode::NotLeaderOrFollower, &[])];
+
             let data = |part: &Part| {
                 message!(PartitionData {
                     partition_index: part.partition,
@@ -206,6 +212,7 @@ mod tests {
             let topic = message!(FetchableTopicResponse { topic: StrBytes::clone(&name), topic_id: id, partitions });
             let response = message!(FetchResponse { throttle_time_ms: 5, responses: vec![topic] });
             let expected = wire::encode::<FetchRequest>(77, version, &response).unwrap();
+
             let mut topics = [Topic { name, id, parts }];
             let written = answer(77, version, 5, ErrorCode::None, &mut topics).unwrap().concat();
             assert_eq!(written, expected, "version {version}");

@@ -20,7 +20,8 @@ pub(in crate::gateway::kafka) fn request(frame: Bytes, version: i16) -> Result<P
     let mut from = wire::decoder(frame)?;
     wire::pass_header(&mut from, flexible)?;
     let transactional_id = if flexible { from.read_compact_nullable_string()? } else { from.read_nullable_string()? };
-    let (acks, timeout_ms) = (from.read_i16()?, from.read_i32()?);
+    let acks = from.read_i16()?;
+    let timeout_ms = from.read_i32()?;
     let count = if flexible { from.read_compact_array_len()? } else { from.read_array_len()? };
     let mut partitions = 0;
     let topic_data = from.read_vec(count, |from| topic(from, version, &mut partitions))?;
@@ -35,12 +36,14 @@ fn topic(from: &mut Decoder, version: i16, partitions: &mut usize) -> Result<Top
         FLEXIBLE..BY_ID => (from.read_compact_string()?, Uuid::ZERO),
         BY_ID.. => (StrBytes::default(), from.read_uuid()?),
     };
+
     let offset = from.offset();
     let count = if flexible { from.read_compact_array_len()? } else { from.read_array_len()? };
     *partitions += count.get().max(1);
     if *partitions > limits::PARTITIONS_PER_SESSION_MAX as usize {
         return Err(DecodeError::LengthOverflow { kind: "partitions", offset });
     }
+
     let partition_data = from.read_vec(count, |from| {
         let index = from.read_i32()?;
         let records = if flexible { from.read_compact_nullable_bytes()? } else { from.read_nullable_bytes()? };

@@ -1,9 +1,9 @@
 //! Handling of a batch whose idempotent producer is unknown to the partition, and whose sequence is above 0.
 //!
-//! Either the partition has forgotten the producer (expiry, a topic created again) and must take the batch, or an
-//! earlier batch was refused, perhaps by another node, and must not be overtaken. The client's retry tells which, as
-//! clients retry from their oldest unacknowledged batch: the batch gets a retriable error, and is taken if it comes
-//! again with no lower sequence before it.
+//! Either the partition has forgotten the producer (expiry, a recreated topic) and must accept the batch, or an
+//! earlier batch was rejected, perhaps by another node, and must not be overtaken. The client's retry shows which, as
+//! clients retry from their oldest unacknowledged batch: the batch gets a retriable error, and is accepted if it
+//! arrives again with no lower sequence before it.
 
 use crate::{
     batch::Producer,
@@ -16,8 +16,8 @@ use tokio::time::Instant;
 /// Maximum entries (one per partition and producer) kept per connection. Above it all are dropped, which costs their
 /// producers one more retry.
 const ENTRIES_MAX: usize = limits::PARTITIONS_PER_SESSION_MAX as usize;
-/// Time after which a batch that was not retried stops blocking its producer's later batches: another leader has taken
-/// it, or the client gave up.
+/// Time after which a batch that was not retried stops blocking its producer's later batches: another leader has
+/// accepted it, or the client gave up.
 const RETRIED_WITHIN: Duration = Duration::from_secs(300);
 
 /// The lowest sequence that each producer has sent on a connection since its last acknowledgement.
@@ -27,7 +27,7 @@ pub(in crate::gateway::kafka) struct Sequences(BTreeMap<(TopicPartition, Produce
 #[derive(Clone, Copy)]
 struct Lowest {
     sequence: u32,
-    /// Whether the batch with this sequence was refused because the producer is unknown.
+    /// Whether the batch with this sequence was rejected because the producer is unknown.
     was_unknown: bool,
     /// Time at which the batch with this sequence last arrived.
     came: Instant,
@@ -35,7 +35,7 @@ struct Lowest {
 
 impl Sequences {
     /// Records a batch's arrival. Returns true if the batch has its producer's lowest outstanding sequence and was
-    /// refused before because the producer is unknown: the partition must then accept this sequence.
+    /// rejected before because the producer is unknown: the partition must then accept this sequence.
     pub(super) fn arrived(
         &mut self,
         at: TopicPartition,
@@ -45,6 +45,7 @@ impl Sequences {
         if self.0.len() > ENTRIES_MAX {
             self.0.clear();
         }
+
         let new = Lowest { sequence, was_unknown: false, came: now };
         let lowest = self.0.entry((at, id, epoch)).or_insert(new);
         if sequence < lowest.sequence || now > lowest.came + RETRIED_WITHIN {
@@ -55,7 +56,7 @@ impl Sequences {
         lowest.sequence == sequence && lowest.was_unknown
     }
 
-    /// Notes that a batch's producer is unknown, and returns whether an earlier batch is outstanding.
+    /// Records that a batch's producer is unknown, and returns whether an earlier batch is outstanding.
     pub(super) fn unknown(&mut self, at: TopicPartition, Producer { id, epoch, sequence }: Producer) -> bool {
         let Some(lowest) = self.0.get_mut(&(at, id, epoch)) else { return false };
         lowest.was_unknown |= lowest.sequence == sequence;

@@ -23,6 +23,7 @@ async fn settings_read_back_as_they_were_set() {
         let world = world().await;
         let mut client = Client::new(&world);
         let list = "leader.replication.throttled.replicas";
+
         // Name, operation, value; then the code, and the value and source that are described.
         for (name, operation, value, expected) in [
             ("segment.ms", 0, "1000", (0, "1000", 1)),
@@ -60,10 +61,12 @@ async fn alter_configs_resets_the_settings_that_it_does_not_name() {
         let world = world().await;
         let mut client = Client::new(&world);
         assert_eq!(client.alter("segment.ms", 0, "1000").await, 0);
+
         let configs = vec![message!(AlterableConfig { name: "preallocate".into(), value: Some("true".into()) })];
         let resources =
             vec![message!(AlterConfigsResource { resource_type: 2, resource_name: "orders".into(), configs })];
         assert_eq!(client.ask(2, message!(AlterConfigsRequest { resources })).await.responses[0].error_code, 0);
+
         let request = message!(wire::DescribeConfigsRequest { resources: vec![orders()], include_documentation: true });
         let configs = client.ask(4, request).await.results.remove(0).configs;
         let set = configs.iter().filter(|config| config.config_source == 1);
@@ -81,6 +84,7 @@ async fn topics_are_checked_against_all_nodes_and_refused_with_kafkas_codes() {
         // Node 2 is registered, but not alive.
         world.second_node(0).await;
         let mut client = Client::new(&world);
+
         for (name, num_partitions, replication_factor, code) in [
             ("new", 1, 2, 0),
             ("new", 1, 3, 38),
@@ -94,11 +98,13 @@ async fn topics_are_checked_against_all_nodes_and_refused_with_kafkas_codes() {
             let answer = client.ask(7, message!(CreateTopicsRequest { topics, validate_only: true })).await;
             assert_eq!(answer.topics[0].error_code, code, "{name} {num_partitions} {replication_factor}");
         }
+
         for (name, count, code) in [("orders", 9, 0), ("orders", 1, 37), ("new", 9, 3)] {
             let topics = vec![message!(CreatePartitionsTopic { name: name.into(), count })];
             let answer = client.ask(3, message!(CreatePartitionsRequest { topics, validate_only: true })).await;
             assert_eq!(answer.results[0].error_code, code, "{name} {count}");
         }
+
         let delete = message!(wire::DeleteTopicsRequest { topic_names: vec!["new".into()] });
         assert_eq!(client.ask(5, delete).await.responses[0].error_code, 3);
     })
@@ -165,23 +171,28 @@ async fn administration_is_denied(validate_only: bool) {
         let world = world().await;
         let mut client = Client::for_caller(world.gateway.clone(), Caller { manages: false, ..Caller::in_process() });
         let mut codes = BTreeMap::new();
-        macro_rules! ask {
+        macro_rules! record_error_code {
             ($request:ident $fields:tt $($code:tt)*) => {
-                let answer = client.ask(2, message!(wire::$request $fields)).await;
-                codes.insert(wire::$request::API_KEY.value(), answer$($code)*.error_code);
+                let response = client.ask(2, message!(wire::$request $fields)).await;
+                codes.insert(wire::$request::API_KEY.value(), response$($code)*.error_code);
             };
         }
+
         let topics = vec![message!(CreatableTopic { name: "new".into(), num_partitions: 1, replication_factor: 1 })];
-        ask!(CreateTopicsRequest { topics, validate_only }.topics[0]);
-        ask!(DeleteTopicsRequest { topic_names: vec!["orders".into()] }.responses[0]);
+        record_error_code!(CreateTopicsRequest { topics, validate_only }.topics[0]);
+        record_error_code!(DeleteTopicsRequest { topic_names: vec!["orders".into()] }.responses[0]);
+
         let partitions = vec![message!(DeleteRecordsPartition { offset: -1 })];
         let topics = vec![message!(DeleteRecordsTopic { name: "orders".into(), partitions })];
-        ask!(DeleteRecordsRequest { topics }.topics[0].partitions[0]);
+        record_error_code!(DeleteRecordsRequest { topics }.topics[0].partitions[0]);
+
         let resources = vec![message!(AlterConfigsResource { resource_type: 2, resource_name: "orders".into() })];
-        ask!(AlterConfigsRequest { resources, validate_only }.responses[0]);
+        record_error_code!(AlterConfigsRequest { resources, validate_only }.responses[0]);
+
         let topics = vec![message!(CreatePartitionsTopic { name: "orders".into(), count: 9 })];
-        ask!(CreatePartitionsRequest { topics, validate_only }.results[0]);
-        ask!(DeleteGroupsRequest { groups_names: vec!["billing".into()] }.results[0]);
+        record_error_code!(CreatePartitionsRequest { topics, validate_only }.results[0]);
+        record_error_code!(DeleteGroupsRequest { groups_names: vec!["billing".into()] }.results[0]);
+
         let topics =
             vec![message!(OffsetDeleteRequestTopic { name: "orders".into(), partitions: vec![Default::default()] })];
         let request = message!(OffsetDeleteRequest { group_id: "billing".into(), topics });
@@ -190,7 +201,7 @@ async fn administration_is_denied(validate_only: bool) {
             .insert(wire::IncrementalAlterConfigsRequest::API_KEY.value(), client.alter("segment.ms", 0, "1000").await);
 
         let administrative = apis::SERVED.iter().filter(|served| Right::needed_for(served.kind) == Some(Right::Manage));
-        assert!(administrative.map(|served| &served.key).eq(codes.keys()), "a request is not asked here: {codes:?}");
+        assert!(administrative.map(|served| &served.key).eq(codes.keys()), "an admin API is not covered: {codes:?}");
         // Authorization failed: for the topic, the group or the cluster.
         assert!(codes.values().all(|code| (29..=31).contains(code)), "{codes:?}");
     })

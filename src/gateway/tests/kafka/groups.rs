@@ -27,7 +27,7 @@ const BILLING: GroupName = GroupName::from_static("billing");
 /// A subscription to the topics `other` and `orders`, encoded in Kafka's consumer protocol.
 const SUBSCRIPTION: &[u8] = b"\0\0\0\0\0\x02\0\x05other\0\x06orders\xff\xff\xff\xff";
 
-/// Creates the test world with a group coordinator, which is the last of its `replica_handles`.
+/// Creates the test node with a group coordinator, which is the last of its `replica_handles`.
 async fn with_coordinator() -> World {
     let mut world = world().await;
     let on_failed = Rc::new(|why: String| assert!(std::thread::panicking(), "the coordinator failed: {why}"));
@@ -117,7 +117,7 @@ async fn a_negative_offset_deletes_the_committed_one() {
         let member = client.become_member().await;
         assert_eq!(client.commit(&member, [-1, -1]).await, [0, 0], "before any offset");
         assert_eq!(client.commit(&member, [5, 6]).await, [0, 0]);
-        assert_eq!(client.commit("", [-1, -1]).await, [25, 25], "from outside");
+        assert_eq!(client.commit("", [-1, -1]).await, [25, 25], "commit by a non-member");
         assert_eq!(committed(&world).await, [(0, 5), (1, 6)]);
         assert_eq!(client.commit(&member, [-2, 7]).await, [0, 0]);
         assert_eq!(committed(&world).await, [(1, 7)]);
@@ -132,6 +132,7 @@ async fn a_refused_look_up_of_offsets_does_not_say_that_there_are_none() {
         let world = with_coordinator().await;
         let mut client = Client::new(&world);
         assert_eq!(client.commit("", [5, 6]).await, [0, 0]);
+
         let mut fetch = async |version| {
             let topic = message!(OffsetFetchRequestTopic { name: "orders".into(), partition_indexes: vec![0] });
             let request = message!(wire::OffsetFetchRequest { group_id: "billing".into(), topics: Some(vec![topic]) });
@@ -139,6 +140,7 @@ async fn a_refused_look_up_of_offsets_does_not_say_that_there_are_none() {
             let partition = &answer.topics[0].partitions[0];
             (answer.error_code, partition.error_code, partition.committed_offset)
         };
+
         assert_eq!(fetch(5).await, (0, 0, 5));
         set_role(world.replica_handles.last().unwrap(), 2, false);
         settle().await;
@@ -154,10 +156,12 @@ async fn a_work_queue_is_no_group_for_its_topic() {
         let settings = vec![("queue.billing".to_owned(), Some("attempts=3".to_owned()))];
         let alter = api::AlterTopic { name: "orders".parse().unwrap(), settings, partitions: 0 };
         world.gateway.0.broker.clone().ask(alter.into()).await.unwrap();
+
         let mut client = Client::new(&world);
         assert_eq!(client.join("", SUBSCRIPTION).await.error_code, 23);
         assert_eq!(client.commit("", [5, -1]).await, [24, 24]);
         assert!(world.gateway.0.broker.groups().overview().await.is_empty());
+
         let joined = client.join("", b"\0\0\0\0\0\x01\0\x05other").await;
         assert_eq!(joined.error_code, 0, "another topic");
         assert_eq!(client.join(&joined.member_id, b"\0\0\x7f\xff\xff\xff\0").await.error_code, 0, "opaque metadata");
@@ -177,12 +181,14 @@ async fn a_kafka_member_belongs_to_its_certificate() {
         let member = connect(Some("shop")).become_member().await;
         let id = member.as_str();
         let leave = || message!(wire::LeaveGroupRequest { group_id: "billing".into(), member_id: id.into() });
+
         for certificate in [Some("other"), None] {
             let mut other = connect(certificate);
             assert_eq!(other.join(id, SUBSCRIPTION).await.error_code, 25);
             assert_eq!(other.commit(id, [1, 1]).await, [25, 25]);
             assert_eq!(other.ask(1, leave()).await.error_code, 30);
         }
+
         let mut again = connect(Some("shop"));
         assert_eq!(again.commit(id, [1, 1]).await, [0, 0]);
         assert_eq!(again.ask(1, leave()).await.error_code, 0);
@@ -198,14 +204,17 @@ async fn a_generation_survives_its_coordinator_until_its_sessions_end() {
         let member = client.become_member().await;
         let describe = || world.gateway.0.broker.groups().describe_classic(BILLING);
         let before = describe().await;
+
         elect(&world, 3).await;
         assert_eq!(client.commit(&member, [5, 6]).await, [0, 0]);
-        assert_eq!(client.commit("", [1, 1]).await, [25, 25], "from outside");
+        assert_eq!(client.commit("", [1, 1]).await, [25, 25], "commit by a non-member");
         assert_eq!(describe().await, before);
+
         tokio::time::sleep(Duration::from_secs(50)).await;
         elect(&world, 5).await;
         tokio::time::sleep(Duration::from_secs(59)).await;
-        assert_eq!(state(&world).await, Some("Stable"), "a whole session at the new leader");
+        assert_eq!(state(&world).await, Some("Stable"), "the session timeout should restart at the new leader");
+
         tokio::time::sleep(Duration::from_secs(2)).await;
         elect(&world, 7).await;
         assert_eq!(state(&world).await, Some("Empty"));
@@ -268,7 +277,7 @@ async fn offsets_are_deleted_for_topics_that_no_member_reads() {
         client.commit(&member, [5, 6]).await;
         assert_eq!(client.delete_offsets().await[0], 86);
         client.join(&member, b"opaque").await;
-        assert_eq!(client.delete_offsets().await[0], 86, "it may read any topic");
+        assert_eq!(client.delete_offsets().await[0], 86, "an opaque subscription may include any topic");
         client.join(&member, b"\0\0\0\0\0\x01\0\x05other").await;
         assert_eq!(client.delete_offsets().await, [0, 3]);
         assert_eq!(committed(&world).await, [(1, 6)]);
@@ -281,8 +290,10 @@ async fn a_native_member_belongs_to_its_certificate() {
     local(async {
         let world = with_coordinator().await;
         let broker = |certificate| world.gateway.0.broker.for_caller(caller(certificate));
-        let (id, generation) = (|| "one".parse::<MemberId>().unwrap(), Generation::default());
-        let (member, kind) = (Some(id()), api::GroupKind::Offset);
+        let id = || "one".parse::<MemberId>().unwrap();
+        let generation = Generation::default();
+        let member = Some(id());
+        let kind = api::GroupKind::Offset;
         let requests: [api::Message; 5] = [
             api::Join { group: BILLING, member, topics: vec![], session_ms: 60_000, kind, start: None }.into(),
             api::Heartbeat { group: BILLING, member: id(), generation, owned: vec![], wait_ms: 0 }.into(),
@@ -290,6 +301,7 @@ async fn a_native_member_belongs_to_its_certificate() {
             api::Commit { group: BILLING, member: Some(id()), generation, n: 0, offsets: vec![] }.into(),
             api::Leave { group: BILLING, member: id() }.into(),
         ];
+
         let clients = [Some("shop"), Some("other"), None];
         // The id is free again when its member has left.
         for owner in clients {

@@ -60,16 +60,19 @@ async fn log_append_time_replaces_the_timestamps_of_all_producers() {
         let world = world().await;
         let mut client = Client::new(&world);
         assert_eq!(client.produce(batch(1)).await.log_append_time_ms, -1);
+
         assert_eq!(client.alter("message.timestamp.type", 0, "LogAppendTime").await, 0);
         let now = world.gateway.0.env.now_ms().cast_signed();
         assert_eq!(client.produce(sequenced(0, 0)).await.log_append_time_ms, now);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(client.produce(sequenced(0, 0)).await.log_append_time_ms, now, "a retry");
         assert_eq!(client.produce(stamped(i64::MAX).into_bytes()).await.error_code, 0);
+
         let mut native = world.client().await;
         native.ask(world.produce(0), Some(batch(1))).await;
         let forged = stamped(1).with_log_append_time(1).into_bytes();
         assert_eq!(native.refused(world.produce(0), Some(forged)).await.0, Code::BadBatch);
+
         let batches = batch::split(client.fetch(FetchPartition::default(), "").await.records.unwrap());
         let times: Vec<_> =
             batches.flat_map(|batch| batch.unwrap().records()).map(|one| one.unwrap().timestamp).collect();
@@ -128,6 +131,7 @@ async fn a_fetch_is_checked_against_leader_epochs() {
             set_role(&world.replica_handles[0], term, true);
             settle().await;
         }
+
         for (last_fetched_epoch, fetch_offset, code, diverging) in [
             (1, 3, 0, (-1, -1)),
             (1, 4, 0, (1, 3)),
@@ -139,8 +143,9 @@ async fn a_fetch_is_checked_against_leader_epochs() {
         ] {
             let part = client.fetch(message!(FetchPartition { last_fetched_epoch, fetch_offset }), "").await;
             let told = (part.error_code, (part.diverging_epoch.epoch, part.diverging_epoch.end_offset));
-            assert_eq!(told, (code, diverging), "offset {fetch_offset} behind epoch {last_fetched_epoch}");
+            assert_eq!(told, (code, diverging), "offset {fetch_offset} after epoch {last_fetched_epoch}");
         }
+
         for (current_leader_epoch, code) in [(4, 74), (5, 0), (6, 75)] {
             assert_eq!(client.fetch(message!(FetchPartition { current_leader_epoch }), "").await.error_code, code);
         }
@@ -215,6 +220,7 @@ async fn a_second_batch_does_not_overtake_a_refused_first_one() {
         set_role(&world.replica_handles[0], 2, false);
         settle().await;
         assert_eq!(client.produce(sequenced(0, 0)).await.error_code, 6);
+
         set_role(&world.replica_handles[0], 3, true);
         settle().await;
         for (sequence, code, offset) in [(1, 45, -1), (1, 45, -1), (0, 0, 0), (1, 0, 1)] {

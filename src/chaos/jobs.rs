@@ -1,5 +1,5 @@
-//! The work queue workload, which runs beside the main topic's: jobs with keys, some of which are scheduled, take long
-//! or always fail, and workers that join, leave and vanish without notice. It runs on simulated and on real nodes.
+//! The work queue workload, which runs alongside the main topic's: jobs with keys, some of which are scheduled, slow
+//! or always fail, and workers that join, leave and crash. It runs on simulated and on real nodes.
 //!
 //! The schedule is the topic that holds delayed jobs until they are due. The history is the list of events that the
 //! checker reads; a process is a client, by its id there.
@@ -46,7 +46,7 @@ pub trait Run: 'static {
     async fn connect(&self, process: u32) -> Client;
     /// Whether the run has stopped injecting faults.
     fn is_calm(&self) -> bool;
-    /// Whether [`finish`] has ended: the queue is empty and will get no more jobs.
+    /// Whether [`finish`] has returned: the queue is empty and will get no more jobs.
     fn is_drained(&self) -> bool;
 }
 
@@ -65,11 +65,11 @@ pub mod by_name {
 }
 
 fn schedule() -> TopicName {
-    "work.later".parse().expect("a good name")
+    "work.later".parse().expect("a valid topic name")
 }
 
 fn topic() -> TopicName {
-    "work".parse().expect("a good name")
+    "work".parse().expect("a valid topic name")
 }
 
 /// Whether a topic holds the queue's jobs or its dead letters.
@@ -78,7 +78,7 @@ pub fn is_of_queue(name: &TopicName) -> bool {
 }
 
 fn workers() -> GroupName {
-    "workers".parse().expect("a good name")
+    "workers".parse().expect("a valid group name")
 }
 
 /// Creates the queue's topic and its schedule, retrying until both exist.
@@ -87,17 +87,20 @@ pub async fn create(run: &impl Run, client: &Client, mode: QueueMode) {
         NewQueue::new(workers(), [topic()]).mode(mode).lease(LEASE).backoff(Duration::from_millis(50)).attempts(3);
     let (name, spec) = queue.setting();
     let new = NewTopic::new(topic()).partitions(PARTITIONS).setting(name, spec);
+
     while let Err(error) = client.admin().create_topic(new.clone()).await {
         if error.code() == Some(crate::api::Code::TopicExists) {
             break;
         }
-        run.waits(format!("a topic with a queue: {error}"));
+        run.waits(format!("the creation of the queue's topic: {error}"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     while let Err(error) = client.admin().ensure_schedule(&topic()).await {
-        run.waits(format!("a schedule: {error}"));
+        run.waits(format!("the creation of the schedule topic: {error}"));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     let is_keyed = mode != QueueMode::Any;
     run.note(
         0,
@@ -109,6 +112,7 @@ pub async fn create(run: &impl Run, client: &Client, mode: QueueMode) {
 pub async fn produce(run: Rc<impl Run>, process: u32) {
     let client = run.connect(process).await;
     let producer = client.producer().build();
+
     let mut n = 0_u64;
     while !run.is_calm() {
         let record = Record::new(topic(), n.to_string()).key((n % KEYS).to_string());
@@ -120,6 +124,7 @@ pub async fn produce(run: Rc<impl Run>, process: u32) {
         n += 1;
         tokio::time::sleep(Duration::from_millis(run.env().random_below(60))).await;
     }
+
     let _ = producer.close().await;
     client.close();
 }
@@ -128,7 +133,7 @@ fn number(text: Option<&[u8]>) -> u64 {
     text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0)
 }
 
-/// A guard that records the end of a job when dropped, so also when its worker vanishes.
+/// A guard that records the end of a job when dropped, including when its worker crashes.
 struct Open<R: Run> {
     run: Rc<R>,
     process: u32,
@@ -144,9 +149,11 @@ impl<R: Run> Drop for Open<R> {
 
 async fn one(run: Rc<impl Run>, process: u32, mut job: Job) {
     let Delivery { partition, offset, attempt, .. } = job.record;
-    let (n, key) = (number(job.record.value.as_deref()), number(job.record.key.as_deref()));
+    let n = number(job.record.value.as_deref());
+    let key = number(job.record.key.as_deref());
     run.note(process, What::JobBegun { partition, offset, key, attempt });
     let open = Open { run: run.clone(), process, place: (partition, offset) };
+
     let is_long = !run.is_calm() && run.env().random_below(LONG) == 0;
     let takes = Duration::from_millis(if is_long { 2_500 } else { 5 + run.env().random_below(30) });
     let is_lost = tokio::time::timeout(takes, job.lost()).await.is_ok();
@@ -154,8 +161,9 @@ async fn one(run: Rc<impl Run>, process: u32, mut job: Job) {
     if is_lost {
         return;
     }
+
     if n.is_multiple_of(HOPELESS) || run.env().random_below(10) == 0 {
-        let failure = Failure::again("it does not work");
+        let failure = Failure::again("injected failure");
         let failure = if n.is_multiple_of(HOPELESS) { failure } else { failure.after(takes) };
         if job.fail(failure).await.is_ok() {
             run.note(process, What::JobFailed { partition, offset });
@@ -165,7 +173,7 @@ async fn one(run: Rc<impl Run>, process: u32, mut job: Job) {
     }
 }
 
-/// Runs a worker until no more jobs will come; now and then the worker leaves, or vanishes with its leased jobs.
+/// Runs a worker until no more jobs will come; occasionally the worker leaves, or crashes while it holds leased jobs.
 pub async fn work(run: Rc<impl Run>, process: u32) {
     let mut client = run.connect(process).await;
     while !run.is_drained() {
@@ -173,6 +181,7 @@ pub async fn work(run: Rc<impl Run>, process: u32) {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;
         };
+
         let mut running = tokio::task::JoinSet::new();
         let stays = Duration::from_millis(1_000 + run.env().random_below(10_000));
         let taking = async {
@@ -181,6 +190,7 @@ pub async fn work(run: Rc<impl Run>, process: u32) {
             }
         };
         let _ = tokio::time::timeout(stays, taking).await;
+
         if !run.is_calm() && run.env().random_below(3) == 0 {
             client.close();
             running.abort_all();
@@ -192,6 +202,7 @@ pub async fn work(run: Rc<impl Run>, process: u32) {
             let _ = tokio::time::timeout(LEASE, closed).await;
         }
     }
+
     client.close();
 }
 
@@ -201,17 +212,21 @@ pub async fn finish(run: &impl Run) {
     let scheduled = drained(run, &client, &Admin::schedule_group(), schedule()).await;
     // A schedule counts the jobs that it released as dead.
     run.note(AUDITOR, What::ScheduleLeft { released: scheduled.iter().map(|it| it.state.dead).sum() });
+
     for QueueState { partition, state, .. } in drained(run, &client, &workers(), topic()).await {
         let settled = [state.accepted, state.dead, state.expired, state.purged];
         run.note(AUDITOR, What::QueueLeft { partition, end: state.end, settled });
     }
+
     for job in read(run, &client, &topic()).await.iter().filter(|job| header(job, SCHEDULE_HEADER).is_some()) {
         run.note(AUDITOR, What::JobReleased { partition: job.partition, job: number(job.value.as_deref()) });
     }
-    for letter in read(run, &client, &"work.workers.dead".parse().expect("a good name")).await {
+
+    for letter in read(run, &client, &"work.workers.dead".parse().expect("a valid topic name")).await {
         let partition = u32::try_from(number(header(&letter, "dead-letter-partition"))).unwrap_or(u32::MAX);
         run.note(AUDITOR, What::DeadLetter { partition, offset: number(header(&letter, "dead-letter-offset")) });
     }
+
     client.close();
 }
 
@@ -226,7 +241,7 @@ async fn drained(run: &impl Run, client: &Client, group: &GroupName, topic: Topi
         match admin.describe_queue(group, std::slice::from_ref(&topic), None).await {
             Ok(states) if states.iter().all(|it| it.state.unsettled == 0) => return states,
             states => {
-                run.waits(format!("{topic} without jobs: {states:?}"));
+                run.waits(format!("{topic} to be drained: {states:?}"));
                 for QueueState { partition, state, .. } in states.into_iter().flatten().filter(|_| topic == schedule())
                 {
                     for offset in state.start..state.end {

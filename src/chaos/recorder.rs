@@ -21,27 +21,30 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-/// Sends logs to stderr as a node does, and the facts of this process's one node into a new file, one line of JSON
-/// each: `{"at":81234567,"fact":"leads","group":7,"replica":2,"term":3}`, where `at` is the time by [`machine_us`].
+/// Sends logs to stderr as a node does, and the internal events of this process's node into a new file, one line of
+/// JSON each:
+/// `{"at":81234567,"fact":"leads","group":7,"replica":2,"term":3}`, where `at` is the time by [`monotonic_us`].
 ///
 /// Each line is handed to the kernel before the node continues: SIGKILL truncates at most the last line, and every
-/// action that others observed is in the node's facts.
+/// action that others observed is in the node's events.
 ///
 /// # Errors
-/// When the file cannot be made, or there is a subscriber already.
+/// When the file cannot be created, or a subscriber is already installed.
 pub fn record(path: &Path, default_filter: &str) -> anyhow::Result<()> {
     let file = File::options()
         .append(true)
         .create_new(true)
         .open(path)
-        .with_context(|| format!("could not make {}", path.display()))?;
+        .with_context(|| format!("failed to create {}", path.display()))?;
+
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false).with_filter(filter);
     let facts = Recorder(Mutex::new((file, String::new()))).with_filter(filter_fn(is_fact));
     Ok(tracing_subscriber::registry().with(logs).with(facts).try_init()?)
 }
 
-/// Returns the monotonic clock in microseconds. All processes of this machine share it, whatever their wall clocks say.
+/// Returns the monotonic clock in microseconds. All processes of this machine share it, regardless of their wall
+/// clocks.
 pub fn machine_us() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     // Both are never negative.
@@ -53,21 +56,22 @@ pub fn is_fact(meta: &Metadata<'_>) -> bool {
     meta.target() == TARGET
 }
 
-/// A tracing layer that writes facts to a file, with its line buffer.
+/// A tracing layer that writes node events to a file, with its line buffer.
 struct Recorder(Mutex<(File, String)>);
 
 impl<S: Subscriber> Layer<S> for Recorder {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut fields = Written(String::with_capacity(160));
         event.record(&mut fields);
+
         let mut shared = self.0.lock();
         let (file, line) = &mut *shared;
         line.clear();
         // The clock is read under the lock, so that lines are in time order.
         let _ = writeln!(line, "{{\"at\":{}{}}}", machine_us(), fields.0);
         if let Err(error) = file.write_all(line.as_bytes()) {
-            // With facts missing, the checker would report false anomalies.
-            eprintln!("a fact could not be written: {error}");
+            // With events missing, the checker would report false anomalies.
+            eprintln!("failed to write a node event: {error}");
             std::process::abort();
         }
     }

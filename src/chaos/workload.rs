@@ -26,7 +26,7 @@ pub fn encode(value: Value) -> Vec<u8> {
     bytes
 }
 
-/// Returns the value of a record that [`encode`] made, or `GARBAGE` for any other.
+/// Returns the value of a record that [`encode`] produced, or `CORRUPT_VALUE` for any other.
 pub fn decode(record: &Delivery) -> Value {
     record.value.as_deref().and_then(value_of).unwrap_or(GARBAGE)
 }
@@ -42,7 +42,7 @@ pub fn told<T>(operation: Operation, answer: &Result<T, AdminError>) -> What {
     let topics = !matches!(operation, Operation::Reset { .. });
     let Err(error) = answer else { return What::AdminOk { operation } };
     match (error, error.code()) {
-        // Leaders are asked for offsets before the coordinator is asked for anything.
+        // Offsets are requested from the leaders before any request goes to the coordinator.
         (AdminError::NoLeader { .. } | AdminError::Partition { .. }, _) => {
             What::AdminFail { operation, because: Because::NotSent }
         }
@@ -55,7 +55,8 @@ pub fn told<T>(operation: Operation, answer: &Result<T, AdminError>) -> What {
 /// A summary of a replica's content: first offset, next offset, and a hash over the bytes in between.
 pub type Served = (u64, u64, u64);
 
-/// Reads a range from one replica, as a follower fetch would. `damaged` is called for a batch that fails verification.
+/// Reads a range from one replica, as a follower fetch would. `on_damaged` is called for a batch that fails
+/// verification.
 ///
 /// # Errors
 /// When the range cannot be read now; the text gives the reason.
@@ -70,27 +71,35 @@ pub async fn read_replica(
     let hello = Hello { version_min: 1, version_max: 1, client: "replica reader".into() };
     match ask(&mut link, hello).await?.message {
         Message::Welcome(welcome) if welcome.node == node => {}
-        other => return Err(format!("it answers {other:?}")),
+        other => return Err(format!("unexpected response to the handshake: {other:?}")),
     }
-    let (mut offset, mut begins, mut hash) = (range.start, None, 0u64);
+
+    let mut offset = range.start;
+    let mut begins = None;
+    let mut hash = 0u64;
     while offset < range.end {
         let part = FetchPartition { topic, partition, offset, bytes_max: 0, from_follower: true };
         let frame =
             ask(&mut link, Fetch { bytes_max: ANSWER_BYTES, partitions: vec![part], ..Fetch::default() }).await?;
-        let Message::Fetched(fetched) = &frame.message else { return Err(format!("it answers {:?}", frame.message)) };
-        let answer = fetched.partitions.first().ok_or("an empty answer")?;
+        let Message::Fetched(fetched) = &frame.message else {
+            return Err(format!("unexpected response to a fetch: {:?}", frame.message));
+        };
+
+        let answer = fetched.partitions.first().ok_or("the fetch response has no partitions")?;
         if let Some(refused) = &answer.refused {
             return Err(refused.message.clone());
         }
         if answer.high_watermark < range.end || frame.body().is_empty() {
-            return Err(format!("its watermark is {}, {} is wanted", answer.high_watermark, range.end));
+            return Err(format!("the replica's high watermark is {}, expected {}", answer.high_watermark, range.end));
         }
+
         for batch in batch::split(frame.body()) {
             let batch = batch.map_err(|error| {
-                let text = format!("node {node} serves a batch behind {offset} that does not verify: {error}");
+                let text = format!("node {node} served a corrupt batch at or after offset {offset}: {error}");
                 damaged(text.clone());
                 text
             })?;
+
             let base = batch.header().base_offset.try_into().unwrap_or(0u64);
             if base >= range.end {
                 // This batch is from a send with an unknown outcome; other replicas may not have it yet.
@@ -101,6 +110,7 @@ pub async fn read_replica(
             hash = digest([&hash.to_be_bytes()[..], &batch.into_bytes()]);
         }
     }
+
     Ok((begins.unwrap_or(range.start), offset, hash))
 }
 

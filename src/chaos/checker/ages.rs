@@ -1,12 +1,11 @@
 //! Liveness checks: finds operations that stall although they could make progress.
 //!
-//! Availability is derived from [`What::Reach`] and from the nodes' reports on their replicas. A partition can take
-//! records while the same majority of its voters is up and connected; a client can progress while it reaches all of
-//! those. A wait counts from when the last of these conditions became true. If no voters were reported, all nodes are
-//! needed.
+//! Availability is derived from [`EventKind::Reachability`] and from the nodes' reports on their replicas. A partition
+//! can take records while the same majority of its voters is up and connected; a client can progress while it reaches
+//! all of those. A wait counts from when the last of these conditions became true. If no voters were reported, all
+//! nodes are needed.
 //!
-//! A fault is a failure that the run injects. A process is a client, by its id in the history. Times are microseconds
-//! since the run began.
+//! A process is a client, identified by its id in the history. Times are microseconds since the start of the run.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::chaos::history::{Event, Fact, Partition, Value, What};
@@ -14,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Longest wait of a reader for a record that is already acknowledged.
 const READ_US: u64 = 5_000_000;
-/// Longest wait of a consumer group, whose members come and go, for a record that is already acknowledged.
+/// Longest wait of a consumer group, whose members join and leave, for a record that is already acknowledged.
 const GROUP_US: u64 = 30_000_000;
 /// Longest time without an acknowledgement while a producer's records wait for one.
 const WRITE_US: u64 = 10_000_000;
@@ -30,7 +29,7 @@ const TOGETHER_US: u64 = 10_000;
 const FAULT_US: u64 = 5_000_000;
 /// Time after a leader change during which sends may fail.
 const LEADER_US: u64 = 1_500_000;
-/// Number of elections of one group within [`RESTLESS_US`] that is an anomaly when there is no fault.
+/// Number of elections of one Raft group within [`ELECTION_CHURN_WINDOW_US`] that is an anomaly when there is no fault.
 const ELECTIONS: usize = 4;
 const RESTLESS_US: u64 = 10_000_000;
 
@@ -38,6 +37,7 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
     if !events.iter().any(|event| matches!(event.what, What::Reach { .. })) {
         return;
     }
+
     let mut ages = Ages::default();
     for event in events {
         ages.take(event, found);
@@ -50,11 +50,12 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
 struct Ages {
     reach: Reach,
     votes: Votes,
-    /// Cached results of `since`, by process and partition; cleared when reachability or voters change.
+    /// Cached results of `available_since`, by process and partition; cleared when reachability or voters change.
     known: BTreeMap<(u32, Partition), Option<u64>>,
     /// Whether retention may delete records during the run.
     retention: bool,
-    /// Per process, in microseconds: a producer's delivery timeout, or the time by which a reader may exceed `READ_US`.
+    /// Per process, in microseconds: a producer's delivery timeout, or the time by which a reader may exceed
+    /// `READ_WAIT_MAX_US`.
     patience: BTreeMap<u32, u64>,
     producers: BTreeMap<(u32, Partition), Producer>,
     readers: BTreeMap<(u32, Partition), Reader>,
@@ -81,7 +82,7 @@ struct Reader {
     last: u64,
 }
 
-/// Returns the pseudo process id that stands for all readers of a group.
+/// Returns the pseudo process id that stands for all readers of a consumer group.
 fn of_group(group: u32) -> u32 {
     u32::MAX - group
 }
@@ -92,7 +93,8 @@ fn is_group(process: u32) -> bool {
 
 impl Ages {
     fn take(&mut self, event: &Event, found: &mut Vec<Anomaly>) {
-        let (now, process) = (event.at, event.process);
+        let now = event.at;
+        let process = event.process;
         match &event.what {
             What::Reach { well, apart, parted, deaf } => {
                 self.judge(now, found);
@@ -105,7 +107,7 @@ impl Ages {
             }
             What::Groups { groups } => self.votes.groups.clone_from(groups),
             What::Topic { retention } => self.retention = *retention,
-            // Records that retention removes before a group reaches them are never delivered.
+            // Records that retention removes before a consumer group reaches them are never delivered.
             What::Joined { group } if !self.retention => {
                 for partition in (0..).take(self.votes.groups.len()) {
                     let whose = (of_group(*group), partition);
@@ -174,10 +176,13 @@ impl Ages {
         if led.len() > ELECTIONS {
             led.pop_front();
         }
+
         let first = led.front().copied().unwrap_or(now);
         if led.len() == ELECTIONS && now - first <= RESTLESS_US && calm.is_some_and(|calm| calm + FAULT_US <= first) {
-            let text =
-                format!("{ELECTIONS} elections of group {group} within {}, with nothing wrong", secs(now - first));
+            let text = format!(
+                "Raft group {group} had {ELECTIONS} elections within {} while no fault was active",
+                secs(now - first)
+            );
             found.push(anomaly("leaders restless", group_place(group), text));
             led.clear();
         }
@@ -186,34 +191,41 @@ impl Ages {
     /// Records the outcome of a send, and reports it if it is late or an unexplained failure.
     fn ended(&mut self, now: u64, whose: (u32, Partition), value: Value, ok: bool, found: &mut Vec<Anomaly>) {
         self.judge_producer(now, whose, found);
+
         let Some(producer) = self.producers.get_mut(&whose) else { return };
         let Some(sent) = producer.open.remove(&value) else { return };
         let from = sent.max(producer.last);
+
         if ok {
             producer.last = now;
         } else {
             let oldest = if now - producer.failed.0 <= TOGETHER_US { producer.failed.1.min(sent) } else { sent };
             producer.failed = (now, oldest);
         }
+
         let oldest = producer.failed.1;
         let (process, partition) = whose;
         let patience = self.patience.get(&process).copied().unwrap_or(u64::MAX);
         found.extend(late_outcome(now - sent, patience, process, partition));
+
         if ok && self.is_left_behind(partition, from, now) {
-            let text =
-                format!("process {process} waited {} for an acknowledgement while others had theirs", secs(now - from));
+            let text = format!(
+                "process {process} waited {} for an acknowledgement while other producers received theirs",
+                secs(now - from)
+            );
             found.push(anomaly("left behind", partition, text));
         }
+
         let led = self.votes.groups.get(partition as usize).and_then(|group| self.led.get(group)?.back().copied());
         let settled = (self.reach.changed + FAULT_US).max(led.unwrap_or(0) + LEADER_US);
         if !ok && settled <= oldest && self.since(whose).is_some() {
-            let text = format!("process {process}: a record failed after {}, with nothing wrong", secs(now - sent));
+            let text = format!("process {process}: a send failed after {} while no fault was active", secs(now - sent));
             found.push(anomaly("failed for nothing", partition, text));
         }
     }
 
-    /// Whether a producer that waited from `from` to `now` was passed over: no fault was active, and other producers'
-    /// records were acknowledged in each quarter of the wait's last [`BEHIND_US`].
+    /// Whether a producer that waited from `from` to `now` was starved: no fault was active, and other producers'
+    /// records were acknowledged in each quarter of the wait's last [`STARVATION_MAX_US`].
     fn is_left_behind(&self, partition: Partition, from: u64, now: u64) -> bool {
         let acked = self.acked.get(&partition).map_or(&[][..], Vec::as_slice);
         let count = |quarters| acked.partition_point(|(_, at)| *at < now - quarters * BEHIND_US / 4);
@@ -222,11 +234,11 @@ impl Ages {
             && (0..4).all(|quarter| count(quarter) > count(quarter + 1))
     }
 
-    /// Records that a reader received records up to offset `last`.
+    /// Records that a reader received records up to offset `last_offset`.
     fn given(&mut self, now: u64, whose: (u32, Partition), last: u64, found: &mut Vec<Anomaly>) {
         self.judge_reader(now, whose, found);
         if let Some(reader) = self.readers.get_mut(&whose) {
-            // A group may get records again, so its position only rises.
+            // Records may be redelivered to a consumer group, so its position only increases.
             let next = if is_group(whose.0) { reader.next.max(Some(last + 1)) } else { Some(last + 1) };
             *reader = Reader { next, last: now };
         }
@@ -250,10 +262,13 @@ impl Ages {
         let (process, partition) = whose;
         let Some(producer) = self.producers.get(&whose) else { return };
         let Some(sent) = producer.open.values().next().copied() else { return };
-        let (waits, from) = (producer.open.len(), sent.max(producer.last));
+        let waits = producer.open.len();
+        let from = sent.max(producer.last);
+
         if now - from <= WRITE_US {
             return;
         }
+
         let patience = self.patience.get(&process).copied().unwrap_or(u64::MAX);
         let late = late_outcome(now - sent, patience, process, partition);
         let gap = self.since(whose).map(|since| now.saturating_sub(since.max(from))).filter(|gap| *gap > WRITE_US);
@@ -261,9 +276,11 @@ impl Ages {
             let text = format!("process {process}: {waits} records waited {} for an acknowledgement", secs(gap));
             anomaly("write gap", partition, text)
         });
+
         if late.is_none() && gap.is_none() {
             return;
         }
+
         found.extend(late.into_iter().chain(gap));
         // Restart the wait, so that it is reported once.
         if let Some(producer) = self.producers.get_mut(&whose) {
@@ -274,13 +291,17 @@ impl Ages {
     fn judge_reader(&mut self, now: u64, whose: (u32, Partition), found: &mut Vec<Anomaly>) {
         let (process, partition) = whose;
         let Some(Reader { next, last }) = self.readers.get(&whose) else { return };
+
         let most = if is_group(process) { GROUP_US } else { READ_US };
         let most = most + self.patience.get(&process).copied().unwrap_or(0);
         if now - last <= most {
             return;
         }
-        let (next, last) = (*next, *last);
+
+        let next = *next;
+        let last = *last;
         let Some(since) = self.since(whose) else { return };
+
         let acked = self.acked.get(&partition).map_or(&[][..], Vec::as_slice);
         let first = match next {
             Some(next) => acked.partition_point(|(offset, _)| *offset < next),
@@ -288,13 +309,18 @@ impl Ages {
             None => acked.partition_point(|(_, at)| *at < since.max(last) + most),
         };
         let Some((offset, at)) = acked.get(first) else { return };
+
         let waited = now.saturating_sub(since.max(last).max(*at));
         if waited <= most {
             return;
         }
-        let who =
-            if is_group(process) { format!("group {}", u32::MAX - process) } else { format!("process {process}") };
-        let text = format!("{who} was not given {offset} for {} after it was acknowledged", secs(waited));
+
+        let who = if is_group(process) {
+            format!("consumer group {}", u32::MAX - process)
+        } else {
+            format!("process {process}")
+        };
+        let text = format!("{who} had not received offset {offset} {} after its acknowledgement", secs(waited));
         found.push(anomaly("read late", partition, text));
         if let Some(reader) = self.readers.get_mut(&whose) {
             reader.last = now;
@@ -306,26 +332,28 @@ impl Ages {
         if let Some(known) = self.known.get(&whose) {
             return *known;
         }
+
         let (process, partition) = whose;
         let since = match is_group(process) {
-            // A group depends on many members and on a coordinator elsewhere, so it must progress only while there is
-            // no fault.
+            // A consumer group depends on many members and on a coordinator elsewhere, so it must progress only while
+            // there is no fault.
             true => self.reach.calm(),
             false => self.reach.hears(process).and_then(|hears| {
                 let (sets, places) = self.votes.of(partition).unwrap_or_else(|| self.reach.of_all());
                 Some(hears.max(self.reach.majority(&sets, &places)?))
             }),
         };
+
         self.known.insert(whose, since);
         since
     }
 }
 
-/// Returns an anomaly if a record's `age` exceeds its producer's delivery timeout, `patience`, by more than
-/// `OUTCOME_US`.
+/// Returns an anomaly if a record's `age` exceeds its producer's delivery `timeout` by more than `OUTCOME_GRACE_US`.
 fn late_outcome(age: u64, patience: u64, process: u32, partition: Partition) -> Option<Anomaly> {
     let is_late = age > patience.saturating_add(OUTCOME_US);
-    let text = || format!("process {process}: a record that had {} had no outcome for {}", secs(patience), secs(age));
+    let text =
+        || format!("process {process}: a send with a timeout of {} had no outcome for {}", secs(patience), secs(age));
     is_late.then(|| anomaly("outcome late", partition, text()))
 }
 
@@ -343,8 +371,7 @@ struct Reach {
     apart: BTreeSet<(u32, u32)>,
     parted: BTreeSet<u32>,
     deaf: BTreeSet<u32>,
-    /// Times at which the link from one node to another was restored; `unparted` has them for clients' access to a
-    /// node, `heard` for a client's access to all nodes.
+    /// Times at which the link from one node to another was restored.
     joined: BTreeMap<(u32, u32), u64>,
     unparted: BTreeMap<u32, u64>,
     heard: BTreeMap<u32, u64>,
@@ -356,11 +383,13 @@ impl Reach {
         let [well, parted, deaf] = sets;
         self.begun.get_or_insert(now);
         self.changed = now;
+
         self.all.extend(well);
         self.well.retain(|node, _| well.contains(node));
         for node in well {
             self.well.entry(*node).or_insert(now);
         }
+
         self.joined.extend(self.apart.difference(apart).map(|way| (*way, now)));
         self.unparted.extend(self.parted.difference(parted).map(|node| (*node, now)));
         self.heard.extend(self.deaf.difference(deaf).map(|process| (*process, now)));
@@ -401,12 +430,14 @@ impl Reach {
     fn majority(&self, sets: &[BTreeSet<u64>], places: &[Place]) -> Option<u64> {
         let up = places.iter().filter_map(|place| Some((place, self.node(place.node)?.max(place.since))));
         let up: Vec<_> = up.take(8).collect();
+
         let since = |some: u32| {
             let some: Vec<_> = up.iter().enumerate().filter(|(n, _)| some >> n & 1 == 1).map(|(_, one)| *one).collect();
             let has = |replica: &&u64| some.iter().any(|(place, _)| place.replica == **replica);
             if !sets.iter().all(|set| 2 * set.iter().filter(has).count() > set.len()) {
                 return None;
             }
+
             let mut since = some.iter().map(|(_, since)| *since).max()?;
             for (n, (a, _)) in some.iter().enumerate() {
                 for (b, _) in &some[..n] {
@@ -415,6 +446,7 @@ impl Reach {
             }
             Some(since)
         };
+
         (1..1u32 << up.len()).filter_map(since).min()
     }
 }
@@ -434,7 +466,7 @@ struct Votes {
     /// Per Raft group, the log index and voter sets (two during a membership change) of the newest membership entry.
     voters: BTreeMap<u64, (u64, Vec<BTreeSet<u64>>)>,
     opened: BTreeMap<(u64, u64), (Place, u64)>,
-    /// Per node, the number of the latest boot (run of its process) that opened a replica.
+    /// Per node, the latest incarnation that opened a replica.
     lives: BTreeMap<u32, u64>,
 }
 
@@ -449,6 +481,7 @@ impl Votes {
             Fact::Voters { group, index, sets } if self.voters.get(group).is_none_or(|(newest, _)| newest < index) => {
                 let set = |set: &str| set.split(',').filter_map(|replica| replica.parse().ok()).collect();
                 let before = self.voters.insert(*group, (*index, sets.split(' ').map(set).collect()));
+
                 // A learner was open earlier, but counts towards a majority only from now on.
                 let before = before.map(|(_, sets)| sets).unwrap_or_default();
                 for (_, (place, _)) in self.opened.range_mut((*group, 0)..=(*group, u64::MAX)) {

@@ -1,4 +1,4 @@
-//! Checks of committed offsets: they only rise, except by requested resets, and an acknowledged commit or reset is
+//! Checks of committed offsets: they only increase, except by requested resets, and an acknowledged commit or reset is
 //! visible.
 
 use super::{Anomaly, anomaly, groups::number, rising::Rising};
@@ -15,23 +15,26 @@ fn logged(events: &[Event], found: &mut Vec<Anomaly>) {
     // Every replica reports each entry; only the first report counts.
     let mut last: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     let mut asked: BTreeSet<(&str, Partition, u64)> = BTreeSet::new();
+
     for event in events {
         if let What::Admin { operation: Operation::Reset { of, partition, offset, .. } } = &event.what {
             asked.insert((of, *partition, *offset));
         }
+
         let What::Saw { fact: Fact::Committed { of, index, place, offset, reset }, .. } = &event.what else { continue };
         let before = last.get(&(of.as_str(), place.as_str())).copied();
         if before.is_some_and(|(at, _)| *index <= at) {
             continue;
         }
         last.insert((of, place), (*index, *offset));
+
         let partition = number(place);
         if *reset && !asked.contains(&(of.as_str(), partition, *offset)) {
-            let text = format!("{of} was reset to {offset} with entry {index}");
+            let text = format!("consumer group {of} was reset to offset {offset} by entry {index}");
             found.push(anomaly("reset of nobody", partition, text));
         }
         if let Some((_, before)) = before.filter(|(_, before)| !reset && offset < before) {
-            let text = format!("{of} went from {before} to {offset} with entry {index}");
+            let text = format!("consumer group {of} moved from offset {before} to {offset} at entry {index}");
             found.push(anomaly("commit regressed", partition, text));
         }
     }
@@ -42,6 +45,7 @@ fn told<'h>(events: &'h [Event], found: &mut Vec<Anomaly>) {
     let mut known: BTreeMap<(u32, Partition), Told> = BTreeMap::new();
     let mut newest: BTreeMap<(&'h str, Partition), Newest> = BTreeMap::new();
     let mut names: BTreeMap<u32, &'h str> = BTreeMap::new();
+
     for event in events {
         match &event.what {
             What::Saw { fact: Fact::Committed { of, index, place, reset, .. }, .. } => {
@@ -71,7 +75,7 @@ fn told<'h>(events: &'h [Event], found: &mut Vec<Anomaly>) {
                 let told = known.entry((*group, *partition)).or_default();
                 let moved = names.get(group).and_then(|of| newest.get(&(*of, *partition))).is_some_and(|n| n.moved);
                 if let Some((kind, text)) = told.answer(event.at, *asked, *offset, moved) {
-                    let text = format!("group {group}: asked at {asked} µs, {text}; the answer was {offset}");
+                    let text = format!("consumer group {group}: a query at {asked} µs returned {offset} {text}");
                     found.push(anomaly(kind, *partition, text));
                 }
             }
@@ -80,7 +84,7 @@ fn told<'h>(events: &'h [Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// The newest commit or reset of a group's partition that any replica of the coordinator's log reported.
+/// The newest commit or reset of a consumer group's partition that any replica of the coordinator's log reported.
 #[derive(Default)]
 struct Newest {
     index: u64,
@@ -96,17 +100,17 @@ impl Newest {
     }
 }
 
-/// The known bounds on a group's committed offset in one partition.
+/// The known bounds on a consumer group's committed offset in one partition.
 #[derive(Default)]
 struct Told {
     /// Lower bounds on the committed offset, learnt since the last reset.
     rising: Rising,
-    /// Time in microseconds at which the last reset was acknowledged: answers to earlier queries are not checked.
+    /// Time in microseconds at which the last reset was acknowledged: responses to earlier queries are not checked.
     since: u64,
     /// The exact offset after a reset, until the next commit.
     exact: Option<u64>,
-    /// Target offsets of unanswered resets, by the id of the requesting client; `lowest` has the same pairs sorted by
-    /// offset.
+    /// Target offsets of pending resets, by the id of the requesting client; `pending_by_offset` has the same pairs,
+    /// sorted by offset.
     open: BTreeMap<u32, u64>,
     lowest: BTreeSet<(u64, u32)>,
     /// The lowest target of resets with an unknown outcome, which may take effect at any time.
@@ -157,20 +161,23 @@ impl Told {
         }
     }
 
-    /// Checks the `offset` that a query made at time `asked` returned; returns the anomaly's kind and evidence, if any.
-    /// `moved` says whether a member has committed since the last reset was requested.
+    /// Checks the `offset` that a query made at time `requested_at` returned; returns the anomaly's kind and evidence,
+    /// if any.
     fn answer(&mut self, at: u64, asked: u64, offset: u64, moved: bool) -> Option<(&'static str, String)> {
         if asked < self.since {
             return None;
         }
+
         let may_come = self.may_come();
         if let Some(exact) = self.exact.filter(|exact| !moved && may_come.is_none() && *exact != offset) {
             return Some(("reset lost", format!("after a reset to {exact} and no commit")));
         }
+
         let bound = self.rising.before(asked);
         if may_come.is_none_or(|lowest| lowest > offset) && offset < bound {
-            return Some(("commit regressed", format!("after {bound} was told")));
+            return Some(("commit regressed", format!("after offset {bound} had been confirmed")));
         }
+
         self.rising.reached(at, offset);
         None
     }

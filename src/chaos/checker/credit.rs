@@ -28,10 +28,13 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
                 let account = accounts.entry((*life, *session, *link)).or_default();
                 account.sent[0] += records;
                 account.sent[1] += bytes;
+
                 for (i, unit) in ["records", "bytes"].into_iter().enumerate() {
-                    let (granted, sent) = (account.granted[i], account.sent[i]);
+                    let granted = account.granted[i];
+                    let sent = account.sent[i];
                     if sent > granted && sent - [*records, *bytes][i] <= granted {
-                        let text = format!("node {} sent {sent} {unit}, {granted} were granted", event.process);
+                        let text =
+                            format!("node {} sent {sent} {unit}, but only {granted} were granted", event.process);
                         found.push(anomaly("credit overdrawn", group_place(*link), text));
                     }
                 }

@@ -28,7 +28,8 @@ const LATE_US: u64 = 5_000_000;
 pub(super) struct Facts {
     pub(super) sent: u64,
     pub(super) redelivered: u64,
-    /// Number of sends without an acknowledgement; `sends_late` counts those acknowledged after [`LATE_US`] or more.
+    /// Number of sends without an acknowledgement; `sends_late` counts those acknowledged after [`LATE_SEND_US`] or
+    /// more.
     pub(super) sends_failed: u64,
     pub(super) sends_late: u64,
     /// The values in the order in which they were sent, by producer id and partition.

@@ -1,4 +1,4 @@
-//! Checks of consumer groups: each group gets every record, redeliveries are marked, no partition has two owners.
+//! Checks of consumer groups: each receives every record, redeliveries are marked, and no partition has two owners.
 
 use super::{Anomaly, anomaly, facts::Facts};
 use crate::chaos::history::{Event, Fact, Partition, What};
@@ -15,16 +15,21 @@ fn deliveries(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
         let What::Given { group, partition, offset, redelivered, .. } = event.what else { continue };
         let again = !given.entry((group, partition)).or_default().insert(offset);
         if again && !redelivered {
-            let text = format!("group {group} got offset {offset} again without being told");
+            let text = format!("consumer group {group} received offset {offset} again without the redelivery flag");
             found.push(anomaly("group unmarked", partition, text));
         }
     }
+
     let empty = BTreeSet::new();
     for group in &facts.groups {
         for (partition, log) in &facts.finals {
             let got = given.get(&(*group, *partition)).unwrap_or(&empty);
             if let Some(offset) = log.keys().find(|offset| !got.contains(offset)) {
-                found.push(anomaly("group lost", *partition, format!("group {group} never got offset {offset}")));
+                found.push(anomaly(
+                    "group lost",
+                    *partition,
+                    format!("consumer group {group} never received offset {offset}"),
+                ));
             }
         }
     }
@@ -36,11 +41,11 @@ pub(super) fn number(place: &str) -> Partition {
 }
 
 /// Partition ownership in one consumer group: a member owns a partition from its assignment until the member reports
-/// that it gave the partition up. An event costs time in proportion to the partitions that it names and that its member
-/// holds, not to the group's total.
+/// that it released the partition. An event costs time in proportion to the partitions that it names and that its
+/// member holds, not to the group's total.
 #[derive(Default)]
 struct Ownership<'h> {
-    /// Each member's partitions; for a partition that was revoked but not given up yet, the generation that revoked it.
+    /// Each member's partitions; for a partition that was revoked but not released yet, the generation that revoked it.
     held: BTreeMap<&'h str, BTreeMap<&'h str, Option<u64>>>,
     /// The members that hold each partition.
     holders: BTreeMap<&'h str, BTreeSet<&'h str>>,
@@ -62,7 +67,8 @@ pub(super) fn ownership(events: &[Event], found: &mut Vec<Anomaly>) -> u64 {
                 let group = groups.entry(of).or_default();
                 for (partition, other) in group.told(member, *generation, partitions) {
                     let text = format!(
-                        "{of}: {member} was told {partition} in generation {generation} while {other} had it ({} µs)",
+                        "consumer group {of}: {member} was assigned {partition} in generation {generation} \
+                         while {other} still owned it (at {} µs)",
                         event.at
                     );
                     found.push(anomaly("ownership overlaps", number(partition), text));
@@ -77,6 +83,7 @@ pub(super) fn ownership(events: &[Event], found: &mut Vec<Anomaly>) -> u64 {
             _ => {}
         }
     }
+
     groups.values().map(|group| group.looked).sum()
 }
 
@@ -89,12 +96,14 @@ impl<'h> Ownership<'h> {
             return Vec::new();
         }
         *newest = generation;
+
         let named: BTreeSet<&str> = partitions.split_whitespace().collect();
         let held = self.held.entry(member).or_default();
         self.looked += (held.len() + named.len()) as u64;
         for (_, revoked) in held.iter_mut().filter(|(partition, _)| !named.contains(*partition)) {
             revoked.get_or_insert(generation);
         }
+
         let mut overlaps = Vec::new();
         for partition in named {
             let holders = self.holders.entry(partition).or_default();
@@ -125,7 +134,8 @@ impl<'h> Ownership<'h> {
             for partition in held.keys() {
                 self.holders.entry(partition).or_default().remove(member);
             }
-            // Later answers of a former coordinator to this member do not count.
+
+            // Later responses of a former coordinator to this member do not count.
             self.told.insert(member, generation + 1);
         }
     }

@@ -1,5 +1,5 @@
 //! Checks that watermarks and log starts never go back: across all responses in real-time order, and per replica within
-//! one boot.
+//! one incarnation.
 
 use super::{Anomaly, anomaly, facts::Facts, rising::Rising};
 use crate::chaos::history::{Event, Fact, Partition, What};
@@ -23,13 +23,14 @@ fn answers(events: &[Event], found: &mut Vec<Anomaly>) {
             What::Latest { partition, asked, offset } => {
                 let bound = known.entry(*partition).or_default().before(*asked);
                 if *offset < bound {
-                    let text = format!("asked at {asked} µs, after {bound} was known; the answer was {offset}");
+                    let text = format!("a query at {asked} µs returned {offset} after {bound} had been observed");
                     found.push(anomaly("watermark regressed", *partition, text));
                 }
                 (*partition, *offset)
             }
             _ => continue,
         };
+
         known.entry(partition).or_default().reached(event.at, mark);
     }
 }
@@ -42,12 +43,13 @@ fn replicas(events: &[Event], found: &mut Vec<Anomaly>) {
         else {
             continue;
         };
+
         let now = (*log_start, *high_watermark);
         let Some(before) = marks.insert((*life, *group, *replica), now) else { continue };
         for (kind, before, now) in [("log start regressed", before.0, now.0), ("watermark regressed", before.1, now.1)]
         {
             if now < before {
-                let text = format!("node {}'s went from {before} to {now} at {} µs", event.process, event.at);
+                let text = format!("on node {} it dropped from {before} to {now} at {} µs", event.process, event.at);
                 found.push(anomaly(kind, *partition, text));
             }
         }
@@ -61,7 +63,7 @@ fn out_of_range(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
         let start = facts.starts.get(partition).copied().unwrap_or(0);
         let end = log.keys().next_back().map_or(start, |last| last + 1);
         if (start..=end).contains(offset) {
-            let text = format!("process {} stood at {offset}, the log is {start}..{end}", event.process);
+            let text = format!("process {} was at offset {offset}, and the log spans {start}..{end}", event.process);
             found.push(anomaly("false out-of-range", *partition, text));
         }
     }

@@ -2,9 +2,9 @@
 //! what nodes reported about themselves. Names follow Jepsen's Kafka workload where it has one.
 //!
 //! A value is the unique number that a test record carries. The final read is the read of all partitions at the end of
-//! a run, after healing (the end of all injected faults). A boot is one run of a node's process. A waiter is a fetch
-//! that is parked until its partition reaches a mark (an offset or a byte count); a turn is one round in which a
-//! replica handles its pending messages.
+//! a run, after healing (the end of all injected faults). An incarnation is one run of a node's process. A waiter is a
+//! fetch that is parked until its partition reaches a threshold (an offset or a byte count); a turn is one round in
+//! which a replica handles its pending messages.
 //!
 //! | family | anomaly | definition |
 //! |---|---|---|
@@ -12,55 +12,55 @@
 //! | | unseen | a value was acknowledged above the last offset of the final read |
 //! | | inconsistent offset | one offset holds two values, by acks, reads or the final read |
 //! | | duplicate | one value at two offsets |
-//! | | aborted read | a value that surely was not appended was read |
+//! | | aborted read | a value that certainly was not appended was read |
 //! | | gap | the final read misses an offset between two others |
 //! | | value of nobody | a partition holds a value that no producer sent to it |
 //! | | no final read | values were acknowledged in a partition that the final read left out |
-//! | | damaged batch | a batch was served that does not verify |
+//! | | damaged batch | a batch was served that fails verification |
 //! | | trimmed without cause | an acknowledged or read value is below the final log start, although the topic has no retention |
-//! | | epochs differ | an offset was delivered with two leader epochs, epochs fall as offsets rise, or a record was acknowledged in an epoch before its own |
-//! | | served late | with all healed, a write or a change of a topic took more than 20 s |
-//! | `order` | reordered | two values of one producer are stored in another order than they were sent |
+//! | | epochs differ | an offset was delivered with two leader epochs, epochs decrease as offsets increase, or a record was acknowledged in an epoch before its own |
+//! | | served late | after healing, a write or a change of a topic took more than 20 s |
+//! | `order` | reordered | two values of one producer are stored in a different order than they were sent |
 //! | | nonmonotonic send | a producer's later value was acknowledged at a lower offset |
 //! | | internal poll skip, internal nonmonotonic poll | within one poll an assigned reader skipped records or went back; or a group member skipped acknowledged records or went back, and the later record was not marked as redelivered |
 //! | | poll skip, nonmonotonic poll | an assigned reader skipped records or went back between two polls |
 //! | | G0 | a value was acknowledged before a value at a lower offset was sent |
 //! | | G1c | a value was read before a value at a lower offset was sent |
-//! | `marks` | watermark regressed | a query returned less than an earlier response, acknowledgement or delivery had shown; or a replica's watermark went back within one boot |
-//! | | log start regressed | a replica's log start went back within one boot |
-//! | | false out-of-range | a consumer between the final log start and end was told out-of-range |
-//! | `trims` | trimmed too early | a log start moved above a record that is younger than its topic keeps, with no clock that jumped |
+//! | `watermarks` | watermark regressed | a query returned less than an earlier response, acknowledgement or delivery had shown; or a replica's watermark went back within one incarnation |
+//! | | log start regressed | a replica's log start went back within one incarnation |
+//! | | false out-of-range | a consumer between the final log start and end received an out-of-range error |
+//! | `retention` | trimmed too early | a log start moved past a record that is younger than the retention time, and clock skew does not explain it |
 //! | `replicas` | replicas differ | two replicas of a partition are not equal at the end |
 //! | | entries differ | two replicas applied different entries at one index |
 //! | | checkpoints differ | two replicas' states differ at one boundary |
-//! | | two leaders | two replicas of a group lead one term |
-//! | `promises` | durable entries lost | a replica started with fewer entries than it had reported durable |
+//! | | two leaders | two replicas of a Raft group lead the same term |
+//! | `durability` | durable entries lost | a replica started with fewer entries than it had reported durable |
 //! | | state ahead of its log | a replica started with a state that includes entries missing from its log |
-//! | | damaged by itself | a node finds its files damaged, and nobody touched them |
-//! | | stopped by itself | a node ended, and nothing was wrong with its disk |
-//! | `groups` | group lost | a group never got a record of the final read |
-//! | | group unmarked | a group got an offset twice and the later delivery was not marked as redelivered |
-//! | | ownership overlaps | a member was assigned a partition that another member had not given up |
-//! | `commits` | commit regressed | a group's committed offset went back without a reset, in its coordinator's log or in answers, or below what a member was told is committed |
+//! | | damaged by itself | a node found its files damaged, although no fault modified them |
+//! | | stopped by itself | a node stopped, although its disk was healthy |
+//! | `groups` | group lost | a consumer group never received a record of the final read |
+//! | | group unmarked | a consumer group received an offset twice and the later delivery was not marked as redelivered |
+//! | | ownership overlaps | a member was assigned a partition that another member had not released |
+//! | `commits` | commit regressed | a consumer group's committed offset went back without a reset, in its coordinator's log or in responses, or fell below an acknowledged commit |
 //! | | reset lost | after an acknowledged reset and before any commit, a query returned another committed offset |
-//! | | reset of nobody | a coordinator's log has a reset that nobody asked for |
-//! | `topics` | topic lost | a topic is missing although its creation was acknowledged and nobody asked for its deletion |
-//! | | topic came back | a topic exists although its deletion was acknowledged and nobody asked for its creation |
+//! | | reset of nobody | a coordinator's log has a reset that was never requested |
+//! | `topics` | topic lost | a topic is missing although its creation was acknowledged and its deletion was never requested |
+//! | | topic came back | a topic exists although its deletion was acknowledged and no later creation was requested |
 //! | | topic made twice | a topic's creation was acknowledged while the topic existed |
-//! | | topic of nobody | a topic exists that nobody asked for |
-//! | | partitions differ | at the end a topic has fewer partitions than were acknowledged, or a number that nobody asked for |
-//! | `wakes` | woken late | a waiter was not woken in the virtual instant in which its mark was reached; in real time: before its replica reported two more turns |
+//! | | topic of nobody | a topic exists that was never requested |
+//! | | partitions differ | at the end a topic has fewer partitions than were acknowledged, or a number that was never requested |
+//! | `wakeups` | woken late | a waiter was not woken in the virtual instant in which its threshold was reached; in real time: before its replica reported two more turns |
 //! | `credit` | credit overdrawn | more was sent to a subscription than was granted |
 //! | `queues` | key overlap, key reordered | a job was delivered while another job of its key was being processed, or after a later job of its key |
-//! | | settled then delivered | a job came again after it was acknowledged as done |
-//! | | credit exceeded, released twice | a worker had more jobs than it asked for; a scheduled job came to its topic twice |
+//! | | settled then delivered | a job was redelivered after it was acknowledged as done |
+//! | | credit exceeded, released twice | a worker held more jobs than its credit; a scheduled job was released to its topic twice |
 //! | | attempts lost | a job's attempt number was not above the number of its acknowledged failures |
 //! | | dead-lettered twice, left in two ways, left in none or two ways | a job did not end exactly once, as done or as a dead letter; or the queue's own counts disagree with that |
-//! | `ages` | write gap | a producer's records waited over 10 s for an acknowledgement, while a majority of the partition's voters was up, connected and reachable |
-//! | | left behind | a producer had no acknowledgement for 2 s while others kept getting theirs, with no fault active |
+//! | `liveness` | write gap | a producer's records waited over 10 s for an acknowledgement, while a majority of the partition's voters was up, connected and reachable |
+//! | | left behind | a producer had no acknowledgement for 2 s while others kept receiving theirs, with no fault active |
 //! | | outcome late | a record had no outcome a second after its producer's delivery timeout |
 //! | | failed for nothing | a record failed, and neither a fault nor a change of leader came shortly before it was sent |
-//! | | read late | a reader got nothing for 5 s, a group for 30 s, while an acknowledged record was available to it |
+//! | | read late | a reader received nothing for 5 s, a consumer group for 30 s, while an acknowledged record was available to it |
 //! | | leaders restless | a Raft group elected a leader four times within 10 s, with no fault active |
 //!
 //! Elle's other cycles need transactions; where each operation touches one partition once, an order of offsets that
@@ -145,6 +145,7 @@ pub fn check(history: &History) -> Verdict {
     let events = &history.events;
     let facts = Facts::gather(events);
     let mut found = Vec::new();
+
     writes::check(events, &facts, &mut found);
     order::check(events, &facts, &mut found);
     marks::check(events, &facts, &mut found);
@@ -158,8 +159,10 @@ pub fn check(history: &History) -> Verdict {
     credit::check(events, &mut found);
     queues::check(events, &mut found);
     ages::check(events, &mut found);
+
     found.sort_by(|a: &Anomaly, b| (a.kind, a.evidence.len(), a).cmp(&(b.kind, b.evidence.len(), b)));
     found.dedup();
+
     Verdict {
         sent: facts.sent,
         acked: facts.acked.len() as u64,

@@ -21,13 +21,18 @@ fn sends(facts: &Facts, found: &mut Vec<Anomaly>) {
         .map(|(partition, log)| (*partition, log.iter().map(|(offset, value)| (*value, *offset)).collect()))
         .collect();
     let none = BTreeMap::new();
+
     for ((process, partition), values) in &facts.order {
         let place = places.get(partition).unwrap_or(&none);
         let stands = |value: &Value| place.get(value).copied();
         let acked = |value: &Value| facts.acked.get(value).map(|(_, offset)| *offset);
-        let what = |(first, at): (Value, u64), (second, before): (Value, u64)| {
-            format!("process {process} sent {first} before {second}; they stand at {at} and {before}")
+        let what = |(first, first_offset): (Value, u64), (second, second_offset): (Value, u64)| {
+            format!(
+                "process {process} sent {first} before {second}, \
+                 but their offsets are {first_offset} and {second_offset}"
+            )
         };
+
         if let Some((first, second)) = descent(values, stands) {
             found.push(anomaly("reordered", *partition, what(first, second)));
         }
@@ -37,7 +42,7 @@ fn sends(facts: &Facts, found: &mut Vec<Anomaly>) {
     }
 }
 
-/// Finds the first two consecutive values whose offsets do not rise, skipping values without an offset.
+/// Finds the first two consecutive values whose offsets do not increase, skipping values without an offset.
 fn descent(values: &[Value], place: impl Fn(&Value) -> Option<u64>) -> Option<((Value, u64), (Value, u64))> {
     let placed: Vec<(Value, u64)> = values.iter().filter_map(|value| Some((*value, place(value)?))).collect();
     placed.windows(2).find(|pair| pair[0].1 >= pair[1].1).map(|pair| (pair[0], pair[1]))
@@ -60,7 +65,7 @@ fn polls(events: &[Event], found: &mut Vec<Anomaly>) {
                         (std::cmp::Ordering::Less, 0) => "nonmonotonic poll",
                         (std::cmp::Ordering::Less, _) => "internal nonmonotonic poll",
                     };
-                    let text = format!("process {} was at {expected} and was given {offset}", event.process);
+                    let text = format!("process {} expected offset {expected} but received {offset}", event.process);
                     found.push(anomaly(kind, *partition, text));
                 }
             }
@@ -69,8 +74,8 @@ fn polls(events: &[Event], found: &mut Vec<Anomaly>) {
     }
 }
 
-/// Checks that within one poll of a group member a partition's offsets rise and skip no acknowledged record. Between
-/// polls the partition may move to other members, or be read again.
+/// Checks that within one poll of a group member a partition's offsets increase and skip no acknowledged record.
+/// Between polls the partition may move to other members, or be read again.
 fn member_polls(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
     let mut polls: BTreeMap<(u32, u32), BTreeMap<Partition, u64>> = BTreeMap::new();
     for event in events {
@@ -82,14 +87,16 @@ fn member_polls(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
             What::Given { group, partition, offset, redelivered, .. } => (group, partition, offset, redelivered),
             _ => continue,
         };
+
         // A consumer that does not record where its polls begin is not checked.
         let Some(poll) = polls.get_mut(&(event.process, group)) else { continue };
         let Some(before) = poll.insert(partition, offset).filter(|_| !redelivered) else { continue };
-        let text = |what: String| format!("process {} was given {before} and then {offset}{what}", event.process);
+
+        let text = |what: String| format!("process {} received offset {before} and then {offset}{what}", event.process);
         if offset <= before {
             found.push(anomaly("internal nonmonotonic poll", partition, text(String::new())));
         } else if let Some(skipped) = acked_between(facts, partition, before + 1, offset) {
-            let what = format!("; {skipped} was acknowledged");
+            let what = format!("; offset {skipped} was acknowledged");
             found.push(anomaly("internal poll skip", partition, text(what)));
         }
     }
@@ -113,11 +120,13 @@ fn cycles(facts: &Facts, found: &mut Vec<Anomaly>) {
             {
                 let how = if known.read { "read" } else { "acknowledged" };
                 let text = format!(
-                    "{behind} at offset {at} was {how} at {} µs; {value} was sent at {} µs and stands at {offset}",
+                    "value {behind} at offset {at} was {how} at {} µs; \
+                     value {value} was sent at {} µs and is at offset {offset}",
                     known.at, sent.at
                 );
                 found.push(anomaly(if known.read { "G1c" } else { "G0" }, *partition, text));
             }
+
             if let Some(known) = facts.known.get(value)
                 && earliest.is_none_or(|(before, ..)| known.at < before.at)
             {

@@ -1,12 +1,13 @@
 //! Durability checks: entries that a replica reported as synced are there when it restarts, its state machine is not
 //! ahead of its log, and a power loss damages no file. Also checks that a node whose disk has not failed does not stop
-//! by itself.
+//! unexpectedly.
 
 use super::{Anomaly, anomaly, group_place};
 use crate::chaos::history::{Event, Fact, What};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A replica's durability promise: the node that hosts it, and the index below which it reported all entries as synced.
+/// The durable part of a replica's log: the node that hosts the replica, and the index below which it reported all
+/// entries as synced.
 struct Promise {
     node: u32,
     end: u64,
@@ -25,11 +26,12 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
                 continue;
             }
             What::Stopped { why, disk_failed: false } if !tampered.contains(&node) => {
-                found.push(anomaly("stopped by itself", 0, format!("node {node}, whose disk is sound: {why}")));
+                found.push(anomaly("stopped by itself", 0, format!("node {node} stopped with a healthy disk: {why}")));
                 continue;
             }
             _ => continue,
         };
+
         match fact {
             Fact::Kept { group, replica, end } => {
                 let promise = promises.entry((*group, *replica)).or_insert(Promise { node, end: 0 });
@@ -41,22 +43,27 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
                 }
             }
             Fact::Opened { group, replica, end, state } => {
-                let who = format!("replica {replica} of group {group} on node {node}");
+                let who = format!("replica {replica} of Raft group {group} on node {node}");
                 let promised = promises.insert((*group, *replica), Promise { node, end: *end }).map_or(0, |p| p.end);
+
                 if *end < promised {
                     let text = format!(
-                        "{who} said that entries below {promised} are on disk; it came back with those below {end}"
+                        "{who} reported entries below {promised} as durable, \
+                         but restarted with only those below {end}"
                     );
                     found.push(anomaly("durable entries lost", group_place(*group), text));
                 }
                 if state > end {
-                    let text = format!("{who} came back with entries below {end}, and a state of those below {state}");
+                    let text =
+                        format!("{who} restarted with entries below {end}, but its state includes those below {state}");
                     found.push(anomaly("state ahead of its log", group_place(*group), text));
                 }
             }
             Fact::Faulty { group, replica, why } if !tampered.contains(&node) => {
-                let text =
-                    format!("replica {replica} of group {group} on node {node}, whose files nobody touched: {why}");
+                let text = format!(
+                    "replica {replica} of Raft group {group} on node {node} is damaged, \
+                     although no fault modified its files: {why}"
+                );
                 found.push(anomaly("damaged by itself", group_place(*group), text));
             }
             _ => {}

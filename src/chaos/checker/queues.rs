@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type Place = (Partition, u64);
 
-/// A delivery of a job to a worker: the job's partition and offset, and the times at which the work began and ended.
+/// A delivery of a job to a worker: the job's partition and offset, and the times at which the work started and
+/// stopped.
 struct Work {
     place: Place,
     begun: u64,
@@ -18,7 +19,7 @@ struct Work {
 struct Seen {
     /// The lease time in microseconds, if the queue keeps each key in order.
     keyed_us: Option<u64>,
-    /// Deliveries by partition and job key, in the order in which they began.
+    /// Deliveries by partition and job key, in the order in which they started.
     of_key: BTreeMap<(Partition, u64), Vec<Work>>,
     keys: BTreeMap<Place, u64>,
     /// Time at which each job's completion was acknowledged.
@@ -38,40 +39,51 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
     for event in events {
         seen.take(event, found);
     }
+
     for ((partition, offset), letters) in &seen.letters {
         if *letters > 1 {
-            let text = format!("job {offset} is a dead letter {letters} times");
+            let text = format!("job {offset} was dead-lettered {letters} times");
             found.push(anomaly("dead-lettered twice", *partition, text));
         }
         if seen.done.contains_key(&(*partition, *offset)) {
-            let text = format!("job {offset} is done, and a dead letter");
+            let text = format!("job {offset} was both completed and dead-lettered");
             found.push(anomaly("left in two ways", *partition, text));
         }
     }
+
     for event in events {
         if let What::ScheduleLeft { released } = event.what
             && released != seen.released.len() as u64
         {
-            let text = format!("the schedule released {released} jobs by its word, and {} came", seen.released.len());
+            let text = format!("the schedule reports {released} released jobs, but {} arrived", seen.released.len());
             found.push(anomaly("left in none or two ways", 0, text));
         }
+
         let What::QueueLeft { partition, end, settled } = event.what else { continue };
         let letters = seen.letters.keys().filter(|place| place.0 == partition).count() as u64;
         let done = seen.done.keys().filter(|place| place.0 == partition).count() as u64;
         let [accepted, dead, ..] = settled;
+
         if settled.iter().sum::<u64>() != end {
-            let text = format!("of {end} jobs {settled:?} were accepted, dead, expired and purged");
+            let text = format!("the accepted, dead, expired and purged counts {settled:?} do not sum to {end} jobs");
             found.push(anomaly("left in none or two ways", partition, text));
         }
+
         let is_worked = |place: &&Place| place.0 == partition && !seen.letters.contains_key(place);
         let worked = seen.keys.keys().filter(is_worked).count() as u64;
         if accepted > worked {
-            let text = format!("{accepted} done by its word, and workers had {worked} that are no dead letters");
+            let text = format!(
+                "the queue reports {accepted} jobs as done, but workers received only {worked} \
+                 that were not dead-lettered"
+            );
             found.push(anomaly("left in none or two ways", partition, text));
         }
+
         if dead != letters || accepted < done {
-            let text =
-                format!("{dead} dead and {accepted} done, by its word; {letters} letters and {done} told to workers");
+            let text = format!(
+                "the queue reports {dead} dead and {accepted} done jobs; \
+                 clients saw {letters} dead letters and {done} confirmed completions"
+            );
             found.push(anomaly("left in none or two ways", partition, text));
         }
     }
@@ -84,25 +96,29 @@ impl Seen {
                 (self.keyed_us, self.credit) = (is_keyed.then_some(lease_ms * 1_000), credit);
             }
             What::JobReleased { partition, job } if !self.released.insert(job) => {
-                found.push(anomaly("released twice", partition, format!("scheduled job {job} came more than once")));
+                found.push(anomaly("released twice", partition, format!("scheduled job {job} arrived more than once")));
             }
             What::JobBegun { partition, offset, key, attempt } => {
                 let place = (partition, offset);
                 if let Some(done) = self.done.get(&place) {
-                    let text = format!("job {offset} was done at {done} µs, and given at {} µs", event.at);
+                    let text = format!("job {offset} was completed at {done} µs and redelivered at {} µs", event.at);
                     found.push(anomaly("settled then delivered", partition, text));
                 }
+
                 let failures = self.failures.get(&place).copied().unwrap_or(0);
                 if attempt <= failures {
-                    let text = format!("job {offset} had failed {failures} times, and came as attempt {attempt}");
+                    let text =
+                        format!("job {offset} had failed {failures} times, but was delivered as attempt {attempt}");
                     found.push(anomaly("attempts lost", partition, text));
                 }
+
                 let working = self.working.entry(event.process).or_default();
                 *working += 1;
                 if *working > self.credit {
-                    let text = format!("worker {} had {working} jobs with a credit of {}", event.process, self.credit);
+                    let text = format!("worker {} held {working} jobs with a credit of {}", event.process, self.credit);
                     found.push(anomaly("credit exceeded", partition, text));
                 }
+
                 self.keys.insert(place, key);
                 self.begin(event.at, place, key, found);
             }
@@ -128,17 +144,19 @@ impl Seen {
             let still = |work: &&Work| work.ended.is_none() && at < work.begun + lease_us;
             if let Some(other) = works.iter().rev().take(8).find(still) {
                 let text = format!(
-                    "job {} of key {key} was given at {at} µs while a worker was at {}",
+                    "job {} of key {key} was delivered at {at} µs while job {} was being processed",
                     place.1, other.place.1
                 );
                 found.push(anomaly("key overlap", place.0, text));
             }
+
             // A job is redelivered until it is done or dead; no later job of its key may be delivered before then.
             if let Some(later) = works.iter().map(|work| work.place.1).max().filter(|later| *later > place.1) {
-                let text = format!("job {} of key {key} was given behind {later}", place.1);
+                let text = format!("job {} of key {key} was delivered after job {later}", place.1);
                 found.push(anomaly("key reordered", place.0, text));
             }
         }
+
         works.push(Work { place, begun: at, ended: None });
     }
 }

@@ -18,7 +18,8 @@ fn leaders(events: &[Event], found: &mut Vec<Anomaly>) {
         let (node, one) = *first.entry((*group, *term)).or_insert((event.process, *replica));
         if one != *replica {
             let text = format!(
-                "group {group}: replica {one} on node {node} and replica {replica} on node {} lead term {term}",
+                "Raft group {group}: replica {one} on node {node} and replica {replica} on node {} \
+                 both lead term {term}",
                 event.process
             );
             found.push(anomaly("two leaders", group_place(*group), text));
@@ -47,7 +48,8 @@ fn served(events: &[Event], found: &mut Vec<Anomaly>) {
 type First = BTreeMap<(u64, u64), (u32, u64)>;
 
 fn same_at_index(events: &[Event], found: &mut Vec<Anomaly>) {
-    let (mut entries, mut states) = (First::new(), First::new());
+    let mut entries = First::new();
+    let mut states = First::new();
     for event in events {
         let What::Saw { fact, .. } = &event.what else { continue };
         let (kind, known, (group, index, digest)) = match fact {
@@ -59,10 +61,11 @@ fn same_at_index(events: &[Event], found: &mut Vec<Anomaly>) {
             }
             _ => continue,
         };
+
         let (node, first) = *known.entry((group, index)).or_insert((event.process, digest));
         if first != digest {
             let text = format!(
-                "group {group} at index {index}: node {node} has {first:016x}, node {} has {digest:016x}",
+                "Raft group {group} at index {index}: node {node} has {first:016x}, node {} has {digest:016x}",
                 event.process
             );
             found.push(anomaly(kind, group_place(group), text));

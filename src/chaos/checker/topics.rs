@@ -1,9 +1,9 @@
 //! Checks that topics exist from their creation to their deletion, and at no other time.
 //!
 //! The check tracks the possible states of each topic: present, absent, or both. A response leaves one state, or both
-//! if another request was concurrent; an unanswered request may take effect at any later time. Clients retry when a
-//! response is lost, so a creation that is refused because the topic exists, or a deletion refused because it does not,
-//! may itself have made the change. Such a refusal shows only the current state.
+//! if another request was concurrent; a pending request may take effect at any later time. Clients retry when a
+//! response is lost, so a creation that is rejected because the topic exists, or a deletion rejected because it does
+//! not, may itself have made the change. Such a rejection shows only the current state.
 
 use super::{Anomaly, anomaly};
 use crate::chaos::history::{Because, Event, Operation, What};
@@ -23,7 +23,7 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
             }
             What::Topics { topics: named, last } => {
                 for name in named.keys().filter(|name| !topics.contains_key(name.as_str())) {
-                    found.push(anomaly("topic of nobody", 0, format!("{name} is there at {} µs", event.at)));
+                    found.push(anomaly("topic of nobody", 0, format!("{name} exists at {} µs", event.at)));
                 }
                 if *last {
                     for (name, topic) in &topics {
@@ -58,13 +58,12 @@ fn wish(operation: &Operation) -> Option<(&str, Wish)> {
 
 /// The possible states of a topic.
 struct Topic {
-    /// Whether the topic may exist; `absent` may be true at the same time.
+    /// Whether the topic may exist; `may_be_absent` may be true at the same time.
     present: bool,
     absent: bool,
-    /// Unanswered requests by client id, each with the number of requests that had been answered (`answers`) when it
-    /// was made.
+    /// Pending requests by client id, each with the value of `response_count` when it was made.
     open: BTreeMap<u32, (Wish, u64)>,
-    /// Numbers of creations and deletions that may still take effect: unanswered, or with an unknown outcome.
+    /// Numbers of creations and deletions that may still take effect: pending, or with an unknown outcome.
     creations: u64,
     deletions: u64,
     answers: u64,
@@ -112,11 +111,11 @@ impl Topic {
         self.may();
     }
 
-    /// Applies `change` to the count of creations or of deletions that may still take effect, whichever `wish` is.
-    fn count(&mut self, wish: Wish, change: impl FnOnce(u64) -> u64) {
+    /// Applies `adjust` to the count of creations or of deletions that may still take effect, whichever `change` is.
+    fn count(&mut self, wish: Wish, adjust: impl FnOnce(u64) -> u64) {
         match wish {
-            Wish::Create(_) => self.creations = change(self.creations),
-            Wish::Delete => self.deletions = change(self.deletions),
+            Wish::Create(_) => self.creations = adjust(self.creations),
+            Wish::Delete => self.deletions = adjust(self.deletions),
             // An alteration does not change whether the topic exists.
             Wish::Alter(_) => {}
         }
@@ -129,7 +128,7 @@ impl Topic {
         self.absent |= self.present && self.deletions > 0;
     }
 
-    /// Removes the pending request of client `process`; returns whether no other request was answered since this one
+    /// Removes the pending request of client `process`; returns whether no other request completed since this one
     /// was made.
     fn answered(&mut self, process: u32) -> bool {
         let Some((wish, since)) = self.open.remove(&process) else { return false };
@@ -138,7 +137,7 @@ impl Topic {
         since + 1 == self.answers
     }
 
-    /// Records that the topic existed (`there`), or did not, at some moment since client `process` made its request;
+    /// Records that the topic existed, or did not, at some moment since client `process` made its request;
     /// returns the kind of anomaly, if any.
     fn is(&mut self, process: u32, there: bool) -> Option<&'static str> {
         let alone = self.answered(process);

@@ -38,6 +38,7 @@ pub(super) fn check(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
     let Some(keeps) = facts.keeps_us else { return };
     let mut starts: BTreeMap<Partition, u64> = BTreeMap::new();
     let mut clocks = Clocks::default();
+
     for event in events {
         let (partition, start) = match &event.what {
             What::Clock { ahead_ms } => {
@@ -50,16 +51,19 @@ pub(super) fn check(events: &[Event], facts: &Facts, found: &mut Vec<Anomaly>) {
             What::Final { partition, start, .. } => (*partition, *start),
             _ => continue,
         };
+
         let before = starts.entry(partition).or_default();
         if start <= *before {
             continue;
         }
+
         let gone = std::mem::replace(before, start)..start;
         if let Some((sent, offset)) = youngest(facts, partition, gone)
             && event.at.saturating_sub(sent) + clocks.slack_us() < keeps
         {
             let text = format!(
-                "offset {offset} was sent at {sent} µs and is below the log start {start} at {} µs; records are kept for {} ms",
+                "offset {offset} was sent at {sent} µs and is below the log start {start} at {} µs; \
+                 the retention time is {} ms",
                 event.at,
                 keeps / 1_000
             );

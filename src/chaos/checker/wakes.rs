@@ -1,10 +1,11 @@
-//! Checks that parked fetches are woken on time. A waiter is a fetch that is parked until its partition reaches a mark:
-//! a high watermark or a byte count. It must be woken in the turn (one round of the replica's message handling) in
-//! which its mark is reached: in a simulation's virtual time, at the same instant. A token identifies a waiter.
+//! Checks that parked fetches are woken on time. A waiter is a fetch that is parked until its partition reaches a
+//! threshold: a high watermark or a byte count. It must be woken in the turn (one round of the replica's message
+//! handling) in which its threshold is reached: in a simulation's virtual time, at the same instant. A token identifies
+//! a waiter.
 //!
-//! In real time a thread may stall between the mark and the wake-up, so turns are counted: a replica reports its marks
-//! at most once per turn, and wakes waiters at the turn's end. A waiter parked in a turn may see that turn's marks
-//! first, so it is late at the second report.
+//! In real time a thread may stall between reaching the threshold and the wake-up, so turns are counted: a replica
+//! reports its watermarks at most once per turn, and wakes waiters at the turn's end. A waiter parked in a turn may see
+//! that turn's watermarks first, so it is late at the second report.
 
 use super::{Anomaly, anomaly};
 use crate::chaos::history::{Event, Fact, Partition, What};
@@ -15,12 +16,12 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Replica {
     bytes: u64,
     offset: u64,
-    /// Waiters that are not yet due, as mark and token: index 0 for byte marks, 1 for offset marks.
+    /// Waiters that are not yet due, as threshold and token: index 0 for byte counts, 1 for offsets.
     waiting: [BTreeSet<(u64, u64)>; 2],
     places: BTreeMap<u64, Waiter>,
-    /// Waiters whose mark is reached but that have not been woken yet, ordered by when they became due.
+    /// Waiters whose threshold is reached but that have not been woken yet, ordered by when they became due.
     due: BTreeSet<(Due, u64)>,
-    /// Number of times that the replica reported its marks.
+    /// Number of times that the replica reported its watermarks.
     turns: u64,
 }
 
@@ -28,11 +29,11 @@ struct Waiter {
     partition: Partition,
     unit: usize,
     at: u64,
-    /// Moment at which the waiter's mark was reached.
+    /// Moment at which the waiter's threshold was reached.
     due: Option<Due>,
 }
 
-/// The time and the replica's turn at which a mark was reached.
+/// The time and the replica's turn at which a threshold was reached.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Due {
     at: u64,
@@ -42,6 +43,7 @@ struct Due {
 pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
     let mut replicas: BTreeMap<(u64, u64), Replica> = BTreeMap::new();
     let is_real = events.iter().any(|event| matches!(event.what, What::RealTime));
+
     for event in events {
         let What::Saw { life, fact } = &event.what else { continue };
         let late = match fact {
@@ -61,9 +63,11 @@ pub(super) fn check(events: &[Event], found: &mut Vec<Anomaly>) {
             }
             _ => None,
         };
+
         if let Some((partition, mark, due)) = late {
             let text = format!(
-                "a waiter for mark {mark} on node {} was due at {} µs and not woken before {} µs",
+                "a waiter with threshold {mark} on node {} was due at {} µs, \
+                 but had not been woken before {} µs",
                 event.process, due.at, event.at
             );
             found.push(anomaly("woken late", partition, text));
@@ -90,6 +94,7 @@ impl Replica {
         (self.bytes, self.offset) = (bytes, offset);
         self.turns += 1;
         let due = Due { at: now, turns: self.turns };
+
         for unit in 0..2 {
             let mark = self.mark(unit);
             while let Some((at, token)) = self.waiting[unit].first().copied().filter(|(at, _)| *at <= mark) {
@@ -102,7 +107,7 @@ impl Replica {
         }
     }
 
-    /// Removes a waiter; if its mark was reached, returns its partition, its mark and when the mark was reached.
+    /// Removes a waiter; if it was due, returns its partition, its threshold and when that was reached.
     fn end(&mut self, token: u64) -> Option<(Partition, u64, Due)> {
         let Waiter { partition, unit, at, due } = self.places.remove(&token)?;
         self.waiting[unit].remove(&(at, token));

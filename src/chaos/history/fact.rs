@@ -1,10 +1,9 @@
 //! Internal events of nodes, which no client sees. The product's `observe.rs` modules emit them on one `tracing`
 //! target.
 //!
-//! A partition's marks are its log start, high watermark and byte count. A waiter is a fetch that is parked until the
-//! high watermark or the byte count reaches a given value; a token identifies it. A boot is one run of a node's
-//! process. A session is a node's state for one client's fetches and subscriptions; a link is one stream of a client's
-//! connection.
+//! A partition's watermarks are its log start, high watermark and byte count. A waiter is a fetch that is parked until
+//! the high watermark or the byte count reaches a threshold; a token identifies it. An incarnation is one run of a
+//! node's process. A session is a node's state for one client's fetches and subscriptions.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "fact", rename_all = "snake_case")]
 pub enum Fact {
-    /// A replica of a partition published its marks.
+    /// A replica of a partition published its watermarks.
     Marks {
         /// The partition's Raft group.
         group: u64,
@@ -24,9 +23,9 @@ pub enum Fact {
         log_start: u64,
         /// The offset after the last committed record.
         high_watermark: u64,
-        /// Total bytes of the batches below the high watermark. Only differences within one boot have a meaning.
+        /// Total bytes of the batches below the high watermark. Only differences within one incarnation are meaningful.
         bytes: u64,
-        /// Whether the replica leads.
+        /// Whether the replica is the leader.
         leads: bool,
     },
     /// A waiter was parked at a partition.
@@ -39,7 +38,7 @@ pub enum Fact {
         token: u64,
         /// Whether the waiter waits for bytes rather than for an offset.
         by_bytes: bool,
-        /// The byte count or high watermark (see `by_bytes`) at which the waiter wants to be woken.
+        /// The byte count or high watermark (see `by_bytes`) at which the waiter must be woken.
         mark: u64,
     },
     /// A waiter left without being woken.
@@ -55,7 +54,7 @@ pub enum Fact {
         group: u64,
         /// The waiter's token.
         token: u64,
-        /// Whether the waiter was woken because its mark was reached.
+        /// Whether the waiter was woken because its threshold was reached.
         ready: bool,
     },
     /// A replica became the leader of its Raft group.
@@ -188,7 +187,7 @@ pub enum Fact {
     Granted {
         /// The session's id, unique on the node.
         session: u64,
-        /// Id of the link that carries the subscription.
+        /// Id of the stream that carries the subscription.
         link: u64,
         /// Whether this is the subscription's first grant.
         fresh: bool,
@@ -201,7 +200,7 @@ pub enum Fact {
     Delivered {
         /// The session's id, unique on the node.
         session: u64,
-        /// Id of the link that carries the subscription.
+        /// Id of the stream that carries the subscription.
         link: u64,
         /// Number of records.
         records: u64,

@@ -1,8 +1,8 @@
 //! The history of clients' operations and results: one event per line of JSON. It is the checker's only input.
 //!
-//! Outcomes follow Jepsen's: `ok` surely happened, `fail` surely did not, `info` is unknown. `fail` is written only
-//! when it is certain. Times are microseconds since the start of the run (virtual in simulation); a sequence number
-//! orders events of one instant.
+//! Outcomes follow Jepsen's: `ok` certainly happened, `fail` certainly did not, `info` is unknown. `fail` is written
+//! only when it is certain. Times are microseconds since the start of the run (virtual in simulation); a sequence
+//! number orders events of one instant.
 //!
 //! A process is a client or a node, by its numeric id. A fault is a failure that the run injects; healing is the end of
 //! all faults. "At the end" marks events of the last phase of a run, after healing.
@@ -21,7 +21,7 @@ pub type Partition = u32;
 /// A record's value, unique in the run: the producer's id in the upper 32 bits, its record counter in the lower.
 pub type Value = u64;
 
-/// The value that stands for a record whose bytes no producer could have made. No producer sends this value.
+/// The value that stands for a record whose bytes no producer could have written. No producer sends this value.
 pub const GARBAGE: Value = 0;
 
 /// An event of a history.
@@ -73,7 +73,7 @@ pub enum What {
         /// The record's value.
         value: Value,
     },
-    /// Records were given to a consumer.
+    /// Records were delivered to a consumer.
     Poll {
         /// The partition.
         partition: Partition,
@@ -87,11 +87,11 @@ pub enum What {
         /// The partition.
         partition: Partition,
     },
-    /// A consumer was told that its offset is out of range.
+    /// A consumer received an out-of-range error.
     OutOfRange {
         /// The partition.
         partition: Partition,
-        /// The offset that the consumer asked for.
+        /// The offset that the consumer requested.
         offset: u64,
     },
     /// A client queried the high watermark.
@@ -100,7 +100,7 @@ pub enum What {
         partition: Partition,
         /// Time of the request, in microseconds.
         asked: u64,
-        /// The high watermark in the answer.
+        /// The high watermark in the response.
         offset: u64,
     },
     /// A member of a consumer group started: the group must receive every record.
@@ -108,7 +108,7 @@ pub enum What {
         /// The consumer group's id in this history.
         group: u32,
     },
-    /// An administrator asks for a change.
+    /// An administrator requests a change.
     Admin {
         /// The requested change.
         operation: Operation,
@@ -118,11 +118,11 @@ pub enum What {
         /// The requested change.
         operation: Operation,
     },
-    /// An administrator's change was refused.
+    /// An administrator's change was rejected.
     AdminFail {
         /// The requested change.
         operation: Operation,
-        /// The reason for the refusal.
+        /// The reason for the rejection.
         because: Because,
     },
     /// The outcome of an administrator's change is unknown; it may still take effect.
@@ -138,7 +138,7 @@ pub enum What {
         /// stale.
         last: bool,
     },
-    /// A client queried a group's committed offset.
+    /// A client queried a consumer group's committed offset.
     Committed {
         /// The consumer group's id in this history.
         group: u32,
@@ -146,7 +146,7 @@ pub enum What {
         partition: Partition,
         /// Time of the request, in microseconds.
         asked: u64,
-        /// The committed offset in the answer.
+        /// The committed offset in the response.
         offset: u64,
     },
     /// A member's commit was acknowledged.
@@ -160,7 +160,7 @@ pub enum What {
         /// The committed offset.
         offset: u64,
     },
-    /// A commit's outcome is unknown. This includes refused commits, since an earlier attempt may have been accepted.
+    /// A commit's outcome is unknown. This includes rejected commits, since an earlier attempt may have been accepted.
     CommitInfo {
         /// The consumer group's id in this history.
         group: u32,
@@ -169,8 +169,8 @@ pub enum What {
         /// The offset that the member tried to commit.
         offset: u64,
     },
-    /// A group member's poll returned records. They follow as the member's `Given` events for this group, up to its
-    /// next `Polled`.
+    /// A group member's poll returned records. They follow as the member's `Delivered` events for this group, up to its
+    /// next `MemberPolled`.
     Polled {
         /// The consumer group's id in this history.
         group: u32,
@@ -190,7 +190,7 @@ pub enum What {
         /// Whether the delivery was marked as a possible redelivery.
         redelivered: bool,
     },
-    /// A summary of one replica's whole partition, read at the end of the run, after healing.
+    /// A summary of one replica's content, read at the end of the run, after healing.
     Replica {
         /// Id of the node that hosts the replica.
         node: u32,
@@ -210,9 +210,9 @@ pub enum What {
         /// Description of the problem.
         text: String,
     },
-    /// A node did something that clients do not see. `process` is the node.
+    /// A node reported an internal event. `process` is the node.
     Saw {
-        /// Number that identifies the run of the node's process; it changes with each restart.
+        /// Identifies the run of the node's process; it changes with each restart.
         life: u64,
         /// The internal event.
         #[serde(flatten)]
@@ -251,7 +251,7 @@ pub enum What {
     /// The health and reachability of nodes and clients from here on. Healthy, connected nodes and clients must make
     /// progress; before the first of these events no latency is checked.
     Reach {
-        /// Nodes that run, and that no fault slows.
+        /// Nodes that are running and are not slowed by a fault.
         well: BTreeSet<u32>,
         /// Links `(from, to)` between nodes that lose or delay messages.
         apart: BTreeSet<(u32, u32)>,
@@ -280,7 +280,7 @@ pub enum What {
         /// Lease time in milliseconds, after which a silent worker loses its jobs.
         lease_ms: u64,
     },
-    /// A worker began a job.
+    /// A worker started a job.
     JobBegun {
         /// Partition of the queue's topic.
         partition: Partition,
@@ -359,7 +359,7 @@ pub enum What {
         /// Milliseconds by which the clock is ahead of the true time; negative when it is behind.
         ahead_ms: i64,
     },
-    /// A node stopped without being told to. `process` is the node.
+    /// A node stopped on its own. `process` is the node.
     Stopped {
         /// The reason that the node gave.
         why: String,
@@ -421,6 +421,6 @@ mod tests {
         let mut text = Vec::new();
         history.write(&mut text).unwrap();
         let events = text.split_inclusive(|byte| *byte == b'\n').map(|line| serde_json::from_slice(line).unwrap());
-        assert_eq!(events.collect::<Vec<Event>>(), history.events, "no name stands twice in a line");
+        assert_eq!(events.collect::<Vec<Event>>(), history.events, "field names must be unique within a line");
     }
 }

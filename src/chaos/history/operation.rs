@@ -3,7 +3,7 @@
 use super::Partition;
 use serde::{Deserialize, Serialize};
 
-/// A change that an administrator asks for.
+/// A change that an administrator requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 pub enum Operation {
@@ -30,7 +30,7 @@ pub enum Operation {
     Reset {
         /// The consumer group's id in the history.
         group: u32,
-        /// The group's name.
+        /// The consumer group's name.
         of: String,
         /// The partition.
         partition: Partition,

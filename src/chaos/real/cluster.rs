@@ -70,7 +70,7 @@ impl Target {
         Ok(if file.from_dev { Self::Dev(path.map(Path::to_owned)) } else { Self::Listed(RefCell::new(file)) })
     }
 
-    /// Asks the cluster for its nodes, since a config file names only one.
+    /// Queries the cluster for its nodes, since a config file names only one.
     pub(super) async fn learn(&self, client: &Client) -> anyhow::Result<()> {
         let Self::Listed(file) = self else { return Ok(()) };
         let known = file.borrow().nodes[0].clone();
@@ -85,11 +85,13 @@ impl Target {
         if !matches!(self, Self::Listed(_)) {
             return Ok(());
         }
+
         let begun = Instant::now();
         while self.file()?.nodes.iter().any(|node| nodes.contains(&node.id) && node.pid.is_none()) {
             anyhow::ensure!(
                 begun.elapsed() < READY_MAX,
-                "nodes {nodes:?} were killed, and nothing started them again within 60 s: chaos needs a supervisor (systemd: Restart=always)"
+                "nodes {nodes:?} were killed and not restarted within 60 s; \
+                 run them under a supervisor (systemd: Restart=always)"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -104,8 +106,9 @@ impl Target {
     pub(super) fn signal(&self, node: u32, signal: Signal) -> anyhow::Result<bool> {
         let file = self.file()?;
         if file.nodes.iter().all(|node| node.pid.is_none()) && matches!(self, Self::Dev(_)) {
-            bail!("the cluster file has no process ids: `highwater dev` has ended; start it again");
+            bail!("the cluster file has no process ids: `highwater dev` has exited; start it again");
         }
+
         let pid = file.nodes.iter().find(|n| n.id == node).and_then(|n| n.pid);
         let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw) else { return Ok(false) };
         match rustix::process::kill_process(pid, signal) {
@@ -118,7 +121,7 @@ impl Target {
     pub(super) fn own(&self) -> anyhow::Result<&Own> {
         match self {
             Self::Own(own) => Ok(own),
-            Self::Dev(_) | Self::Listed(_) => bail!("this fault needs a cluster of the scenario's own"),
+            Self::Dev(_) | Self::Listed(_) => bail!("this fault requires nodes that were started by a scenario"),
         }
     }
 }
@@ -140,7 +143,7 @@ pub(super) struct Own {
 pub(super) struct Ended {
     pub(super) node: u32,
     pub(super) status: ExitStatus,
-    /// Whether an injected disk fault explains the exit: a storage error ends a node by design.
+    /// Whether an injected disk fault explains the exit: a storage error stops a node by design.
     pub(super) is_explained: bool,
 }
 
@@ -156,26 +159,27 @@ pub(super) fn with_clock(command: &mut Command, library: &Path, file: &Path) {
     command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_NO_CACHE", "1");
 }
 
-/// Writes a wall-clock offset of `by_s` seconds to `file`, for libfaketime.
+/// Writes a wall-clock offset of `offset_s` seconds to `file`, for libfaketime.
 pub(super) fn set_clock(file: &Path, by_s: i64) -> anyhow::Result<()> {
     Ok(std::fs::write(file, format!("{by_s:+}s\n"))?)
 }
 
 impl Own {
-    /// Writes the nodes' certificates and config files into `folder`, and opens their proxies if the network uses any.
+    /// Writes the nodes' certificates and config files into `dir`, and opens their proxies if the network uses any.
     /// Starts no node.
     pub(super) async fn make(
         folder: &Path,
         (scenario, port): (&Scenario, u16),
         net: Net,
         disks: Option<Disks>,
-        clocks: bool,
+        fake_clocks: bool,
         facts: Option<Facts>,
     ) -> anyhow::Result<Self> {
         let nodes = scenario.nodes;
         let certificates = folder.join("certs");
         let host = |node| (!net.is_proxied()).then(|| spaces::address(node).to_string());
         make_certificates(&certificates, "chaos", nodes, host)?;
+
         let at = |node: u16, offset: u16| net.at(node, port + STEP * (node - 1) + offset);
         // Port offsets at which peers reach a node: those of its proxies, or its own.
         let (peer, control) = if net.is_proxied() { (4, 5) } else { (1, 2) };
@@ -183,23 +187,27 @@ impl Own {
         for id in 1..=nodes {
             let mut config = Config::local(id, nodes);
             config.cluster.name = "chaos".into();
+
             for (seed, id) in config.cluster.seeds.iter_mut().zip(1..) {
                 (seed.peer, seed.control) = (Address::from(at(id, peer)), Address::from(at(id, control)));
             }
             (config.node.peer_bind, config.node.control_bind) = (at(id, 1), at(id, 2));
             for (listener, offset) in config.listeners.0.iter_mut().zip([0, 3]) {
                 listener.bind = at(id, offset);
-                // Anonymous access is safe in a namespace, which nobody else can reach.
+                // Anonymous access is safe in a namespace, which is unreachable from outside.
                 listener.anonymous = !net.is_proxied();
             }
+
             let place = disks.as_ref().map_or_else(|| folder.join(format!("node-{id}")), |disks| disks.at(id.into()));
             config.node.data_dir = place.join("data");
             config.tls.ca = certificates.join("ca.pem");
             config.tls.certificate = certificates.join(format!("node-{id}.pem"));
             config.tls.key = certificates.join(format!("node-{id}.key"));
+
             // Small sizes, so that log files are recycled within minutes.
             (config.log.wal_file_bytes, config.log.free_bytes_min) = (8 << 20, 64 << 20);
             config.log.segment_bytes = 4 << 20;
+
             if let Net::Proxies(proxies) = &net {
                 let mut ways = vec![(4, config.node.peer_bind), (5, config.node.control_bind)];
                 if scenario.cuts_clients() {
@@ -211,10 +219,12 @@ impl Own {
                     proxies.open(id.into(), at(id, offset), back).await.with_context(|| busy(at(id, offset)))?;
                 }
             }
+
             std::fs::write(folder.join(format!("node-{id}.toml")), config.to_toml())?;
             configs.push(config);
         }
-        let clocks = if clocks { fake_clock() } else { None };
+
+        let clocks = if fake_clocks { fake_clock() } else { None };
         let children = RefCell::new((0..nodes).map(|_| None).collect());
         let excused = RefCell::default();
         Ok(Self { folder: folder.to_owned(), configs, children, net, disks, facts, clocks, excused })
@@ -259,6 +269,7 @@ impl Own {
         let name = format!("node-{node}");
         let log = self.folder.join(format!("{name}.log"));
         let log = std::fs::File::options().create(true).append(true).open(log)?;
+
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("serve").arg("--config").arg(format!("{name}.toml")).current_dir(&self.folder);
         if let Some(facts) = &self.facts {
@@ -268,11 +279,13 @@ impl Own {
         if let Some(library) = &self.clocks {
             with_clock(&mut command, library, &self.clock_of(node));
         }
+
         // Own process group, so that Ctrl-C in the terminal reaches only this process, not the nodes.
         command.process_group(0);
         if !self.disks.as_ref().is_some_and(|disks| disks.is_full(node)) {
             self.excused.borrow_mut().remove(&node);
         }
+
         self.children.borrow_mut()[node as usize - 1] = Some(self.net.inside(node, || command.spawn())??);
         Ok(())
     }
@@ -281,7 +294,7 @@ impl Own {
         self.folder.join(format!("clock-{node}"))
     }
 
-    /// Shifts a node's wall clock to `by_s` seconds ahead of the true time.
+    /// Shifts a node's wall clock to `offset_s` seconds ahead of the true time.
     pub(super) fn set_clock(&self, node: u32, by_s: i64) -> anyhow::Result<()> {
         set_clock(&self.clock_of(node), by_s)
     }
@@ -293,15 +306,19 @@ impl Own {
         while !crate::cli::is_ready(&address).await {
             let log = || self.folder.join(format!("node-{node}.log"));
             if let Some(status) = self.ended(node)? {
-                bail!("node {node} ended while it started ({status}); see {}", log().display());
+                bail!("node {node} exited during startup ({status}); see {}", log().display());
             }
-            anyhow::ensure!(begun.elapsed() < READY_MAX, "node {node} is not ready; see {}", log().display());
+            anyhow::ensure!(
+                begun.elapsed() < READY_MAX,
+                "timed out waiting for node {node} to become ready; see {}",
+                log().display()
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         Ok(())
     }
 
-    /// Whether the node's process runs.
+    /// Whether the node's process is running.
     pub(super) fn is_up(&self, node: u32) -> anyhow::Result<bool> {
         let was_started = self.children.borrow()[node as usize - 1].is_some();
         Ok(was_started && self.ended(node)?.is_none())
@@ -314,7 +331,7 @@ impl Own {
         }
     }
 
-    /// Marks an exit of the node as expected during `time`, in which its disk is full, and for `END_MAX` longer.
+    /// Marks an exit of the node as expected for `duration`, in which its disk is full, and for `EXIT_TIMEOUT` longer.
     pub(super) fn excuse(&self, node: u32, time: Duration) {
         self.excused.borrow_mut().insert(node, Instant::now() + time + END_MAX);
     }
@@ -330,15 +347,20 @@ impl Own {
         let Some(pid) = pid.and_then(|pid| i32::try_from(pid).ok()) else { return Ok(()) };
         let Some(process) = Pid::from_raw(pid) else { return Ok(()) };
         rustix::process::kill_process(process, Signal::STOP)?;
+
         let until = Instant::now() + FREEZES;
         while !processes::stand_still(pid) {
-            anyhow::ensure!(Instant::now() < until, "node {node} did not stand still within {} s", FREEZES.as_secs());
+            anyhow::ensure!(
+                Instant::now() < until,
+                "node {node} did not stop within {} s of SIGSTOP",
+                FREEZES.as_secs()
+            );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         Ok(())
     }
 
-    /// Sends SIGKILL and reaps the process; returns its exit if it had already ended by itself.
+    /// Sends SIGKILL and reaps the process; returns its exit if it had already exited on its own.
     pub(super) async fn kill(&self, node: u32) -> anyhow::Result<Option<Ended>> {
         let child = self.children.borrow_mut()[node as usize - 1].take();
         let Some(mut child) = child else { return Ok(None) };
@@ -357,7 +379,7 @@ impl Own {
         Ok(())
     }
 
-    /// Waits until a node has exited by itself; returns false on a timeout.
+    /// Waits until a node has exited on its own; returns false on a timeout.
     pub(super) async fn ends(&self, node: u32) -> anyhow::Result<bool> {
         let begun = Instant::now();
         while self.ended(node)?.is_none() {
@@ -370,7 +392,7 @@ impl Own {
         Ok(true)
     }
 
-    /// Restarts the nodes that exited by themselves, and returns their exits.
+    /// Restarts the nodes that exited on their own, and returns their exits.
     pub(super) fn revive(&self) -> anyhow::Result<Vec<Ended>> {
         let mut revived = Vec::new();
         for node in self.ids() {
@@ -394,7 +416,8 @@ impl Drop for Own {
 fn may_be_killed(file: &ClusterFile, is_typed: bool) -> anyhow::Result<()> {
     anyhow::ensure!(
         file.from_dev || is_typed,
-        "the cluster {:?} is not one of `highwater dev`: to kill its nodes, name it with --cluster FILE; $HIGHWATER_CLUSTER is not enough",
+        "cluster {:?} was not started by `highwater dev`; to kill its nodes, pass --cluster FILE \
+         ($HIGHWATER_CLUSTER is not sufficient)",
         file.name
     );
     Ok(())
@@ -406,18 +429,22 @@ fn each_has_a_process(nodes: &[ClusterNode]) -> anyhow::Result<()> {
     for ClusterNode { id, native, pid, .. } in nodes {
         let Some(pid) = pid else {
             bail!(
-                "no process of this machine that may be killed from here has {native} of node {id}: chaos runs on the machine of the nodes, as their user or root"
+                "no local process that this user can kill listens on {native} (node {id}); \
+                 run `highwater chaos` on the nodes' machine, as their user or as root"
             );
         };
         if let Some(other) = seen.insert(pid, id) {
-            bail!("process {pid} has the addresses of nodes {other} and {id}: it is none of them, and is left alone");
+            bail!(
+                "process {pid} listens on the addresses of nodes {other} and {id}, \
+                 so it is not a node and will not be killed"
+            );
         }
     }
     Ok(())
 }
 
 fn busy(address: SocketAddr) -> String {
-    format!("{address} is in use: is another run under way? (choose other ports with --port)")
+    format!("{address} is already in use, possibly by another run; choose other ports with --port")
 }
 
 #[cfg(test)]
@@ -442,12 +469,16 @@ mod tests {
             let file = ClusterFile { name: "x".into(), ca: PathBuf::new(), nodes, from_dev: false };
             each_has_a_process(&Target::Listed(RefCell::new(file)).file().unwrap().nodes).map_err(|e| e.to_string())
         };
+
         // 192.0.2.0/24 is reserved and never local: matching by port alone would find this test's process.
         assert!(listed(["192.0.2.1", "192.0.2.2"]).unwrap_err().contains("192.0.2.1"));
         assert!(listed(["127.0.0.1", "192.0.2.2"]).unwrap_err().contains("node 2"));
         assert!(listed(["127.0.0.1", "127.0.0.1"]).unwrap_err().contains("nodes 1 and 2"));
         let _other = std::net::UdpSocket::bind(("127.0.0.2", port)).unwrap();
-        assert!(listed(["127.0.0.1", "127.0.0.2"]).unwrap_err().contains("nodes 1 and 2"), "one process is one node");
+        assert!(
+            listed(["127.0.0.1", "127.0.0.2"]).unwrap_err().contains("nodes 1 and 2"),
+            "two nodes cannot share a process"
+        );
     }
 
     #[test]
@@ -467,6 +498,7 @@ mod tests {
         let one = Scenario { nodes: 1, ..Scenario::default() };
         let own = local.run_until(Own::make(dir.path(), (&one, port), net, None, false, None)).await.unwrap();
         assert!(!own.is_up(1).unwrap());
+
         // The test binary is not a node, so the spawned process exits at once.
         let again = async || {
             own.spawn(1).unwrap();
@@ -474,22 +506,26 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
+
         again().await;
         let ended = own.revive().unwrap();
         assert!(ended[0].node == 1 && !ended[0].is_explained && !ended[0].status.success());
+
         again().await;
         assert!(own.kill(1).await.unwrap().is_some_and(|ended| !ended.is_explained));
         assert!(!own.is_up(1).unwrap());
+
         own.children.borrow_mut()[0] = Some(Command::new("sleep").arg("600").kill_on_drop(true).spawn().unwrap());
         assert!(own.is_up(1).unwrap());
         own.freeze(1).await.unwrap();
         assert!(own.is_up(1).unwrap());
         assert!(own.kill(1).await.unwrap().is_none());
         own.freeze(1).await.unwrap();
+
         again().await;
         own.excuse(1, Duration::ZERO);
         assert!(own.revive().unwrap()[0].is_explained);
         again().await;
-        assert!(!own.revive().unwrap()[0].is_explained, "the excuse is for one life");
+        assert!(!own.revive().unwrap()[0].is_explained, "an expected exit applies to one incarnation only");
     }
 }

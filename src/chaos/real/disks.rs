@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use std::{
     collections::BTreeMap,
     fs::File,
-    os::{fd::AsFd, unix::fs::MetadataExt as _},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 use tokio::process::Command;
@@ -20,18 +20,8 @@ use tokio::process::Command;
 const SIZE: u64 = 2 << 30;
 /// Size in bytes of the medium: the lower file system, which holds the image of the node's.
 const MEDIUM_SIZE: u64 = SIZE + SIZE / 4;
-/// The ioctl `EXT4_IOC_SHUTDOWN`, `_IOR('X', 125, u32)`: after it nothing reaches the device, and every call on the
-/// file system fails.
-const SHUTDOWN: rustix::ioctl::Opcode = 0x8004_587d;
-/// Shutdown flag that skips flushing the journal, so that unsynced data is lost.
-const WITHOUT_LOG: u32 = 2;
-/// The ioctls `LOOP_GET_STATUS64` and `LOOP_SET_STATUS64`, which read and write a loop device's settings.
-const LOOP_STATUS: (rustix::ioctl::Opcode, rustix::ioctl::Opcode) = (0x4c05, 0x4c04);
-/// `struct loop_info64`, 232 bytes; the word at index [`SHOWN`] is the device's size limit in bytes.
-type Loop = [u64; 29];
-const SHOWN: usize = 4;
 
-/// File systems of one cluster, each mounted in a folder of its own.
+/// File systems of one cluster, each mounted in a separate directory.
 pub(super) struct Disks {
     folder: PathBuf,
     nodes: u16,
@@ -75,35 +65,38 @@ impl Disks {
     pub(super) fn cut(&self, node: u32) -> anyhow::Result<()> {
         for at in [self.at(node), self.medium(node)] {
             self.is_own(&at)?;
-            let cut = File::open(&at).and_then(|folder| Ok(shutdown(folder.as_fd())?));
-            cut.with_context(|| format!("could not cut the power of {}", at.display()))?;
+            let cut = File::open(&at).and_then(|mount_point| sys::shut_down_file_system(&mount_point));
+            cut.with_context(|| format!("failed to cut power to {}", at.display()))?;
         }
         Ok(())
     }
 
-    /// Checks that a folder is a mount point. Otherwise a fault would take down the machine's own file system with all
-    /// its programs.
+    /// Checks that a directory is a mount point. Otherwise a fault would take down the machine's own file system with
+    /// all its programs.
     fn is_own(&self, at: &Path) -> anyhow::Result<()> {
         let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev());
         let own = device(at)? != device(&self.folder)?;
-        anyhow::ensure!(own, "nothing is mounted on {}: what lies below it is not touched", at.display());
+        anyhow::ensure!(
+            own,
+            "nothing is mounted on {}, so no fault is injected into the underlying file system",
+            at.display()
+        );
         Ok(())
     }
 
     /// Makes the medium fail all I/O. Writes still succeed, into the disk's cache; the first call to fail is
-    /// `fdatasync`, with `EIO`, and the unwritten data is lost, as on a dying disk.
+    /// `fdatasync`, with `EIO`, and the unwritten data is lost, as on a failing disk.
     pub(super) fn fail(&self, node: u32) -> anyhow::Result<()> {
         self.is_own(&self.medium(node))?;
-        let device = std::fs::metadata(self.medium(node))?.dev();
-        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
-        let name = std::fs::read_link(format!("/sys/dev/block/{major}:{minor}"))?;
-        let name = name.file_name().context("a mounted disk is a device")?;
+        let link = sys::block_device_link(std::fs::metadata(self.medium(node))?.dev())?;
+        let name = link.file_name().context("the mounted file system has no block device")?;
         let device = File::options().read(true).write(true).open(Path::new("/dev").join(name))?;
-        shrink(device.as_fd())
-            .with_context(|| format!("could not shrink the device of {}", self.medium(node).display()))
+        sys::shrink_loop_device(&device)
+            .with_context(|| format!("failed to shrink the loop device of {}", self.medium(node).display()))
     }
 
-    /// Brings the node's disk back after `cut` or `fail`, by remounting both file systems. No file may be open on them.
+    /// Restores the node's disk after `cut_power` or `fail_io`, by remounting both file systems. No file may be open on
+    /// them.
     pub(super) async fn restore(&self, node: u32) -> anyhow::Result<()> {
         run("umount", &[self.at(node).as_ref()]).await?;
         run("umount", &[self.medium(node).as_ref()]).await?;
@@ -116,10 +109,11 @@ impl Disks {
         let path = self.at(node).join("filler");
         let file = File::create(&path)?;
         self.fillers.borrow_mut().insert(node, path);
+
         let mut taken = 0;
-        // Large pieces first, as long as they fit.
+        // Large chunks first, as long as they fit.
         for piece in [64 << 20, 1 << 20, 4_096] {
-            while rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), taken, piece).is_ok() {
+            while sys::allocate(&file, taken, piece).is_ok() {
                 taken += piece;
             }
         }
@@ -156,30 +150,81 @@ async fn mount(image: &Path, at: &Path) -> anyhow::Result<()> {
     run("mount", &["-o".as_ref(), "loop".as_ref(), image.as_ref(), at.as_ref()]).await
 }
 
-#[allow(unsafe_code, reason = "the only way to lose what was not synced on a real file system")]
-fn shutdown(folder: impl AsFd) -> rustix::io::Result<()> {
-    // SAFETY: the opcode is that of EXT4_IOC_SHUTDOWN, which reads one u32; XFS and F2FS use the same opcode for the
-    // same purpose.
-    unsafe { rustix::ioctl::ioctl(folder, rustix::ioctl::Setter::<SHUTDOWN, u32>::new(WITHOUT_LOG)) }
+#[cfg(target_os = "linux")]
+mod sys {
+    use rustix::ioctl::{Getter, Opcode, Setter, ioctl};
+    use std::{fs::File, io, path::PathBuf};
+
+    /// `_IOR('X', 125, u32)`: after this ioctl nothing reaches the device, and every call on the file system fails.
+    const EXT4_IOC_SHUTDOWN: Opcode = 0x8004_587d;
+    /// Shutdown flag that skips flushing the journal, so that unsynced data is lost.
+    const EXT4_GOING_FLAGS_NOLOGFLUSH: u32 = 2;
+    const LOOP_SET_STATUS64: Opcode = 0x4c04;
+    const LOOP_GET_STATUS64: Opcode = 0x4c05;
+    /// Index in [`LoopInfo`] of the device's size limit in bytes.
+    const SIZE_LIMIT_INDEX: usize = 4;
+
+    /// `struct loop_info64`, 232 bytes.
+    type LoopInfo = [u64; 29];
+
+    #[allow(unsafe_code, reason = "only this ioctl discards unsynced data on a real file system")]
+    pub(super) fn shut_down_file_system(mount_point: &File) -> io::Result<()> {
+        // SAFETY: EXT4_IOC_SHUTDOWN reads one u32; XFS and F2FS use the same opcode for the same purpose.
+        Ok(unsafe { ioctl(mount_point, Setter::<EXT4_IOC_SHUTDOWN, u32>::new(EXT4_GOING_FLAGS_NOLOGFLUSH)) }?)
+    }
+
+    #[allow(unsafe_code, reason = "without device-mapper, only this ioctl makes a device fail below its page cache")]
+    pub(super) fn shrink_loop_device(device: &File) -> io::Result<()> {
+        // SAFETY: both opcodes are those of loop devices, which write and read one `struct loop_info64`; other devices
+        // reject them.
+        unsafe {
+            let mut info: LoopInfo = ioctl(device, Getter::<LOOP_GET_STATUS64, LoopInfo>::new())?;
+            // Limit the device to a single sector, so that all I/O beyond it fails.
+            info[SIZE_LIMIT_INDEX] = 512;
+            Ok(ioctl(device, Setter::<LOOP_SET_STATUS64, LoopInfo>::new(info))?)
+        }
+    }
+
+    /// Returns the target of a block device's link in sysfs. Its last component is the device's name.
+    pub(super) fn block_device_link(device: u64) -> io::Result<PathBuf> {
+        std::fs::read_link(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
+    }
+
+    pub(super) fn allocate(file: &File, offset: u64, len: u64) -> io::Result<()> {
+        Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::empty(), offset, len)?)
+    }
 }
 
-#[allow(unsafe_code, reason = "the only way to a device that fails behind its page cache, without device-mapper")]
-fn shrink(device: impl AsFd) -> rustix::io::Result<()> {
-    // SAFETY: both opcodes are those of loop devices, which write and read one `struct loop_info64`; other devices
-    // refuse them.
-    unsafe {
-        let mut status: Loop = rustix::ioctl::ioctl(&device, rustix::ioctl::Getter::<{ LOOP_STATUS.0 }, Loop>::new())?;
-        // Limit the device to a single sector, so that all I/O beyond it fails.
-        status[SHOWN] = 512;
-        rustix::ioctl::ioctl(&device, rustix::ioctl::Setter::<{ LOOP_STATUS.1 }, Loop>::new(status))
+#[cfg(not(target_os = "linux"))]
+mod sys {
+    use std::{fs::File, io, path::PathBuf};
+
+    fn unsupported<T>() -> io::Result<T> {
+        Err(io::Error::new(io::ErrorKind::Unsupported, "disk faults require Linux"))
+    }
+
+    pub(super) fn shut_down_file_system(_mount_point: &File) -> io::Result<()> {
+        unsupported()
+    }
+
+    pub(super) fn shrink_loop_device(_device: &File) -> io::Result<()> {
+        unsupported()
+    }
+
+    pub(super) fn block_device_link(_device: u64) -> io::Result<PathBuf> {
+        unsupported()
+    }
+
+    pub(super) fn allocate(_file: &File, _offset: u64, _len: u64) -> io::Result<()> {
+        unsupported()
     }
 }
 
 async fn run(program: &str, words: &[&std::ffi::OsStr]) -> anyhow::Result<()> {
     let output =
-        Command::new(program).args(words).output().await.with_context(|| format!("could not run {program}"))?;
+        Command::new(program).args(words).output().await.with_context(|| format!("failed to run {program}"))?;
     let said = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{program} {words:?}: {}", said.trim());
+    anyhow::ensure!(output.status.success(), "{program} {words:?} failed: {}", said.trim());
     Ok(())
 }
 
@@ -193,7 +238,7 @@ mod tests {
         let disks = Disks { folder: dir.path().to_owned(), nodes: 1, fillers: std::cell::RefCell::default() };
         for at in [disks.at(1), disks.medium(1)] {
             std::fs::create_dir(&at).unwrap();
-            // The guard of `cut` and `fail`: called here alone, so that this test can do no harm.
+            // The guard of `cut_power` and `fail_io`, called directly, so that this test can do no harm.
             assert!(disks.is_own(&at).unwrap_err().to_string().starts_with("nothing is mounted on"));
         }
     }

@@ -1,10 +1,11 @@
-//! Facts (internal events, which no client sees) of real nodes. Each boot (run of a node's process) writes them to a
-//! file of its own; the files are merged into the history of the run.
+//! Internal events of real nodes, which no client sees. Each incarnation (run of a node's process) writes them to a
+//! separate file; the files are merged into the history of the run.
 //!
-//! - Times of all files, and of clients' events, are those of one clock
-//!   ([`machine_us`](crate::chaos::recorder::machine_us)).
-//! - After SIGKILL a file may lack the end of its last line; any other line that is not a fact is an error.
-//! - Files are read when all nodes have ended: facts that one node has not written yet would make another's look wrong.
+//! - All files and the clients' events are timestamped by the same clock
+//!   ([`monotonic_us`](crate::chaos::recorder::monotonic_us)).
+//! - After SIGKILL the last line of a file may be truncated; any other invalid line is an error.
+//! - Files are read after all nodes have exited: events that one node has not written yet would make another's look
+//!   wrong.
 
 use crate::chaos::history::{Event, Fact, History, What};
 use anyhow::{Context as _, ensure};
@@ -17,14 +18,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The fact files of one run.
+/// The node event files of one run.
 pub(super) struct Facts {
     folder: PathBuf,
-    /// The node id of each boot, indexed by the boot's number.
+    /// The node id of each incarnation, indexed by the incarnation's number.
     lives: RefCell<Vec<u32>>,
 }
 
-/// A line of a fact file.
+/// A line of a node event file.
 #[derive(Deserialize)]
 struct Said {
     at: u64,
@@ -33,7 +34,7 @@ struct Said {
 }
 
 impl Facts {
-    /// Creates the folder for fact files and removes an earlier run's: those concern other data, or have times from
+    /// Creates the directory for event files and removes an earlier run's: those concern other data, or have times from
     /// before a reboot.
     pub(super) fn make(folder: &Path) -> anyhow::Result<Self> {
         let folder = folder.join("facts");
@@ -44,7 +45,7 @@ impl Facts {
         Ok(Self { folder, lives: RefCell::default() })
     }
 
-    /// Registers a new boot of a node and returns the path of its file.
+    /// Registers a new incarnation of a node and returns the path of its file.
     pub(super) fn born(&self, node: u32) -> PathBuf {
         let mut lives = self.lives.borrow_mut();
         lives.push(node);
@@ -55,11 +56,11 @@ impl Facts {
         self.folder.join(format!("life-{life}-of-node-{node}.jsonl"))
     }
 
-    /// Merges the nodes' facts into the clients' history in time order, and returns the number of facts. `begun` is the
-    /// history's time origin in microseconds; earlier facts get time 0.
+    /// Merges the nodes' events into the clients' history in time order, and returns their number. `origin_us` is the
+    /// history's time origin; earlier events get time 0.
     ///
     /// # Errors
-    /// When a file cannot be read or parsed, or a node wrote no fact at all; the history is then unchanged.
+    /// When a file cannot be read or parsed, or a node wrote no events; the history is then unchanged.
     pub(super) fn merge_into(&self, history: &mut History, begun: u64) -> anyhow::Result<u64> {
         let lives = self.lives.borrow();
         let mut facts = Vec::new();
@@ -71,12 +72,14 @@ impl Facts {
                 silent.remove(node);
             }
         }
-        ensure!(silent.is_empty(), "nodes {silent:?} said nothing of themselves");
+        ensure!(silent.is_empty(), "nodes {silent:?} recorded no internal events");
+
         let count = facts.len() as u64;
-        // The stable sort is fast on concatenated sorted files. It comes before the clamping to 0, so that early facts
+        // The stable sort is fast on concatenated sorted files. It comes before the clamping to 0, so that early events
         // keep their order.
         facts.sort_by_key(|event| event.at);
         facts.iter_mut().for_each(|event| event.at = event.at.saturating_sub(begun));
+
         history.events.append(&mut facts);
         history.events.sort_by_key(|event| event.at);
         history.events.insert(0, Event { at: 0, process: 0, what: What::RealTime });
@@ -88,17 +91,20 @@ fn read(path: &Path, life: u64, node: u32, events: &mut Vec<Event>) -> anyhow::R
     let file = match fs::File::open(path) {
         // The node exited before it created the file.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        opened => opened.with_context(|| format!("could not open {}", path.display()))?,
+        opened => opened.with_context(|| format!("failed to open {}", path.display()))?,
     };
-    let (mut file, mut line) = (BufReader::new(file), Vec::new());
+
+    let mut file = BufReader::new(file);
+    let mut line = Vec::new();
     for number in 1.. {
         line.clear();
         file.read_until(b'\n', &mut line)?;
         if line.last() != Some(&b'\n') {
             break;
         }
-        let said: Said =
-            serde_json::from_slice(&line).with_context(|| format!("{}, line {number} is no fact", path.display()))?;
+
+        let said: Said = serde_json::from_slice(&line)
+            .with_context(|| format!("{}: invalid node event on line {number}", path.display()))?;
         events.push(Event { at: said.at, process: node, what: What::Saw { life, fact: said.fact } });
     }
     Ok(())
@@ -111,7 +117,7 @@ mod tests {
 
     const LED: &str = "{\"at\":1005,\"fact\":\"leads\",\"group\":7,\"replica\":2,\"term\":3}\n";
 
-    /// Creates fact files with these contents for three boots: of nodes 1, 2 and again 1.
+    /// Creates event files with these contents for three incarnations: of nodes 1, 2 and again 1.
     fn run(lives: [&str; 3]) -> (tempfile::TempDir, Facts) {
         let dir = tempfile::tempdir().unwrap();
         let facts = Facts::make(dir.path()).unwrap();
@@ -161,15 +167,15 @@ mod tests {
     fn only_the_end_of_a_life_may_be_torn() {
         let torn = format!("{{\"at\":1009,\"fact\":\"lea\n{LED}");
         let (_dir, facts) = run([LED, LED, &torn]);
-        assert!(format!("{:#}", merged(&facts).unwrap_err()).contains("line 1 is no fact"));
+        assert!(format!("{:#}", merged(&facts).unwrap_err()).contains("invalid node event on line 1"));
     }
 
     #[test]
     fn a_node_that_says_nothing_is_told() {
         let (_dir, facts) = run([LED, "", LED]);
-        assert_eq!(merged(&facts).unwrap_err().to_string(), "nodes {2} said nothing of themselves");
+        assert_eq!(merged(&facts).unwrap_err().to_string(), "nodes {2} recorded no internal events");
         fs::remove_file(facts.at(2, 1)).unwrap();
         fs::write(facts.at(1, 2), LED).unwrap();
-        assert_eq!(merged(&facts).unwrap().1, 2, "a life may end before it has a file");
+        assert_eq!(merged(&facts).unwrap().1, 2, "an incarnation may exit before it creates its file");
     }
 }

@@ -38,13 +38,13 @@ impl Gaps {
         self.heals.push(at);
     }
 
-    /// Returns the time at which the last fault ended, or at which the load began if none has.
+    /// Returns the time at which the last fault ended, or at which the load started if none has.
     pub(super) fn calm_since(&self) -> Instant {
         self.heals.last().copied().unwrap_or(self.begun)
     }
 
     /// Returns the partition and the wait of the record that waited longest outside of faults. The checker counts each
-    /// wait anew after a fault, so it misses a stall that spans several short pauses.
+    /// wait separately after a fault, so it misses a stall that spans several short pauses.
     pub(super) fn longest_calm_wait(&self, acks: &[Ack]) -> Option<(u32, Duration)> {
         let calm = |ack: &Ack| {
             let over = self.heals.partition_point(|healed| *healed <= ack.sent);
@@ -55,7 +55,7 @@ impl Gaps {
         acks.iter().map(calm).max_by_key(|(_, wait)| *wait)
     }
 
-    /// Records that a node stopped serving at `at`, while it led the partitions `led`.
+    /// Records that a node stopped serving at `at`, while it led `led_partitions`.
     pub(super) fn fell(&mut self, at: Instant, led: Vec<u32>) {
         self.falls.push((at, led));
     }
@@ -77,8 +77,10 @@ impl Gaps {
                 times.push(ack.at);
             }
         }
+
         // Where no acknowledgement follows, the gap lasts until the end of the load.
         times.values_mut().for_each(|times| times.push(times.last().map_or(end, |last| end.max(*last))));
+
         let worst =
             |(at, led): &(Instant, Vec<u32>)| led.iter().map(|partition| self.gap(*at, &times[partition])).max();
         let mut gaps: Vec<u64> = self.falls.iter().filter_map(worst).collect();
@@ -87,7 +89,7 @@ impl Gaps {
     }
 
     /// Returns the longest interval, in milliseconds, between consecutive acknowledgement `times` that overlaps the
-    /// `WINDOW` after the failure at `at`. The next fault ends that window early.
+    /// `FAILOVER_WINDOW` after the failure at `at`. The next fault ends that window early.
     fn gap(&self, at: Instant, times: &[Instant]) -> u64 {
         let next = self.faults.iter().copied().find(|fault| *fault > at);
         let until = next.map_or(at + WINDOW, |next| (at + WINDOW).min(next - SHORTLY).max(at));
@@ -112,7 +114,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Builds an acknowledgement for a record sent every 10 ms within `times`, which are milliseconds since `begun`.
+    /// Builds an acknowledgement for a record sent every 10 ms within `times`, which are milliseconds since `start`.
     fn acks(partition: u32, begun: Instant, times: std::ops::Range<u64>) -> impl Iterator<Item = Ack> {
         times.step_by(10).map(move |at| Ack { partition, sent: begun + ms(at), at: begun + ms(at + 5) })
     }
@@ -125,7 +127,7 @@ mod tests {
         let other: Vec<Ack> = acks(0, begun, 0..30_000).collect();
         let some: Vec<Ack> = acks(1, begun, 0..1_000).chain(other.iter().copied()).collect();
         assert_eq!(gaps.summary(&some, begun + ms(30_000)).1, 29_005);
-        assert_eq!(gaps.summary(&other, begun + ms(30_000)).1, 30_000, "it never acknowledged anything");
+        assert_eq!(gaps.summary(&other, begun + ms(30_000)).1, 30_000, "partition 1 never acknowledged a record");
     }
 
     #[test]

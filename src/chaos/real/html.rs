@@ -9,13 +9,13 @@ pub(super) type Acked = (Duration, Duration);
 
 const WIDTH: f64 = 1_060.0;
 const HEIGHT: f64 = 220.0;
-/// Margin left of a plot for the axis labels, in SVG units; `BELOW` and `ABOVE` are the other margins.
+/// Margin left of a plot for the axis labels, in SVG units; the other margins follow.
 const LEFT: f64 = 64.0;
 const BELOW: f64 = 24.0;
 const ABOVE: f64 = 14.0;
 
 /// Suffixes by which a fault event's text is recognised as the end of a fault rather than its start.
-const ENDS: [&str; 4] = ["goes on", "is whole", "is started again", "has room again"];
+const ENDS: [&str; 4] = ["was resumed", "was healed", "was restarted", "has free disk space again"];
 
 const STYLE: &str = "\
 :root{color-scheme:light dark;--ink:#1c2430;--soft:#68727f;--line:#d9dee5;--paper:#fff;--sea:#1769aa;--foam:#8cc4ee;--bad:#c2321f;--good:#1c7c4a}\
@@ -56,13 +56,15 @@ pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
         buckets[second(at)].push(took.as_secs_f64() * 1_000.0);
     }
     buckets.iter_mut().for_each(|bucket| bucket.sort_by(f64::total_cmp));
-    #[allow(clippy::cast_precision_loss, reason = "a plot")]
+
+    #[allow(clippy::cast_precision_loss, reason = "precision is irrelevant in a plot")]
     let rate: Vec<Option<f64>> = buckets.iter().map(|bucket| Some(bucket.len() as f64)).collect();
     // A second without acknowledgements has no latency.
     let quantile = |percent: usize| -> Vec<Option<f64>> {
         let place = |len: usize| (len * percent / 100).min(len.saturating_sub(1));
         buckets.iter().map(|bucket| bucket.get(place(bucket.len())).copied()).collect()
     };
+
     let mut page = String::new();
     let verdict = if report.is_good() { "good" } else { "bad" };
     let _ = write!(
@@ -74,38 +76,42 @@ pub(super) fn page(about: &str, report: &Report, course: &Course) -> String {
         line = escaped(&report.line()),
         faults_done = escaped(&report.faults_done()),
     );
+
     let evidence = report.evidence.iter().map(|a| format!("{} in partition {}: {}", a.kind, a.partition, a.evidence));
     for text in report.failures.iter().cloned().chain(evidence) {
         let _ = write!(page, "<div class='line bad'>{}</div>", escaped(&text));
     }
     for text in &report.not_applied {
-        let _ = write!(page, "<p>Not done on this machine: {}</p>", escaped(text));
+        let _ = write!(page, "<p>Skipped on this machine: {}</p>", escaped(text));
     }
+
     page += "<h2>Records acknowledged per second</h2>";
-    page += "<p><b style='color:var(--bad)'>┆</b> a fault begins &emsp;<b style='color:var(--good)'>│</b> it ends</p>";
+    page += "<p><b style='color:var(--bad)'>┆</b> fault starts &emsp;<b style='color:var(--good)'>│</b> fault ends</p>";
     page += &chart(&[(&rate, "var(--sea)")], faults);
-    page += "<h2>Milliseconds to the acknowledgement</h2>";
+    page += "<h2>Acknowledgement latency (ms)</h2>";
     page += "<p><b style='color:var(--sea)'>━</b> median &emsp;<b style='color:var(--foam)'>━</b> 99th percentile</p>";
     page += &chart(&[(&quantile(99), "var(--foam)"), (&quantile(50), "var(--sea)")], faults);
-    page += "<h2>What was done</h2><table>";
+
+    page += "<h2>Injected faults</h2><table>";
     for (at, text) in faults {
         let _ = write!(page, "<tr><td>{:.1} s<td>{}", seconds_of(*at), escaped(text));
     }
     page + "</table></html>\n"
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a plot")]
+#[allow(clippy::cast_precision_loss, reason = "precision is irrelevant in a plot")]
 fn seconds_of(micros: u64) -> f64 {
     micros as f64 / 1e6
 }
 
 /// Draws an SVG line chart over seconds, broken where there is no value, with a labelled vertical line per fault.
-#[allow(clippy::cast_precision_loss, reason = "a plot")]
+#[allow(clippy::cast_precision_loss, reason = "precision is irrelevant in a plot")]
 fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> String {
     let seconds = lines.iter().map(|(values, _)| values.len()).max().unwrap_or(1) as f64;
     let top = round_up(lines.iter().flat_map(|(values, _)| values.iter().copied().flatten()).fold(1.0, f64::max));
     let x = |second: f64| LEFT + (WIDTH - LEFT) * (second / seconds).min(1.0);
     let y = |value: f64| ABOVE + (HEIGHT - ABOVE - BELOW) * (1.0 - value / top);
+
     let mut svg = format!("<figure><svg viewBox='0 0 {WIDTH} {HEIGHT}' role=img>");
     for part in 0..=4 {
         let value = top * f64::from(part) / 4.0;
@@ -118,14 +124,16 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
             grouped(value),
         );
     }
+
     for part in 0..=6 {
         let second = seconds * f64::from(part) / 6.0;
         let anchor = if part == 6 { "end" } else { "middle" };
         let _ = write!(svg, "<text x={:.0} y={:.0} text-anchor={anchor}>{second:.0} s</text>", x(second), HEIGHT - 6.0);
     }
+
     for (at, text) in faults {
         let at = x(seconds_of(*at));
-        let stroke = match ENDS.iter().any(|end| text.ends_with(end)) && !text.contains("ended by itself") {
+        let stroke = match ENDS.iter().any(|end| text.ends_with(end)) && !text.contains("exited on its own") {
             true => "stroke='var(--good)'",
             false => "stroke='var(--bad)' stroke-width=1.4 stroke-dasharray='3 3'",
         };
@@ -136,8 +144,9 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
             escaped(text)
         );
     }
+
     for (values, colour) in lines {
-        // A value stands at the end of its second, so never before the fault that caused it.
+        // A value is plotted at the end of its second, so never before the fault that caused it.
         let points =
             (1u32..).zip(values.iter()).map(|(second, value)| value.map(|value| (x(f64::from(second)), y(value))));
         let _ = write!(
@@ -146,12 +155,14 @@ fn chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> Strin
             path(points)
         );
     }
+
     svg + "</svg></figure>"
 }
 
 /// Builds an SVG path that joins consecutive points and breaks at each `None`; a lone point is a dot.
 fn path(points: impl Iterator<Item = Option<(f64, f64)>>) -> String {
-    let (mut path, mut goes_on) = (String::new(), false);
+    let mut path = String::new();
+    let mut goes_on = false;
     for point in points {
         if let Some((x, y)) = point {
             let _ = match goes_on {
@@ -175,6 +186,7 @@ fn grouped(value: f64) -> String {
     if value < 10.0 && value.fract() != 0.0 {
         return format!("{value:.2}").trim_end_matches('0').to_owned();
     }
+
     let digits = format!("{value:.0}");
     let mut text = String::new();
     for (place, digit) in digits.chars().enumerate() {
@@ -200,21 +212,23 @@ mod tests {
             acked: 3,
             lost: 1,
             faults: [("kill", 2)].into(),
-            failures: vec!["node 1 <sulks>".into()],
+            failures: vec!["node 1 <failed>".into()],
             ..Report::default()
         };
         // Nothing is acknowledged in the third second.
         let acked = (0..300).filter(|n| !(100..150).contains(n));
         let acked = acked.map(|n| (Duration::from_millis(n * 20), Duration::from_millis(n))).collect();
-        let course = Course { acked, faults: vec![(2_500_000, "node 1 is killed".into())] };
+        let course = Course { acked, faults: vec![(2_500_000, "node 1 was killed".into())] };
         let page = page("kills", &report, &course);
+
         assert!(page.contains("lost 1") && page.contains("class='line bad'") && page.contains("kill 2"));
-        assert!(page.contains("node 1 &lt;sulks&gt;") && !page.contains("<sulks>"));
+        assert!(page.contains("node 1 &lt;failed&gt;") && !page.contains("<failed>"));
         assert_eq!(page.matches("<svg").count(), 2);
         // 2.5 s of 5 s: in the middle of the plot, in both of them.
         assert_eq!(page.matches("M562.0 14V").count(), 2);
-        assert!(page.contains("<td>2.5 s<td>node 1 is killed"));
-        // Throughput goes down to the axis, latencies stop and begin again.
+        assert!(page.contains("<td>2.5 s<td>node 1 was killed"));
+
+        // Throughput goes down to the axis, latencies are interrupted.
         let ways = page.split("<path d='").filter(|way| way.contains("fill=none"));
         let ways: Vec<&str> = ways.filter_map(|way| way.split('\'').next()).collect();
         assert_eq!(ways.iter().map(|way| way.matches('M').count()).collect::<Vec<_>>(), [1, 2, 2]);
@@ -225,11 +239,12 @@ mod tests {
     fn a_steady_load_is_a_level_line_and_the_end_of_a_fault_is_no_fault() {
         // 50 a second, for 2.1 s.
         let acked = (0..105).map(|n| (Duration::from_millis(n * 20), Duration::from_millis(1))).collect();
-        let faults = vec![(500_000, "node 1 is killed".into()), (900_000, "node 1 is started again".into())];
+        let faults = vec![(500_000, "node 1 was killed".into()), (900_000, "node 1 was restarted".into())];
         let page = page("kills", &Report::default(), &Course { acked, faults });
+
         assert_eq!(page.matches("d='M562.0 14.0h0L1060.0 14.0'").count(), 3, "{page}");
-        assert!(page.contains("'3 3'><title>node 1 is killed"));
-        assert!(page.contains("'var(--good)'><title>node 1 is started again"));
+        assert!(page.contains("'3 3'><title>node 1 was killed"));
+        assert!(page.contains("'var(--good)'><title>node 1 was restarted"));
     }
 
     #[test]

@@ -40,7 +40,7 @@ pub(super) struct Load {
     begun_us: u64,
     history: RefCell<History>,
     acks: RefCell<Vec<Ack>>,
-    /// The time at which producers were told to stop.
+    /// The time at which producers were stopped.
     over: Cell<Option<Instant>>,
     /// Offsets that were delivered to the consumer group, per partition.
     got: RefCell<Got>,
@@ -70,7 +70,7 @@ struct Open {
 
 /// Interval at which producers check their pending sends for outcomes.
 const LOOK: Duration = Duration::from_millis(1);
-/// Pause after a failed poll.
+/// Delay after a failed poll.
 const AGAIN: Duration = Duration::from_millis(50);
 /// The producers' delivery timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -140,15 +140,15 @@ impl Load {
     }
 
     /// Records whether the run's topic exists, and with how many partitions; other topics are ignored. A node may lag,
-    /// so the listing is repeated until `expected`, given whether the topic exists, returns true or `LISTED_MAX` has
-    /// passed.
+    /// so the listing is repeated until `expected`, given whether the topic exists, returns true or `LISTING_TIMEOUT`
+    /// has passed.
     async fn list(&self, expected: impl Fn(bool) -> bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + LISTED_MAX;
         loop {
             let listed = self.client.admin().topics().await;
             let is_last = Instant::now() > deadline;
             match listed {
-                Err(error) if is_last => return Err(error).context("no node says which topics there are"),
+                Err(error) if is_last => return Err(error).context("failed to list topics"),
                 Ok(topics) => {
                     let count = |partitions: usize| u32::try_from(partitions).unwrap_or(u32::MAX);
                     let ours = topics.into_iter().filter(|topic| topic.name == self.topic);
@@ -195,12 +195,12 @@ impl Load {
         self.acks().iter().rev().take_while(|ack| now - ack.at < Duration::from_secs(1)).count()
     }
 
-    /// Tells the producers to stop sending.
+    /// Signals the producers to stop sending.
     pub(super) fn stop(&self) {
         self.over.set(Some(Instant::now()));
     }
 
-    /// Returns when producers were told to stop, or now if they were not.
+    /// Returns when producers were stopped, or now if they were not.
     pub(super) fn end(&self) -> Instant {
         self.over.get().unwrap_or_else(Instant::now)
     }
@@ -221,7 +221,7 @@ impl Load {
         self.history.borrow_mut().push(at, process, what);
     }
 
-    /// Returns the microseconds since the load began.
+    /// Returns the microseconds since the load started.
     fn now_us(&self) -> u64 {
         recorder::machine_us() - self.begun_us
     }
@@ -231,7 +231,7 @@ impl Load {
         if let ConsumeError::Damaged { partition, .. } = error {
             self.note(process, What::Damaged { partition: *partition, text: error.to_string() });
         }
-        tracing::warn!(%error, process, "a poll failed");
+        tracing::warn!(%error, process, "poll failed");
     }
 
     /// Returns the current leader of each partition.
@@ -241,17 +241,18 @@ impl Load {
         Ok(leaders.collect())
     }
 
-    /// Sends `rate` records per second until told to stop, then one more record to each partition, and waits for every
+    /// Sends `rate` records per second until stopped, then one more record to each partition, and waits for every
     /// outcome.
     pub(super) async fn produce(self: Rc<Self>, process: u32, rate: u32) -> anyhow::Result<()> {
         let producer = self.client.producer().linger(Duration::from_millis(2)).delivery_timeout(PATIENCE).build();
         self.note(process, What::Patience { ms: u64::try_from(PATIENCE.as_millis()).unwrap_or(u64::MAX) });
+
         let mut open: VecDeque<Open> = VecDeque::new();
         let mut count = 0u64;
         let begun = Instant::now();
         while self.over.get().is_none() {
             let due = begun.elapsed().as_secs_f64() * f64::from(rate);
-            #[allow(clippy::cast_precision_loss, reason = "a rate")]
+            #[allow(clippy::cast_precision_loss, reason = "the record count is far below 2^53")]
             if (count as f64) >= due || open.len() >= OPEN_MAX {
                 self.settle(process, &mut open);
                 tokio::time::sleep(LOOK).await;
@@ -260,15 +261,18 @@ impl Load {
             count += 1;
             open.push_back(self.send(&producer, process, count).await?);
         }
+
         // The earlier records may all predate the last fault; one more per partition shows that each has recovered.
         for _ in 0..self.partitions {
             count += 1;
             open.push_back(self.send(&producer, process, count).await?);
         }
+
         while !open.is_empty() {
             self.settle(process, &mut open);
             tokio::time::sleep(LOOK).await;
         }
+
         let _ = producer.close().await;
         Ok(())
     }
@@ -303,16 +307,18 @@ impl Load {
                 Err(ProduceError::TimedOut { maybe_appended: false, .. }) => What::SendFail { partition, value },
                 Err(_) => What::SendInfo { partition, value },
             };
+
             self.note(process, what);
             false
         });
     }
 
-    /// Runs a member of the consumer group until `catch_up` stops the readers.
+    /// Runs a member of the consumer group until `wait_for_readers` stops the readers.
     pub(super) async fn consume(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
         let builder = self.client.consumer().start(Position::Earliest);
         let mut consumer = builder.subscribe(self.group()?, [self.topic.clone()]).await?;
         self.note(process, What::Joined { group: GROUP });
+
         while !self.caught_up.get() {
             match consumer.poll(Duration::from_millis(200)).await {
                 Ok(records) if records.is_empty() => {}
@@ -326,6 +332,7 @@ impl Load {
                 }
             }
         }
+
         Ok(consumer.close().await?)
     }
 
@@ -334,16 +341,20 @@ impl Load {
     }
 
     fn given(&self, process: u32, record: &Delivery) {
-        let (partition, offset, redelivered) = (record.partition, record.offset, record.redelivered);
+        let partition = record.partition;
+        let offset = record.offset;
+        let redelivered = record.redelivered;
         self.got.borrow_mut().entry(partition).or_default().insert(offset);
-        let (value, epoch) = (decode(record), record.leader_epoch);
+        let value = decode(record);
+        let epoch = record.leader_epoch;
         self.note(process, What::Given { group: GROUP, partition, offset, value, epoch, redelivered });
     }
 
     /// Waits, once producers have stopped, for all readers to catch up, and stops them. After a timeout, returns a
     /// description of each lag.
     pub(super) async fn catch_up(&self) -> anyhow::Result<Vec<String>> {
-        let (group, ends) = (self.group()?, ends(&self.client, &self.topic).await?);
+        let group = self.group()?;
+        let ends = ends(&self.client, &self.topic).await?;
         let deadline = Instant::now() + CATCH_UP;
         loop {
             let mut missing = missing(&group, &ends, &self.got.borrow());
@@ -356,16 +367,17 @@ impl Load {
         }
     }
 
-    /// Reads every partition with a fresh reader, compares the replicas, then deletes the topic and the group.
+    /// Reads every partition with a fresh reader, compares the replicas, then deletes the topic and the consumer group.
     pub(super) async fn finish(&self) -> anyhow::Result<()> {
         let ends = ends(&self.client, &self.topic).await?;
         let all = ends.keys().map(|partition| (self.topic.clone(), *partition, Position::Earliest));
         let mut consumer = self.client.consumer().assign(all).await?;
         let mut logs: BTreeMap<u32, Vec<(u64, Value)>> =
             ends.keys().map(|partition| (*partition, Vec::new())).collect();
+
         let deadline = Instant::now() + Duration::from_secs(120);
         while !ends.iter().all(|(p, end)| *end == 0 || logs[p].last().is_some_and(|last| last.0 + 1 >= *end)) {
-            anyhow::ensure!(Instant::now() < deadline, "the final read did not end within 120 s");
+            anyhow::ensure!(Instant::now() < deadline, "the final read timed out after 120 s");
             let polled =
                 consumer.poll(Duration::from_millis(500)).await.inspect_err(|error| self.note_failed(0, error));
             for record in polled.context("the final read failed")? {
@@ -373,22 +385,26 @@ impl Load {
             }
         }
         consumer.close().await?;
+
         for (partition, records) in logs {
             self.note(0, What::Final { partition, start: 0, records });
         }
+
         self.compare_replicas(&ends).await?;
         self.delete().await?;
         self.client.admin().delete_group(&self.group()?).await?;
+
         self.onlooker.close();
         self.client.close();
         Ok(())
     }
 
-    /// Deletes the topic and group of an interrupted run; prints a hint if that fails.
+    /// Deletes the topic and consumer group of an interrupted run; prints a hint if that fails.
     pub(super) async fn abandon(&self) {
         if !matches!(tokio::time::timeout(ABANDON_MAX, self.remove()).await, Ok(Ok(()))) {
             eprintln!(
-                "topic {0} and group {0}-readers may be left: remove them with `highwater topic delete {0}` and `highwater group delete {0}-readers`",
+                "topic {0} and consumer group {0}-readers may still exist; \
+                 remove them with `highwater topic delete {0}` and `highwater group delete {0}-readers`",
                 self.topic
             );
         }
@@ -396,9 +412,10 @@ impl Load {
     }
 
     async fn remove(&self) -> anyhow::Result<()> {
-        let (admin, group) = (self.client.admin(), self.group()?);
+        let admin = self.client.admin();
+        let group = self.group()?;
         admin.delete_topic(&self.topic).await?;
-        // The group's members ended with the run, but their sessions expire only a little later.
+        // The group's members stopped with the run, but their sessions expire only a little later.
         while let Err(error) = admin.delete_group(&group).await {
             if error.code() == Some(Code::UnknownGroup) {
                 break;
@@ -412,7 +429,8 @@ impl Load {
 fn missing(group: &GroupName, ends: &BTreeMap<u32, u64>, got: &Got) -> Vec<String> {
     let lacks = |(partition, end): (&u32, &u64)| {
         let given = got.get(partition).map_or(0, |got| got.len() as u64);
-        let text = || format!("group {group} is missing {} of {end} records of partition {partition}", end - given);
+        let text =
+            || format!("consumer group {group} is missing {} of {end} records of partition {partition}", end - given);
         (given < *end).then(text)
     };
     ends.iter().filter_map(lacks).collect()
@@ -428,8 +446,8 @@ mod tests {
         let ends = BTreeMap::from([(0, 3), (1, 2), (2, 0), (3, 4)]);
         let got = Got::from([(0, BTreeSet::from([0, 1, 2])), (3, BTreeSet::from([1]))]);
         let told = [
-            "group readers is missing 2 of 2 records of partition 1",
-            "group readers is missing 3 of 4 records of partition 3",
+            "consumer group readers is missing 2 of 2 records of partition 1",
+            "consumer group readers is missing 3 of 4 records of partition 3",
         ];
         assert_eq!(missing(&group, &ends, &got), told);
     }

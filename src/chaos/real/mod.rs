@@ -1,14 +1,14 @@
 //! Chaos runs on real nodes: puts a cluster under load, injects faults, and reports what the checker finds.
 //!
-//! A scenario describes the cluster, the load and the faults; the storm injects those faults in turn. The history lists
-//! what clients saw; facts are the nodes' internal events. An ability is a feature that some faults need from the
-//! machine, such as loop devices.
+//! A scenario describes the cluster, the load and the faults; the injector applies those faults in turn. The history
+//! lists what clients observed and, optionally, the nodes' internal events. A capability is a feature that some faults
+//! need from the machine, such as loop devices.
 //!
 //! ```text
-//!  scenario ─▶ storm ─▶ target: nodes that `highwater dev` runs, or our own: behind proxies or in
-//!                       namespaces, on disks that can lose power
+//!  scenario ─▶ injector ─▶ target: nodes that `highwater dev` runs, or our own: behind proxies or in
+//!                          namespaces, on disks that can lose power
 //!              load  ─▶ history ─▶ checker ─▶ report: one line, JSON, one HTML file
-//!              nodes ─▶ facts ─┘
+//!              nodes ─▶ events ─┘
 //! ```
 
 mod cluster;
@@ -60,20 +60,20 @@ use tokio::time::Instant;
 /// Arguments of a run on real nodes.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// A file of faults to inject into newly started nodes [default: kill nodes of a running cluster]
+    /// Scenario file with the faults to inject into newly started nodes [default: kill nodes of a running cluster]
     #[arg(value_name = "SCENARIO")]
     pub scenario: Option<PathBuf>,
     /// Duration of the run in minutes [default: the scenario's]
     #[arg(long, value_name = "M", requires = "scenario")]
     pub minutes: Option<f64>,
-    /// Fail if the machine lacks one of these abilities, or no fault used it
+    /// Fail if the machine lacks one of these capabilities, or no fault used it
     #[arg(long, value_enum, value_delimiter = ',', requires = "scenario")]
     pub require: Vec<Ability>,
-    /// Folder for the nodes' data and logs, kept afterwards [default: a temporary one, removed if the run passes]
+    /// Directory for the nodes' data and logs, kept afterwards [default: a temporary one, removed if the run passes]
     #[arg(long, value_name = "DIR", requires = "scenario")]
     pub dir: Option<PathBuf>,
     /// Also record and check the nodes' internal events (log entries, watermarks, leaders, syncs, partition owners)
-    #[arg(long)]
+    #[arg(long = "node-events", alias = "facts")]
     pub facts: bool,
     /// First port for the scenario's nodes; each node takes a range of ten
     #[arg(long, default_value_t = 7620, requires = "scenario")]
@@ -105,7 +105,7 @@ pub struct Args {
     /// Maximum records per second of each producer
     #[arg(long, default_value_t = 2_000, conflicts_with = "scenario")]
     pub rate: u32,
-    /// Write the history here, one event per line of JSON
+    /// Write the history to this file, as one JSON event per line
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
     /// Write plots of throughput and latency, with the faults marked, to this file
@@ -119,34 +119,36 @@ pub struct Args {
 /// Parses a duration such as `90s`, `2m`, `1h` or `500ms`.
 fn duration(text: &str) -> Result<Duration, String> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number: u64 = text[..digits].parse().map_err(|_| format!("{text:?} is not a time such as 90s or 2m"))?;
+    let number: u64 =
+        text[..digits].parse().map_err(|_| format!("invalid duration {text:?}: expected a value such as 90s or 2m"))?;
     let unit_ms = match &text[digits..] {
         "ms" => 1,
         "" | "s" => 1_000,
         "m" => 60_000,
         "h" => 3_600_000,
-        unit => return Err(format!("{unit:?} is not a unit of time: use ms, s, m or h")),
+        unit => return Err(format!("invalid time unit {unit:?}: expected ms, s, m or h")),
     };
     let time = number.checked_mul(unit_ms).map(Duration::from_millis).filter(|time| *time <= TIME_MAX);
-    time.ok_or_else(|| format!("{text:?} is longer than a year"))
+    time.ok_or_else(|| format!("invalid duration {text:?}: the maximum is one year"))
 }
 
-/// The error message for `--facts` without a scenario.
-const FACTS_OF_SCENARIOS: &str = "--facts needs a scenario: nodes write down what clients cannot see from their start on, and only a \
-    scenario starts nodes of its own; name a file of chaos/scenarios, or leave --facts out";
+/// The error message for `--node-events` without a scenario.
+const FACTS_OF_SCENARIOS: &str = "--node-events requires a scenario: nodes must record their internal events from \
+    startup, and only a scenario starts its own nodes; pass a file from chaos/scenarios, or omit --node-events";
 
 /// Longest duration that an option accepts.
 const TIME_MAX: Duration = Duration::from_secs(366 * 24 * 3_600);
 
-/// Runs the load and the faults, and judges the result. Failures after the nodes started are in the report; after a
+/// Runs the load and the faults, and checks the result. Failures after the nodes started are in the report; after a
 /// signal there is no report.
 ///
 /// # Errors
-/// When there is no such cluster or scenario, the machine lacks an ability named by `--require`, or results cannot be
+/// When there is no such cluster or scenario, the machine lacks a capability named by `--require`, or results cannot be
 /// written.
 pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
     anyhow::ensure!(!args.facts || args.scenario.is_some(), FACTS_OF_SCENARIOS);
     [Some(&args.html), args.history.as_ref()].into_iter().flatten().try_for_each(|path| try_to_write(path))?;
+
     let scenario = match &args.scenario {
         Some(path) => Scenario::read(path)?,
         None => Scenario {
@@ -159,6 +161,7 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
             ..Scenario::default()
         },
     };
+
     let (mut report, course) = match args.scenario {
         // Dropping the future that owns the nodes kills them.
         Some(_) => tokio::select! {
@@ -183,9 +186,10 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
             }
         }
     };
+
     match std::fs::write(&args.html, html::page(&scenario.about, &report, &course)) {
         Ok(()) => eprintln!("plots: {}", args.html.display()),
-        Err(error) => report.failures.push(format!("could not write {}: {error}", args.html.display())),
+        Err(error) => report.failures.push(format!("failed to write {}: {error}", args.html.display())),
     }
     Ok(Ok(report))
 }
@@ -194,37 +198,38 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Stopped>> {
 fn try_to_write(path: &Path) -> anyhow::Result<()> {
     let is_new = !path.exists();
     let opened = std::fs::File::options().append(true).create(true).open(path);
-    opened.with_context(|| format!("could not write {}", path.display()))?;
+    opened.with_context(|| format!("failed to write {}", path.display()))?;
     if is_new {
         std::fs::remove_file(path)?;
     }
     Ok(())
 }
 
-/// Name of the marker file that identifies a folder as made by a run, so that a later run may reuse it.
+/// Name of the marker file that identifies a directory as created by a run, so that a later run may reuse it.
 const MARK: &str = ".highwater-chaos";
 
-/// Returns the run's working folder, whose content the run may remove. The folder must be new, empty, or from an
+/// Returns the run's working directory, whose content the run may remove. The directory must be new, empty, or from an
 /// earlier run.
 fn folder(given: Option<&Path>) -> anyhow::Result<PathBuf> {
     let Some(dir) = given else {
         let unique = highwater_raft::env::Env::real().random_u64();
         let dir = std::env::temp_dir().join(format!("highwater-chaos-{unique:016x}"));
-        // Fails if the folder exists already.
-        std::fs::create_dir(&dir).with_context(|| format!("could not make {}", dir.display()))?;
+        // Fails if the directory already exists.
+        std::fs::create_dir(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
         return Ok(dir.canonicalize()?);
     };
-    std::fs::create_dir_all(dir).with_context(|| format!("could not make {}", dir.display()))?;
+
+    std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
     let is_free = dir.join(MARK).exists() || std::fs::read_dir(dir)?.next().is_none();
     anyhow::ensure!(
         is_free,
-        "{} has files that are not of an earlier run: choose a new or empty folder with --dir",
+        "{} contains files that are not from an earlier run; choose a new or empty directory with --dir",
         dir.display()
     );
     Ok(dir.canonicalize()?)
 }
 
-/// Starts a cluster and runs a scenario on it. `refused` returns the reason why the machine lacks an ability, if it
+/// Starts a cluster and runs a scenario on it. `unavailable_reason` returns why the machine lacks a capability, if it
 /// does.
 async fn on_own_nodes(
     args: &Args,
@@ -234,6 +239,7 @@ async fn on_own_nodes(
     let folder = folder(args.dir.as_deref())?;
     let without = probe::probe(scenario, &args.require, &folder, refused).await?;
     std::fs::write(folder.join(MARK), "")?;
+
     let needed: BTreeSet<Ability> = scenario.needs().into_iter().filter(|n| !without.contains_key(n)).collect();
     let disks = match needed.iter().any(|ability| ability.is_of_disks()) {
         true => Some(Disks::make(&folder, scenario.nodes).await?),
@@ -247,11 +253,13 @@ async fn on_own_nodes(
     let facts = args.facts.then(|| Facts::make(&folder)).transpose()?;
     let own = Own::make(&folder, (scenario, args.port), net, disks, clocks, facts).await?;
     let target = Target::Own(Box::new(own));
+
     let total = Duration::from_secs_f64(60.0 * args.minutes.unwrap_or(scenario.minutes));
     let (mut report, course) = match begin(args, scenario, &target).await {
         Ok(load) => storm(args, scenario, &target, total, load, without.keys().copied().collect()).await,
         Err(error) => (Report::failed(&error), Course::default()),
     };
+
     drop(target);
     report.require(&args.require);
     report.not_applied = without.iter().map(|(ability, why)| format!("{ability:?}: {why}")).collect();
@@ -267,6 +275,7 @@ async fn begin(args: &Args, scenario: &Scenario, target: &Target) -> anyhow::Res
     if let Target::Own(own) = target {
         own.start().await?;
     }
+
     let cluster = target.file()?;
     let shown = args.certificate.as_deref().zip(args.key.as_deref());
     let identity = shown.map(|(certificate, key)| Identity::read(certificate, key)).transpose()?;
@@ -276,8 +285,10 @@ async fn begin(args: &Args, scenario: &Scenario, target: &Target) -> anyhow::Res
         let builder = Client::builder().dialer(dialer.clone());
         cluster.addresses().into_iter().fold(builder, Builder::bootstrap).connect()
     };
-    let (client, onlooker) = (connect().await?, connect().await?);
+    let client = connect().await?;
+    let onlooker = connect().await?;
     target.learn(&client).await?;
+
     let unique = highwater_raft::env::Env::real().random_u64();
     let topic: TopicName = format!("chaos-{unique:016x}").parse()?;
     let load = Load::new([client, onlooker], dialer, topic, scenario.partitions);
@@ -297,12 +308,14 @@ async fn storm(
     let ended = under_load(scenario, target, &load, &mut storm, total).await;
     let looked = storm.look();
     let Done { gaps, faults, mut failures } = storm.done;
+
     let mut history = load.history();
     let heard = hear(target, &mut history, load.begun_us()).await;
     let written = args.history.as_deref().map_or(Ok(()), |path| write(&history, path));
     let (facts, heard) = heard.map_or_else(|error| (0, Err(error)), |facts| (facts, Ok(())));
     let failed = [ended, looked, heard, written].into_iter().filter_map(Result::err);
     failures.extend(failed.map(|error| format!("{error:#}")));
+
     let (gap_p50_ms, gap_max_ms) = gaps.summary(&load.acks(), load.end());
     let report = Report {
         seconds: (load.end() - load.begun()).as_secs_f64(),
@@ -319,7 +332,7 @@ async fn storm(
     (report, Course::of(&history, load.acked_at()))
 }
 
-/// Stops the nodes and merges their facts into the history; returns the number of facts.
+/// Stops the nodes and merges their internal events into the history; returns the number of those events.
 async fn hear(target: &Target, history: &mut History, begun_us: u64) -> anyhow::Result<u64> {
     let Target::Own(own) = target else { return Ok(0) };
     let Some(facts) = &own.facts else { return Ok(0) };
@@ -328,7 +341,7 @@ async fn hear(target: &Target, history: &mut History, begun_us: u64) -> anyhow::
 }
 
 fn write(history: &History, path: &Path) -> anyhow::Result<()> {
-    let file = std::fs::File::create(path).with_context(|| format!("could not write {}", path.display()))?;
+    let file = std::fs::File::create(path).with_context(|| format!("failed to write {}", path.display()))?;
     Ok(history.write(&mut std::io::BufWriter::new(file))?)
 }
 
@@ -344,6 +357,7 @@ async fn under_load(
     for process in 1..=scenario.producers {
         producers.spawn_local(load.clone().produce(process, scenario.rate));
     }
+
     let mut readers = tokio::task::JoinSet::new();
     for process in 101..=102 {
         readers.spawn_local(load.clone().consume(process));
@@ -353,18 +367,22 @@ async fn under_load(
     if let Some(mode) = scenario.queue {
         readers.spawn_local(load.clone().work(mode, target.file()?.addresses()));
     }
+
     storm.run(Instant::now() + total).await?;
     load.stop();
     while let Some(ended) = producers.join_next().await {
         ended.context("a producer panicked")??;
     }
+
     let silent = gaps::silent(&load.acks(), scenario.partitions, storm.done.gaps.calm_since()).into_iter();
-    let told = |partition| format!("partition {partition} acknowledged nothing of what was sent after the last fault");
+    let told = |partition| format!("partition {partition} acknowledged no record sent after the last fault");
     storm.done.failures.extend(silent.map(told));
+
     let stalled = storm.done.gaps.longest_calm_wait(&load.acks()).filter(|(_, wait)| *wait > gaps::CALM_WAIT_MAX);
     let told =
-        |(partition, wait)| format!("a record of partition {partition} waited {wait:.1?} while there was no fault");
+        |(partition, wait)| format!("a record of partition {partition} waited {wait:.1?} while no fault was active");
     storm.done.failures.extend(stalled.map(told));
+
     storm.done.failures.extend(load.catch_up().await?);
     while let Some(ended) = readers.join_next().await {
         ended.context("a reader panicked")??;
@@ -372,14 +390,14 @@ async fn under_load(
     load.finish().await
 }
 
-/// Returns the end offsets of the topic, once every partition answers.
+/// Returns the end offsets of the topic, once every partition responds.
 async fn ends(client: &Client, topic: &TopicName) -> anyhow::Result<BTreeMap<u32, u64>> {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         match client.admin().list_offsets(topic, Position::Latest).await {
             Ok(ends) => return Ok(ends),
             Err(error) if Instant::now() > deadline => {
-                return Err(error).context("the cluster did not come back within 60 s");
+                return Err(error).context("the cluster did not recover within 60 s");
             }
             Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
         }
@@ -414,7 +432,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let words = [&kills().0, "--require", "disk-full", "--dir", dir.path().to_str().unwrap()];
         let error = run(args(&words)).await.unwrap_err().to_string();
-        assert_eq!(error, "DiskFull is required, and nothing in the scenario needs it");
+        assert_eq!(error, "DiskFull is required, but the scenario does not use it");
     }
 
     #[test]
@@ -422,7 +440,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("node-1.toml"), "mine").unwrap();
         let refused = folder(Some(dir.path())).unwrap_err().to_string();
-        assert!(refused.contains("choose a new or empty folder"), "{refused}");
+        assert!(refused.contains("choose a new or empty directory"), "{refused}");
         std::fs::write(dir.path().join(MARK), "").unwrap();
         folder(Some(dir.path())).unwrap();
         folder(Some(&dir.path().join("new"))).unwrap();
@@ -439,32 +457,37 @@ mod tests {
         let words = [power.to_str().unwrap(), "--require", "power-loss", "--dir", dir.path().to_str().unwrap()];
         let ran = on_own_nodes(&args(&words), &Scenario::read(&power).unwrap(), no_disks).await;
         let error = ran.err().unwrap().to_string();
-        assert_eq!(error, "PowerLoss is required, and not possible here: no loop devices");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was begun");
+        assert_eq!(error, "PowerLoss is required, but unavailable on this machine: no loop devices");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the run must not have started");
     }
 
     #[tokio::test]
     async fn facts_of_a_cluster_that_runs_are_refused_with_the_reason() {
-        let error = run(args(&["--facts"])).await.unwrap_err().to_string();
-        assert!(error.starts_with("--facts needs a scenario: nodes write down"), "{error}");
+        for flag in ["--node-events", "--facts"] {
+            let error = run(args(&[flag])).await.unwrap_err().to_string();
+            assert!(error.starts_with("--node-events requires a scenario"), "{flag}: {error}");
+        }
     }
 
     #[tokio::test]
     async fn files_that_cannot_be_written_are_refused_before_anything_is_begun() {
         let dir = tempfile::tempdir().unwrap();
-        let (nodes, kept) = (dir.path().join("nodes"), dir.path().join("kept.html"));
-        std::fs::write(&kept, "of the run before").unwrap();
+        let nodes = dir.path().join("nodes");
+        let kept = dir.path().join("kept.html");
+        std::fs::write(&kept, "from the previous run").unwrap();
         let (scenario, port) = kills();
         let missing = dir.path().join("missing/file");
+
         for (flag, other) in [("--html", "--history"), ("--history", "--html")] {
             let words = [&scenario, "--port", &port, "--dir", nodes.to_str().unwrap(), flag, missing.to_str().unwrap()];
             let words = [&words[..], &[other, kept.to_str().unwrap()]].concat();
             let ran = tokio::task::LocalSet::new().run_until(run(args(&words))).await;
-            let said = ran.map(|_| "it ran").unwrap_err().to_string();
-            assert!(said.starts_with(&format!("could not write {}", missing.display())), "{flag}: {said}");
+            let said = ran.map(|_| "the run succeeded").unwrap_err().to_string();
+            assert!(said.starts_with(&format!("failed to write {}", missing.display())), "{flag}: {said}");
         }
-        assert_eq!(std::fs::read_to_string(&kept).unwrap(), "of the run before");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing was begun");
+
+        assert_eq!(std::fs::read_to_string(&kept).unwrap(), "from the previous run");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the run must not have started");
     }
 
     #[test]
@@ -494,7 +517,7 @@ mod tests {
             [&scenario, "--port", &port, "--dir", dir.path().to_str().unwrap(), "--html", html.to_str().unwrap()];
         // The test binary is not a node, so the spawned processes exit at once.
         let report = tokio::task::LocalSet::new().run_until(run(args(&words))).await.unwrap().unwrap();
-        assert!(!report.is_good() && report.failures[0].contains("ended while it started"), "{report:?}");
-        assert!(std::fs::read_to_string(html).unwrap().contains("ended while it started"));
+        assert!(!report.is_good() && report.failures[0].contains("exited during startup"), "{report:?}");
+        assert!(std::fs::read_to_string(html).unwrap().contains("exited during startup"));
     }
 }

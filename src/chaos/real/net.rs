@@ -47,7 +47,7 @@ impl Net {
         matches!(self, Self::Proxies(_))
     }
 
-    /// Runs `what` in the node's network namespace, if it has one.
+    /// Runs `action` in the node's network namespace, if it has one.
     pub(super) fn inside<T>(&self, node: u32, what: impl FnOnce() -> T) -> io::Result<T> {
         match self {
             Self::Proxies(_) => Ok(what()),
@@ -72,11 +72,11 @@ impl Net {
         }
     }
 
-    /// Takes a node's network interface down, as if its cable were pulled, or brings it up again (`is_in`). Fails with
+    /// Takes a node's network interface down, as if its cable were pulled, or brings it up again (`is_up`). Fails with
     /// proxies.
     pub(super) fn plug(&self, node: u32, is_in: bool) -> anyhow::Result<()> {
         match self {
-            Self::Proxies(_) => anyhow::bail!("cables can only be pulled in namespaces"),
+            Self::Proxies(_) => anyhow::bail!("unplugging a node requires network namespaces"),
             Self::Spaces(spaces) => spaces.plug(node, is_in),
         }
     }

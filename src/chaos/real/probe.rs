@@ -1,4 +1,4 @@
-//! Probes for the abilities of this machine: the features that some faults need, such as loop devices, namespaces or
+//! Probes for the capabilities of this machine: the features that some faults need, such as loop devices, namespaces or
 //! libfaketime.
 
 use super::{cluster, disks::Disks, scenario::Ability, scenario::Scenario, spaces};
@@ -7,10 +7,10 @@ use highwater_raft::env::Env;
 use std::{collections::BTreeMap, os::unix::fs::FileExt as _, path::Path};
 use tokio::process::Command;
 
-/// Returns the abilities that the scenario needs and the machine lacks, with the reasons from `refused`.
+/// Returns the capabilities that the scenario needs and the machine lacks, with the reasons from `unavailable_reason`.
 ///
 /// # Errors
-/// When a missing ability is required, or a required one is not needed by the scenario.
+/// When a missing capability is required, or a required one is not needed by the scenario.
 pub(super) async fn probe(
     scenario: &Scenario,
     require: &[Ability],
@@ -19,19 +19,23 @@ pub(super) async fn probe(
 ) -> anyhow::Result<BTreeMap<Ability, String>> {
     let needs = scenario.needs();
     for ability in require {
-        anyhow::ensure!(needs.contains(ability), "{ability:?} is required, and nothing in the scenario needs it");
+        anyhow::ensure!(needs.contains(ability), "{ability:?} is required, but the scenario does not use it");
     }
+
     let mut without = BTreeMap::new();
     for ability in needs {
         if let Some(why) = refused(ability, folder).await {
-            anyhow::ensure!(!require.contains(&ability), "{ability:?} is required, and not possible here: {why}");
+            anyhow::ensure!(
+                !require.contains(&ability),
+                "{ability:?} is required, but unavailable on this machine: {why}"
+            );
             without.insert(ability, why);
         }
     }
     Ok(without)
 }
 
-/// Probes an ability; returns why it is unavailable, or `None` if it works.
+/// Probes a capability; returns why it is unavailable, or `None` if it works.
 pub(super) async fn refused(ability: Ability, folder: &Path) -> Option<String> {
     let tried = match ability {
         Ability::Netns => return spaces::refused(),
@@ -42,7 +46,7 @@ pub(super) async fn refused(ability: Ability, folder: &Path) -> Option<String> {
         },
         Ability::PowerLoss | Ability::FsyncError | Ability::DiskFull => {
             if !rustix::process::geteuid().is_root() {
-                return Some("only root can mount".into());
+                return Some("mounting file systems requires root".into());
             }
             let probe = folder.join("probe");
             let tried = try_disk(&probe, if ability == Ability::FsyncError { fails } else { forgets }).await;
@@ -50,6 +54,7 @@ pub(super) async fn refused(ability: Ability, folder: &Path) -> Option<String> {
             tried
         }
     };
+
     tried.err().map(|error| format!("{error:#}"))
 }
 
@@ -59,15 +64,17 @@ async fn try_clock(library: &Path, file: &Path) -> anyhow::Result<()> {
     cluster::set_clock(file, i64::try_from(AHEAD_S)?)?;
     let mut date = Command::new("date");
     cluster::with_clock(&mut date, library, file);
-    let output = date.arg("+%s").output().await.context("could not run date")?;
-    let printed: u64 = String::from_utf8_lossy(&output.stdout).trim().parse().context("date prints no number")?;
+
+    let output = date.arg("+%s").output().await.context("failed to run `date`")?;
+    let printed: u64 =
+        String::from_utf8_lossy(&output.stdout).trim().parse().context("`date` did not print a number")?;
     let due = Env::real().now_ms() / 1_000 + AHEAD_S;
-    anyhow::ensure!(printed.abs_diff(due) < 60, "a process under {} sees no other time", library.display());
+    anyhow::ensure!(printed.abs_diff(due) < 60, "preloading {} did not shift the clock", library.display());
     Ok(())
 }
 
-/// Creates a disk in the folder `probe`, applies the fault `harm`, and checks that the disk can be remounted and has no
-/// file `lost`.
+/// Creates a disk in `probe_dir`, applies the fault `inject`, and checks that the disk can be remounted and has no file
+/// `lost`.
 async fn try_disk(probe: &Path, harm: impl FnOnce(&Disks) -> anyhow::Result<()>) -> anyhow::Result<()> {
     std::fs::create_dir_all(probe)?;
     let disks = Disks::make(probe, 1).await?;
@@ -75,8 +82,9 @@ async fn try_disk(probe: &Path, harm: impl FnOnce(&Disks) -> anyhow::Result<()>)
     let restored = disks.restore(1).await;
     let was_lost = !disks.at(1).join("lost").exists();
     drop(disks);
+
     harmed.and(restored)?;
-    anyhow::ensure!(was_lost, "a file that was not synced survived");
+    anyhow::ensure!(was_lost, "an unsynced file survived the fault");
     Ok(())
 }
 
@@ -93,11 +101,15 @@ fn fails(disks: &Disks) -> anyhow::Result<()> {
     let file = std::fs::File::create(disks.at(1).join("kept"))?;
     file.write_all_at(&SYNCED, 0)?;
     file.sync_all()?;
+
     disks.fail(1)?;
-    file.write_all_at(b"here", 0).context("a write fails, not its sync")?;
-    let error = file.sync_data().err().context("a sync succeeded on a device that fails")?;
-    anyhow::ensure!(error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()), "a sync fails with {error}");
-    file.write_all_at(b"there", 4096).context("a write fails behind a sync that failed")
+    file.write_all_at(b"here", 0).context("the write failed, but only its sync should fail")?;
+    let error = file.sync_data().err().context("a sync succeeded on a failed device")?;
+    anyhow::ensure!(
+        error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()),
+        "expected EIO from the sync, got: {error}"
+    );
+    file.write_all_at(b"there", 4096).context("a write failed after the failed sync")
 }
 
 #[cfg(test)]
@@ -112,11 +124,12 @@ mod tests {
     #[tokio::test]
     async fn what_is_not_required_is_left_out_with_the_reason() {
         let power = Path::new(env!("CARGO_MANIFEST_DIR")).join("chaos/scenarios/power.toml");
-        let (scenario, here) = (Scenario::read(&power).unwrap(), Path::new("."));
+        let scenario = Scenario::read(&power).unwrap();
+        let here = Path::new(".");
         let without = probe(&scenario, &[Ability::PowerLoss], here, no_clock).await.unwrap();
         assert_eq!(without, BTreeMap::from([(Ability::Clock, "no faketime".to_owned())]));
         let error = probe(&scenario, &[Ability::PowerLoss, Ability::Clock], here, no_clock).await.unwrap_err();
-        assert_eq!(error.to_string(), "Clock is required, and not possible here: no faketime");
+        assert_eq!(error.to_string(), "Clock is required, but unavailable on this machine: no faketime");
     }
 
     #[tokio::test]
@@ -125,10 +138,10 @@ mod tests {
         let library = dir.path().join("libfaketime.so.1");
         std::fs::write(&library, "").unwrap();
         let error = try_clock(&library, &dir.path().join("clock")).await.unwrap_err().to_string();
-        assert!(error.contains("sees no other time"), "{error}");
+        assert!(error.contains("did not shift the clock"), "{error}");
         match cluster::fake_clock() {
             Some(library) => try_clock(&library, &dir.path().join("clock")).await.unwrap(),
-            None => not_run("faketime is missing"),
+            None => not_run("faketime is not installed"),
         }
     }
 
@@ -144,7 +157,7 @@ mod tests {
         fails(&disks).unwrap();
         disks.restore(1).await.unwrap();
         let kept = std::fs::read(disks.at(1).join("kept")).unwrap();
-        assert!(kept == SYNCED, "what was synced is there, and nothing of what was written behind it");
+        assert!(kept == SYNCED, "the file must contain the synced data and none of the later writes");
         drop(disks);
     }
 }

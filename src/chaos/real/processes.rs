@@ -1,4 +1,4 @@
-//! Process inspection through `/proc`: finds a node's process, and tells whether it is stopped.
+//! Process inspection through `/proc`: finds a node's process, and checks whether it is stopped.
 
 use std::{
     fs,
@@ -77,10 +77,12 @@ mod tests {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         assert_eq!(at_address(&format!("127.0.0.1:{port}")), own);
-        assert_eq!(at_address(&format!("127.0.0.2:{port}")), None, "another address of this machine");
+        assert_eq!(at_address(&format!("127.0.0.2:{port}")), None, "the socket is bound to a different local address");
         drop(socket);
+
         // A process that another test starts has a copy of the socket until it runs its program.
         assert!((0..1_000).any(|_| at_address(&format!("127.0.0.1:{port}")).is_none()));
+
         let all = UdpSocket::bind("0.0.0.0:0").unwrap();
         assert_eq!(at_address(&format!("127.0.0.2:{}", all.local_addr().unwrap().port())), own);
         assert_eq!(ip_of("00000000000000000000000001000000"), Some(Ipv6Addr::LOCALHOST.into()));

@@ -34,7 +34,7 @@ impl Proxies {
         Self(Rc::new(Shared { rules, nodes, env: Env::real(), dropped }))
     }
 
-    /// Opens a proxy that listens at `front` and forwards to `node` at `back`.
+    /// Opens a proxy that listens at `front` and forwards to `node` at `upstream`.
     pub(super) async fn open(&self, node: u32, front: SocketAddr, back: SocketAddr) -> io::Result<()> {
         let socket = Rc::new(UdpSocket::bind(front).await?);
         self.0.nodes.borrow_mut().insert(back, node);
@@ -58,6 +58,7 @@ impl Proxies {
         loop {
             // An ICMP error for an earlier datagram surfaces here when a node is down; it is ignored.
             let Ok((len, source)) = front.recv_from(&mut buffer).await else { continue };
+
             let from = self.0.nodes.borrow().get(&source).copied().unwrap_or(CLIENTS);
             let way = match ways.get(&source) {
                 Some(way) => way.clone(),
@@ -68,11 +69,12 @@ impl Proxies {
                     way
                 }
             };
+
             self.pass((from, node), way, None, &buffer[..len]).await;
         }
     }
 
-    /// Forwards the datagrams that the node sends to socket `way` back to their client or peer at `source`.
+    /// Forwards the datagrams that the node sends to socket `relay` back to their client or peer at `source`.
     async fn back(self, way: Rc<UdpSocket>, front: Rc<UdpSocket>, direction: (u32, u32), source: SocketAddr) {
         let mut buffer = vec![0; DATAGRAM];
         loop {
@@ -89,6 +91,7 @@ impl Proxies {
             *self.0.dropped.borrow_mut() += 1;
             return;
         }
+
         for _ in 0..if hits(rule.twice) { 2 } else { 1 } {
             let jitter = u64::try_from(rule.jitter.as_micros()).unwrap_or(0);
             let extra = Duration::from_micros(if jitter == 0 { 0 } else { self.0.env.random_u64() % jitter });
@@ -97,7 +100,8 @@ impl Proxies {
                 // A datagram that cannot be sent is lost, as datagrams are.
                 let _ = send(&by, to, datagram).await;
             } else {
-                let (by, datagram) = (by.clone(), datagram.to_vec());
+                let by = by.clone();
+                let datagram = datagram.to_vec();
                 tokio::task::spawn_local(async move {
                     tokio::time::sleep(late).await;
                     let _ = send(&by, to, &datagram).await;
@@ -132,12 +136,14 @@ mod tests {
             .run_until(async {
                 let proxies = Proxies::new();
                 let bind = || async { UdpSocket::bind("127.0.0.1:0").await.unwrap() };
-                let (one, two) = (bind().await, bind().await);
+                let one = bind().await;
+                let two = bind().await;
                 let front = bind().await.local_addr().unwrap();
                 let nowhere = bind().await.local_addr().unwrap();
                 proxies.open(2, front, two.local_addr().unwrap()).await.unwrap();
                 proxies.open(1, nowhere, one.local_addr().unwrap()).await.unwrap();
                 let (mut buffer, short) = ([0; 16], Duration::from_millis(100));
+
                 one.send_to(b"hello", front).await.unwrap();
                 let (len, seen_as) = two.recv_from(&mut buffer).await.unwrap();
                 assert_eq!(&buffer[..len], b"hello");
@@ -149,8 +155,12 @@ mod tests {
                 one.send_to(b"again", front).await.unwrap();
                 assert_eq!(two.recv_from(&mut buffer).await.unwrap().1, seen_as);
                 two.send_to(b"lost", seen_as).await.unwrap();
-                assert!(tokio::time::timeout(short, one.recv_from(&mut buffer)).await.is_err(), "the way back is cut");
+                assert!(
+                    tokio::time::timeout(short, one.recv_from(&mut buffer)).await.is_err(),
+                    "the return path is cut"
+                );
                 assert_eq!(proxies.dropped(), 1);
+
                 proxies.set(Rules::new());
                 two.send_to(b"there", seen_as).await.unwrap();
                 assert_eq!(one.recv_from(&mut buffer).await.unwrap().0, 5);

@@ -19,7 +19,7 @@ pub struct Report {
     pub lost: usize,
     /// Number of records that were stored more than once.
     pub duplicated: usize,
-    /// Number of cases in which a producer's records were stored in another order than they were sent.
+    /// Number of cases in which a producer's records were stored in a different order than they were sent.
     pub reordered: usize,
     /// Number of anomalies other than lost, duplicated and reordered records.
     pub other: usize,
@@ -56,7 +56,8 @@ impl Report {
     /// Builds a report from the checker's verdict.
     pub(super) fn of(verdict: Verdict) -> Self {
         let lost = verdict.count("lost write") + verdict.count("unseen");
-        let (duplicated, reordered) = (verdict.count("duplicate"), verdict.count("reordered"));
+        let duplicated = verdict.count("duplicate");
+        let reordered = verdict.count("reordered");
         Self {
             acked: verdict.acked,
             failed: verdict.failed,
@@ -76,12 +77,12 @@ impl Report {
         Self { failures: vec![format!("{error:#}")], ..Self::default() }
     }
 
-    /// Adds a failure for each ability (machine feature, such as namespaces) that `--require` names and no injected
+    /// Adds a failure for each capability (machine feature, such as namespaces) that `--require` names and no injected
     /// fault used.
     pub(super) fn require(&mut self, required: &[Ability]) {
         let undone =
             required.iter().filter(|ability| ability.faults().iter().all(|kind| !self.faults.contains_key(kind)));
-        self.failures.extend(undone.map(|ability| format!("{ability:?} is required, and was never done")));
+        self.failures.extend(undone.map(|ability| format!("{ability:?} is required, but no injected fault used it")));
     }
 
     /// Whether the run passed. Sends may fail or be late only if there were faults.
@@ -94,7 +95,8 @@ impl Report {
     /// Formats a one-line summary.
     pub fn line(&self) -> String {
         format!(
-            "acked {} · read {} · lost {} · duplicated {} · reordered {} · other {} · failovers {} · write gap p50 {:.1} s max {:.1} s · failed sends {} · late sends {}",
+            "acked {} · read {} · lost {} · duplicated {} · reordered {} · other {} · failovers {} · \
+             write gap p50 {:.1} s max {:.1} s · failed sends {} · late sends {}",
             self.acked,
             self.read,
             self.lost,
@@ -116,7 +118,7 @@ impl Report {
             faults_done.push(format!("{} datagrams lost", self.datagrams_lost));
         }
         if self.facts > 0 {
-            faults_done.push(format!("{} facts of nodes", self.facts));
+            faults_done.push(format!("{} node events", self.facts));
         }
         faults_done.extend(self.jobs_done.map(|jobs| format!("{jobs} jobs done")));
         faults_done.join(" · ")
@@ -140,6 +142,7 @@ mod tests {
         }
         // Of offsets 0 to 3, two are missing: one below the last offset read, one above it.
         history.push(9, 0, What::Final { partition: 0, start: 0, records: vec![(0, 10), (2, 12)] });
+
         let report = Report::of(checker::check(&history));
         assert_eq!((report.acked, report.read, report.lost, report.other), (4, 2, 2, 1), "{:?}", report.evidence);
         assert!(report.line().contains("lost 2") && !report.is_good());
@@ -155,6 +158,7 @@ mod tests {
         history.push(4_999_999, 1, What::SendOk { partition: 0, value: 2, offset: 0, epoch: 1 });
         history.push(5_000_003, 1, What::SendOk { partition: 0, value: 3, offset: 1, epoch: 1 });
         history.push(5_000_004, 0, What::Final { partition: 0, start: 0, records: vec![(0, 2), (1, 3)] });
+
         let mut report = Report::of(checker::check(&history));
         assert_eq!((report.failed, report.late, report.other), (1, 1, 0), "{:?}", report.evidence);
         assert!(report.line().contains("failed sends 1 · late sends 1") && !report.is_good());
@@ -169,7 +173,10 @@ mod tests {
         report.require(&[Ability::PowerLoss, Ability::Netns]);
         assert!(report.is_good(), "{report:?}");
         report.require(&[Ability::PowerLoss, Ability::Clock, Ability::Delay]);
-        assert_eq!(report.failures, ["Clock is required, and was never done", "Delay is required, and was never done"]);
+        assert_eq!(
+            report.failures,
+            ["Clock is required, but no injected fault used it", "Delay is required, but no injected fault used it"]
+        );
         assert!(!report.is_good());
     }
 }

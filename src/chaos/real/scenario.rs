@@ -1,13 +1,13 @@
 //! Scenario files: the load and the faults for a cluster of real nodes.
 //!
 //! ```toml
-//! about = "leaders die, then everybody"
+//! about = "leaders are killed"
 //! pause_s = 5                       # between faults
 //! [[fault]]
 //! do = "kill"
 //! who = "leader"
 //! ```
-//! The faults come one after the other, and again from the first, until the time is up.
+//! The faults are injected in order, and the list is repeated until the time is up.
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ pub struct Scenario {
     pub pause_s: f64,
     /// The kind of network between the nodes.
     pub network: Network,
-    /// Mode of a work queue that runs beside the load's topic; no queue, if absent.
+    /// Mode of a work queue that runs alongside the load's topic; no queue, if absent.
     #[serde(default, with = "crate::chaos::jobs::by_name", skip_serializing_if = "Option::is_none")]
     pub queue: Option<crate::types::QueueMode>,
     /// The faults, in their order.
@@ -72,7 +72,7 @@ pub enum Network {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Who {
-    /// The leader of one of the load's partitions, of the next partition each time
+    /// The leader of one of the load's partitions, rotating through them
     Leader,
     /// Each node in turn
     Any,
@@ -84,12 +84,12 @@ pub enum Who {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Fault {
-    /// The node's process is killed with SIGKILL, and started again later.
+    /// The node's process is killed with SIGKILL, and restarted later.
     Kill {
         /// The target of the fault.
         who: Who,
-        /// Seconds until the node is started again.
-        #[serde(default = "second")]
+        /// Seconds until the node is restarted.
+        #[serde(default = "default_down_s")]
         down_s: f64,
     },
     /// The node's process is paused with SIGSTOP, and resumed later with SIGCONT.
@@ -155,12 +155,12 @@ pub enum Fault {
     PowerLoss {
         /// The target of the fault.
         who: Who,
-        /// Seconds until the node is started again.
-        #[serde(default = "second")]
+        /// Seconds until the node is restarted.
+        #[serde(default = "default_down_s")]
         down_s: f64,
     },
     /// The node's device fails: writes succeed in memory, but `fdatasync` and reads of uncached data fail with `EIO`.
-    /// The node exits by itself, and is started again without the data that could not be written.
+    /// The node exits on its own, and is restarted without the data that could not be written.
     SyncError {
         /// The target of the fault.
         who: Who,
@@ -181,14 +181,14 @@ pub enum Fault {
     },
 }
 
-fn second() -> f64 {
+fn default_down_s() -> f64 {
     1.0
 }
 
 /// A feature that some faults need from the machine, which may lack it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Ability {
-    /// A file system per node that can lose what was not synced (root, loop devices, ext4)
+    /// A file system per node that can lose unsynced data (root, loop devices, ext4)
     PowerLoss,
     /// Syncs that fail while writes succeed (root, loop devices, ext4)
     FsyncError,
@@ -203,12 +203,12 @@ pub enum Ability {
 }
 
 impl Ability {
-    /// Whether the ability needs a file system per node.
+    /// Whether the capability needs a file system per node.
     pub fn is_of_disks(self) -> bool {
         matches!(self, Self::PowerLoss | Self::FsyncError | Self::DiskFull)
     }
 
-    /// Returns the names, as in a report, of the faults that use this ability.
+    /// Returns the names, as in a report, of the faults that use this capability.
     pub fn faults(self) -> &'static [&'static str] {
         match self {
             Self::PowerLoss => &["power loss", "power loss of all"],
@@ -223,7 +223,7 @@ impl Ability {
 }
 
 impl Fault {
-    /// Returns the ability that this fault needs, if any.
+    /// Returns the capability that this fault needs, if any.
     pub fn needs(&self) -> Option<Ability> {
         match self {
             Self::PowerLoss { .. } => Some(Ability::PowerLoss),
@@ -242,34 +242,41 @@ impl Scenario {
     /// # Errors
     /// When the file cannot be read or is not a valid scenario.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let text = std::fs::read_to_string(path).with_context(|| format!("could not read {}", path.display()))?;
-        Self::parse(&text).with_context(|| format!("{} is no scenario", path.display()))
+        let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
+        Self::parse(&text).with_context(|| format!("invalid scenario file {}", path.display()))
     }
 
     fn parse(text: &str) -> anyhow::Result<Self> {
         let scenario: Self = toml::from_str(text)?;
         let names_faults = text.parse::<toml::Table>()?.contains_key("fault");
-        anyhow::ensure!(names_faults, "it has no [[fault]]; a run without any says `fault = []`");
+        anyhow::ensure!(names_faults, "no [[fault]] table found; for a run without faults, write `fault = []`");
+
         let most = crate::limits::SEEDS_MAX;
         anyhow::ensure!(
             (1..=most).contains(&usize::from(scenario.nodes)),
-            "nodes = {}: a cluster is made of 1 to {most}",
+            "invalid nodes = {}: expected 1 to {most}",
             scenario.nodes
         );
+
         let pulled = scenario.faults.iter().any(|fault| matches!(fault, Fault::Unplug { .. }));
         anyhow::ensure!(
             !pulled || scenario.network == Network::Namespaces,
-            "cables can be pulled with network = \"namespaces\" alone"
+            "the `unplug` fault requires network = \"namespaces\""
         );
         anyhow::ensure!(
             !scenario.cuts_clients() || scenario.network == Network::Proxies,
-            "clients can be cut off with network = \"proxies\" alone"
+            "the `cut_clients` fault requires network = \"proxies\""
         );
-        anyhow::ensure!(scenario.pause_s > 0.0, "pause_s = {}: faults need time in between", scenario.pause_s);
+
+        anyhow::ensure!(
+            scenario.pause_s > 0.0,
+            "invalid pause_s = {}: expected a positive time between faults",
+            scenario.pause_s
+        );
         Ok(scenario)
     }
 
-    /// Returns the abilities that the scenario needs beyond signals and proxies.
+    /// Returns the capabilities that the scenario needs beyond signals and proxies.
     pub fn needs(&self) -> BTreeSet<Ability> {
         let mut needs: BTreeSet<_> = self.faults.iter().filter_map(Fault::needs).collect();
         if self.network == Network::Namespaces {
@@ -303,7 +310,7 @@ mod tests {
         assert!(!all.is_empty());
         for path in all {
             let scenario = Scenario::read(&path).unwrap();
-            assert!(!scenario.about.is_empty(), "{} does not say what it shows", path.display());
+            assert!(!scenario.about.is_empty(), "{} has no `about` text", path.display());
             let again = Scenario::parse(&toml::to_string(&scenario).unwrap()).unwrap();
             assert_eq!(again, scenario);
         }
@@ -316,12 +323,12 @@ mod tests {
             ("[[fault]]\ndo = \"kil\"\nwho = \"any\"", "unknown variant `kil`"),
             ("[[fault]]\ndo = \"kill\"\nwho = \"nobody\"", "unknown variant `nobody`"),
             ("nodez = 3", "unknown field `nodez`"),
-            ("[[fault]]\ndo = \"unplug\"\nwho = \"any\"\nfor_s = 1", "cables can be pulled"),
+            ("[[fault]]\ndo = \"unplug\"\nwho = \"any\"\nfor_s = 1", "the `unplug` fault requires"),
             (
                 "network = \"namespaces\"\n[[fault]]\ndo = \"cut_clients\"\nwho = \"any\"\nfor_s = 1",
-                "clients can be cut off with network = \"proxies\" alone",
+                "the `cut_clients` fault requires network = \"proxies\"",
             ),
-            ("nodes = 30\n[[fault]]\ndo = \"kill\"\nwho = \"any\"", "made of 1 to 7"),
+            ("nodes = 30\n[[fault]]\ndo = \"kill\"\nwho = \"any\"", "expected 1 to 7"),
         ] {
             let error = Scenario::parse(text).unwrap_err().to_string();
             assert!(error.contains(said), "{text:?}: {error}");

@@ -11,14 +11,13 @@
 
 use super::net::{Rule, Rules};
 use anyhow::Context as _;
-use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 use std::{
     cell::Cell,
     fmt::Write as _,
     fs::File,
     io::{self, Write as _},
     net::IpAddr,
-    os::fd::{AsFd as _, AsRawFd as _},
+    os::fd::AsRawFd as _,
     process::{Command, Stdio},
 };
 
@@ -33,19 +32,22 @@ pub(super) struct Spaces {
 impl Spaces {
     /// Creates the namespaces and the bridge, and moves this thread into the bridge's namespace.
     pub(super) fn make(nodes: u16) -> anyhow::Result<Self> {
-        let home = current()?;
-        let hub = fresh().context("a network namespace could not be made")?;
+        let home = sys::current_namespace()?;
+        let hub = sys::create_namespace().context("failed to create a network namespace")?;
         let mut spaces = Self { home, hub, nodes: Vec::new(), dropped: Cell::default() };
         ip("link set lo up\nlink add bridge type bridge\naddr add 10.77.0.254/24 dev bridge\nlink set bridge up\n")?;
+
         for node in 1..=u32::from(nodes) {
-            let space = fresh()?;
+            let space = sys::create_namespace()?;
             ip("link set lo up\n")?;
-            enter(&spaces.hub)?;
+            sys::enter_namespace(&spaces.hub)?;
             let held = format!("/proc/{}/fd/{}", std::process::id(), space.as_raw_fd());
             ip(&format!(
-                "link add n{node} type veth peer name eth0 netns {held}\nlink set n{node} master bridge\nlink set n{node} up\n"
+                "link add n{node} type veth peer name eth0 netns {held}\n\
+                 link set n{node} master bridge\nlink set n{node} up\n"
             ))?;
             spaces.nodes.push(space);
+
             // With segmentation offload disabled, the rules apply to each datagram separately.
             let plug = format!(
                 "addr add {} dev eth0\nlink set eth0 gso_max_segs 1\nlink set eth0 up\n",
@@ -53,15 +55,16 @@ impl Spaces {
             );
             spaces.inside(node, || ip(&plug))??;
         }
+
         spaces.set(&Rules::new())?;
         Ok(spaces)
     }
 
-    /// Runs `what` in the node's namespace.
+    /// Runs `action` in the node's namespace.
     pub(super) fn inside<T>(&self, node: u32, what: impl FnOnce() -> T) -> io::Result<T> {
-        enter(&self.nodes[node as usize - 1])?;
+        sys::enter_namespace(&self.nodes[node as usize - 1])?;
         let done = what();
-        enter(&self.hub)?;
+        sys::enter_namespace(&self.hub)?;
         Ok(done)
     }
 
@@ -69,6 +72,7 @@ impl Spaces {
     pub(super) fn set(&self, rules: &Rules) -> anyhow::Result<()> {
         self.dropped.set(self.dropped());
         say("nft", &["-f", "-"], &ruleset(rules))?;
+
         for node in 1..=u32::try_from(self.nodes.len()).unwrap_or(0) {
             let late =
                 rules.iter().find(|((_, to), rule)| *to == node && (!rule.delay.is_zero() || !rule.jitter.is_zero()));
@@ -89,7 +93,7 @@ impl Spaces {
         self.dropped.get() + counted(&listed.unwrap_or_default())
     }
 
-    /// Takes the node's port of the bridge down, as if its cable were pulled, or brings it up again (`is_in`).
+    /// Takes the node's port of the bridge down, as if its cable were pulled, or brings it up again (`is_up`).
     pub(super) fn plug(&self, node: u32, is_in: bool) -> anyhow::Result<()> {
         ip(&format!("link set n{node} {}\n", if is_in { "up" } else { "down" }))
     }
@@ -97,7 +101,7 @@ impl Spaces {
 
 impl Drop for Spaces {
     fn drop(&mut self) {
-        let _ = enter(&self.home);
+        let _ = sys::enter_namespace(&self.home);
     }
 }
 
@@ -123,26 +127,54 @@ pub(super) fn refused() -> Option<String> {
 /// Delays all packets to the node by the rule's `delay`, plus up to its `jitter`.
 fn delay(node: u32, rule: &Rule) -> anyhow::Result<()> {
     let half = rule.jitter / 2;
-    let (mean, half) = (format!("{}us", (rule.delay + half).as_micros()), format!("{}us", half.as_micros()));
+    let mean = format!("{}us", (rule.delay + half).as_micros());
+    let half = format!("{}us", half.as_micros());
     let device = format!("n{node}");
     say("tc", &["qdisc", "add", "dev", &device, "root", "netem", "delay", &mean, &half], "")?;
     Ok(())
 }
 
-fn current() -> io::Result<File> {
-    File::open("/proc/thread-self/ns/net")
+#[cfg(target_os = "linux")]
+mod sys {
+    use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
+    use std::{fs::File, io, os::fd::AsFd as _};
+
+    pub(super) fn current_namespace() -> io::Result<File> {
+        File::open("/proc/thread-self/ns/net")
+    }
+
+    pub(super) fn enter_namespace(namespace: &File) -> io::Result<()> {
+        Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+    }
+
+    /// Creates a namespace and moves this thread into it.
+    #[allow(unsafe_code, reason = "only `unshare` creates an unnamed namespace")]
+    pub(super) fn create_namespace() -> io::Result<File> {
+        // SAFETY: file descriptors stay shared between threads; only the network namespace is unshared.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
+        current_namespace()
+    }
 }
 
-fn enter(space: &File) -> io::Result<()> {
-    Ok(move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network))?)
-}
+#[cfg(not(target_os = "linux"))]
+mod sys {
+    use std::{fs::File, io};
 
-/// Creates a namespace and moves this thread into it.
-#[allow(unsafe_code, reason = "the only way to a namespace without a name")]
-fn fresh() -> io::Result<File> {
-    // SAFETY: file descriptors stay shared between threads; only the network namespace is unshared.
-    unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
-    current()
+    fn unsupported<T>() -> io::Result<T> {
+        Err(io::Error::new(io::ErrorKind::Unsupported, "network namespaces require Linux"))
+    }
+
+    pub(super) fn current_namespace() -> io::Result<File> {
+        unsupported()
+    }
+
+    pub(super) fn enter_namespace(_namespace: &File) -> io::Result<()> {
+        unsupported()
+    }
+
+    pub(super) fn create_namespace() -> io::Result<File> {
+        unsupported()
+    }
 }
 
 fn ip(lines: &str) -> anyhow::Result<()> {
@@ -153,20 +185,22 @@ fn ip(lines: &str) -> anyhow::Result<()> {
 fn say(program: &str, words: &[&str], input: &str) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().with_context(|| format!("could not run {program}"))?;
+    let mut child = command.spawn().with_context(|| format!("failed to run {program}"))?;
     if let Some(mut stdin) = child.stdin.take() {
         // The program may exit before it has read everything; its exit status shows that.
         let _ = stdin.write_all(input.as_bytes());
     }
+
     let output = child.wait_with_output()?;
     let error = String::from_utf8_lossy(&output.stderr);
-    anyhow::ensure!(output.status.success(), "{program} {}: {}", words.join(" "), error.trim());
+    anyhow::ensure!(output.status.success(), "{program} {} failed: {}", words.join(" "), error.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Builds the `nft` ruleset. Only IP is dropped: ARP keeps working, so that a single direction can be cut.
 fn ruleset(rules: &Rules) -> String {
-    let (mut cross, mut copies) = (String::new(), String::new());
+    let mut cross = String::new();
+    let mut copies = String::new();
     for ((from, to), rule) in rules {
         let way = format!("    iifname \"n{from}\" oifname \"n{to}\" ether type ip");
         let Rule { cut, loss, twice, .. } = *rule;
@@ -175,6 +209,7 @@ fn ruleset(rules: &Rules) -> String {
         } else if loss > 0 {
             let _ = writeln!(cross, "{way} {}counter drop", chance(loss));
         }
+
         if !cut && twice > 0 {
             let chosen = format!("ip daddr {} {}", address(*to), chance(twice));
             let _ = writeln!(copies, "  chain from_{from}_to_{to} {{");
@@ -182,9 +217,11 @@ fn ruleset(rules: &Rules) -> String {
             let _ = writeln!(copies, "    {chosen}dup to \"n{to}\"\n  }}");
         }
     }
+
     format!(
         "table bridge chaos\ndelete table bridge chaos\ntable netdev chaos\ndelete table netdev chaos\n\
-         table bridge chaos {{\n  chain cross {{\n    type filter hook forward priority 0; policy accept;\n{cross}  }}\n}}\n\
+         table bridge chaos {{\n  chain cross {{\n    type filter hook forward priority 0; policy accept;\n\
+         {cross}  }}\n}}\n\
          table netdev chaos {{\n{copies}}}\n"
     )
 }
@@ -212,7 +249,7 @@ mod tests {
         let text = ruleset(&[((1, 2), Rule { cut: true, ..lossy }), ((2, 1), lossy)].into());
         assert!(text.contains("iifname \"n1\" oifname \"n2\" ether type ip counter drop\n"));
         assert!(text.contains("iifname \"n2\" oifname \"n1\" ether type ip numgen random mod 100 < 3 counter drop\n"));
-        assert_eq!(text.matches("dup to").count(), 1, "what is cut does not come twice");
+        assert_eq!(text.matches("dup to").count(), 1, "a cut link must not duplicate packets");
         assert_eq!(counted("a counter packets 3 bytes 84 drop\nb counter packets 4 bytes 9 drop\n"), 7);
     }
 
@@ -233,26 +270,31 @@ mod tests {
                 to.recv_from(&mut buffer).unwrap();
             }
             to.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-            assert!(to.recv_from(&mut buffer).is_err(), "more than {times}");
+            assert!(to.recv_from(&mut buffer).is_err(), "received more than {times} datagrams");
         };
+
         send(&one, &two, 1);
         send(&two, &one, 1);
+
         spaces.set(&[((1, 2), Rule { cut: true, ..Rule::default() })].into()).unwrap();
         send(&one, &two, 0);
         send(&two, &one, 1);
         assert_eq!(spaces.dropped(), 1);
+
         spaces.set(&[((1, 2), Rule { twice: 100, ..Rule::default() })].into()).unwrap();
         send(&one, &two, 2);
         send(&two, &one, 1);
+
         spaces.set(&Rules::new()).unwrap();
         spaces.plug(2, false).unwrap();
         send(&one, &two, 0);
+
         spaces.plug(2, true).unwrap();
         // The first datagrams are lost until ARP has resolved the address again.
         two.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         let arrives =
             || one.send_to(b"hello", two.local_addr().unwrap()).is_ok() && two.recv_from(&mut [0; 16]).is_ok();
         assert!((0..600).any(|_| arrives()));
-        assert_eq!(spaces.dropped(), 1, "what was counted is kept");
+        assert_eq!(spaces.dropped(), 1, "the drop count must survive rule changes");
     }
 }

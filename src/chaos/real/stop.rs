@@ -2,7 +2,7 @@
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The result of a run that a signal ended: the nodes that the run had started are gone, and there is no report.
+/// The result of a run that a signal interrupted: the nodes that the run had started are gone, and there is no report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stopped {
     /// The exit code that a shell gives for this signal.

@@ -64,34 +64,40 @@ impl<'a> Storm<'a> {
             self.scenario.faults.iter().filter(possible).collect()
         };
         let mut next = faults.iter().cycle();
+
         self.load.note_well(self.target.nodes()?);
         loop {
             let until = Instant::now() + self.scenario.pause();
             let fault = next.next().filter(|fault| until + self.scenario.pause() / 2 + takes(fault) < end);
             let Some(fault) = fault else { break };
             self.wait(until - Instant::now()).await?;
+
             self.done.gaps.fault(Instant::now());
             // The fault's targets are not known here, so no node counts as healthy meanwhile.
             self.load.note_well([]);
             self.apply(fault).await?;
             self.load.note_well(self.target.nodes()?);
             self.done.gaps.healed(Instant::now());
+
             self.round += 1;
         }
+
         self.wait(end.saturating_duration_since(Instant::now())).await?;
         self.bar.finish_and_clear();
         Ok(())
     }
 
-    /// Waits for `time`, showing progress and restarting nodes that ended.
+    /// Waits for `duration`, showing progress and restarting nodes that exited.
     async fn wait(&mut self, time: Duration) -> anyhow::Result<()> {
         let until = Instant::now() + time;
         loop {
             let faults: u64 = self.done.faults.values().sum();
-            let (acked, rate) = (self.load.acks().len(), self.load.rate());
+            let acked = self.load.acks().len();
+            let rate = self.load.rate();
             self.bar.set_message(format!("{acked} acknowledged · {rate}/s · faults: {faults}"));
             self.bar.tick();
             self.look()?;
+
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Ok(());
@@ -100,7 +106,7 @@ impl<'a> Storm<'a> {
         }
     }
 
-    /// Restarts the nodes that exited by themselves, and records their exits.
+    /// Restarts the nodes that exited on their own, and records their exits.
     pub(super) fn look(&mut self) -> anyhow::Result<()> {
         let Target::Own(own) = self.target else { return Ok(()) };
         own.revive()?.into_iter().for_each(|ended| self.ended(&ended));
@@ -112,8 +118,9 @@ impl<'a> Storm<'a> {
             self.load.note_well([]);
             self.load.note_well(nodes);
         }
-        self.note(*node, &format!("ended by itself ({status}) and is started again"));
-        let text = format!("node {node} ended by itself ({status}), and no fault explains it");
+
+        self.note(*node, &format!("exited on its own ({status}) and was restarted"));
+        let text = format!("node {node} exited unexpectedly ({status}): no injected fault explains it");
         // A node may exit the same way repeatedly; that is reported once.
         if !is_explained && !self.done.failures.contains(&text) {
             self.done.failures.push(text);
@@ -154,32 +161,35 @@ impl<'a> Storm<'a> {
                 for node in &victims {
                     if self.target.signal(*node, Signal::KILL)? {
                         self.falls(*node, &led);
-                        self.note(*node, "is killed");
+                        self.note(*node, "was killed");
                         killed.push(*node);
                     }
                 }
+
                 let ended = self.bury(&victims).await?;
                 killed.retain(|node| !ended.contains(node));
                 if let Some(kind) = kill_of(who, &victims, &killed, &led) {
                     self.count(kind);
                 }
+
                 self.again(&victims, down_s).await
             }
             Fault::Pause { who, for_s } => {
                 let mut stopped = Vec::new();
                 for node in self.victims(who).await?.0 {
                     if self.target.signal(node, Signal::STOP)? {
-                        self.note(node, "stands still");
+                        self.note(node, "was paused");
                         stopped.push(node);
                     }
                 }
                 if !stopped.is_empty() {
                     self.count("pause");
                 }
+
                 tokio::time::sleep(secs(for_s)).await;
                 for node in &stopped {
                     self.target.signal(*node, Signal::CONT)?;
-                    self.load.note_fault(format!("node {node} goes on"));
+                    self.load.note_fault(format!("node {node} was resumed"));
                 }
                 Ok(())
             }
@@ -190,12 +200,13 @@ impl<'a> Storm<'a> {
             | Fault::Unplug { .. }
             | Fault::Rough { .. } => self.of_network(fault).await,
             Fault::Clock { who, by_s } => {
-                let (own, (victims, _)) = (self.target.own()?, self.victims(who).await?);
+                let own = self.target.own()?;
+                let (victims, _) = self.victims(who).await?;
                 for node in victims {
                     let now = self.clock_s.entry(node).or_default();
                     *now += by_s;
                     own.set_clock(node, *now)?;
-                    self.note(node, &format!("has a clock that jumps by {by_s:+} s"));
+                    self.note(node, &format!("had its clock shifted by {by_s:+} s"));
                 }
                 self.count("clock jump");
                 Ok(())
@@ -208,6 +219,7 @@ impl<'a> Storm<'a> {
         let own = self.target.own()?;
         let all = self.target.nodes()?;
         let mut unplugged = Vec::new();
+
         match *fault {
             Fault::Alone { who, .. } | Fault::Mute { who, .. } => {
                 let both = matches!(fault, Fault::Alone { .. });
@@ -217,7 +229,11 @@ impl<'a> Storm<'a> {
                     rules.extend(net::cut(&all, &victims));
                 }
                 own.net.set(rules)?;
-                let (kind, text) = if both { ("alone", "is cut off") } else { ("mute", "hears, and is not heard") };
+                let (kind, text) = if both {
+                    ("alone", "was isolated from its peers")
+                } else {
+                    ("mute", "can receive from its peers, but not send to them")
+                };
                 self.count(kind);
                 victims.iter().for_each(|node| self.note(*node, text));
             }
@@ -227,14 +243,17 @@ impl<'a> Storm<'a> {
                 let (one, two) = others.split_at(others.len() / 2);
                 own.net.set(net::cut(one, two).into_iter().chain(net::cut(two, one)).collect())?;
                 self.count("middle");
-                victims.iter().for_each(|node| self.note(*node, "alone hears both halves of the others"));
+                victims
+                    .iter()
+                    .for_each(|node| self.note(*node, "is the only bridge between two halves of the cluster"));
             }
             Fault::CutClients { who, .. } => {
                 let (victims, _) = self.victims(who).await?;
-                let (there, back) = (net::cut(&[CLIENTS], &victims), net::cut(&victims, &[CLIENTS]));
+                let there = net::cut(&[CLIENTS], &victims);
+                let back = net::cut(&victims, &[CLIENTS]);
                 own.net.set(there.into_iter().chain(back).collect())?;
                 self.count("cut clients");
-                victims.iter().for_each(|node| self.note(*node, "is cut off from clients"));
+                victims.iter().for_each(|node| self.note(*node, "was cut off from clients"));
             }
             Fault::Unplug { who, .. } => {
                 let (victims, led) = self.victims(who).await?;
@@ -242,7 +261,7 @@ impl<'a> Storm<'a> {
                     own.net.plug(node, false)?;
                     unplugged.push(node);
                     self.falls(node, &led);
-                    self.note(node, "is unplugged");
+                    self.note(node, "was unplugged");
                 }
                 self.count("unplug");
             }
@@ -252,23 +271,24 @@ impl<'a> Storm<'a> {
                 let rule = Rule { cut: false, delay: ms(delay_ms), jitter: ms(jitter_ms), loss, twice };
                 own.net.set(net::cut(&all, &all).into_keys().map(|way| (way, rule)).collect())?;
                 self.count("rough");
-                let late = format!("{} ms + {}", rule.delay.as_millis(), rule.jitter.as_millis());
-                self.load.note_fault(format!("the network is rough: {late}, {loss} % lost"));
+                let late = format!("{} ms delay, {} ms jitter", rule.delay.as_millis(), rule.jitter.as_millis());
+                self.load.note_fault(format!("the network was degraded: {late}, {loss}% loss"));
             }
             _ => {}
         }
+
         self.wait(takes(fault)).await?;
         own.net.set(Rules::new())?;
         for node in unplugged {
             own.net.plug(node, true)?;
         }
-        self.load.note_fault("the network is whole".into());
+        self.load.note_fault("the network was healed".into());
         Ok(())
     }
 
     async fn of_disk(&mut self, fault: &Fault) -> anyhow::Result<()> {
         let own = self.target.own()?;
-        let disks = own.disks.as_ref().ok_or_else(|| anyhow::anyhow!("this cluster has no disks of its own"))?;
+        let disks = own.disks.as_ref().ok_or_else(|| anyhow::anyhow!("this fault requires a file system per node"))?;
         match *fault {
             Fault::PowerLoss { who, down_s } => {
                 let (victims, led) = self.victims(who).await?;
@@ -278,11 +298,13 @@ impl<'a> Storm<'a> {
                         up.push(*node);
                     }
                 }
+
                 // Freeze first: a sync in progress when the file system shuts down may report success, and no node may
                 // act on that.
                 for node in &up {
                     own.freeze(*node).await?;
                 }
+
                 // Cut all disks before any kill: from here on nothing is written anywhere.
                 victims.iter().try_for_each(|node| disks.cut(*node))?;
                 for node in &victims {
@@ -290,8 +312,8 @@ impl<'a> Storm<'a> {
                     if was_up {
                         self.falls(*node, &led);
                     }
-                    self.note(*node, "loses power");
-                    // A node that was up may end because of its disk before it is killed.
+                    self.note(*node, "lost power");
+                    // A node that was up may exit because of its disk before it is killed.
                     if let Some(ended) = own.kill(*node).await?.filter(|_| !was_up) {
                         self.ended(&ended);
                     }
@@ -299,6 +321,7 @@ impl<'a> Storm<'a> {
                 if let Some(kind) = loss_of(who, &victims, &up) {
                     self.count(kind);
                 }
+
                 for node in &victims {
                     disks.restore(*node).await?;
                 }
@@ -308,14 +331,14 @@ impl<'a> Storm<'a> {
                 for node in self.victims(who).await?.0 {
                     disks.fail(node)?;
                     self.count("sync error");
-                    self.note(node, "has a disk whose syncs fail");
+                    self.note(node, "has a failed disk: syncs return errors");
                     if !own.ends(node).await? {
-                        self.done.failures.push(format!("node {node} did not end when its disk failed"));
+                        self.done.failures.push(format!("node {node} did not exit after its disk failed"));
                         own.kill(node).await?;
                     }
                     disks.restore(node).await?;
                     own.spawn(node)?;
-                    self.load.note_fault(format!("node {node} is started again"));
+                    self.load.note_fault(format!("node {node} was restarted"));
                 }
                 Ok(())
             }
@@ -327,10 +350,11 @@ impl<'a> Storm<'a> {
                     self.note(*node, "has a full disk");
                 }
                 self.count("disk full");
+
                 self.wait(secs(for_s)).await?;
                 for node in &victims {
                     disks.empty(*node)?;
-                    self.load.note_fault(format!("node {node} has room again"));
+                    self.load.note_fault(format!("node {node} has free disk space again"));
                 }
                 Ok(())
             }
@@ -338,7 +362,7 @@ impl<'a> Storm<'a> {
         }
     }
 
-    /// Reaps killed nodes; returns those that had already ended by themselves.
+    /// Reaps killed nodes; returns those that had already exited on their own.
     async fn bury(&mut self, nodes: &[u32]) -> anyhow::Result<Vec<u32>> {
         let Target::Own(own) = self.target else { return Ok(Vec::new()) };
         let mut before = Vec::new();
@@ -358,7 +382,7 @@ impl<'a> Storm<'a> {
         tokio::time::sleep(secs(down_s)).await;
         for node in nodes {
             own.spawn(*node)?;
-            self.load.note_fault(format!("node {node} is started again"));
+            self.load.note_fault(format!("node {node} was restarted"));
         }
         Ok(())
     }
@@ -408,7 +432,8 @@ mod tests {
 
     #[test]
     fn a_fault_of_all_counts_when_all_were_alive() {
-        let (all, led) = ([1, 2, 3], BTreeMap::from([(0, 2), (1, 2)]));
+        let all = [1, 2, 3];
+        let led = BTreeMap::from([(0, 2), (1, 2)]);
         let kill = |who, killed: &[u32]| kill_of(who, &all, killed, &led);
         assert_eq!(
             [&[1, 2, 3][..], &[1, 2], &[1, 3], &[]].map(|killed| kill(Who::All, killed)),
@@ -417,8 +442,11 @@ mod tests {
         assert_eq!(kill_of(Who::Leader, &[2], &[2], &led), Some("kill of a leader"));
         assert_eq!(kill_of(Who::Any, &[1], &[1], &led), Some("kill"));
 
-        let loss = |up: &[u32]| loss_of(Who::All, &all, up);
-        assert_eq!([loss(&all), loss(&[3]), loss(&[])], [Some("power loss of all"), Some("power loss"), None]);
+        let power_loss = |up: &[u32]| loss_of(Who::All, &all, up);
+        assert_eq!(
+            [power_loss(&all), power_loss(&[3]), power_loss(&[])],
+            [Some("power loss of all"), Some("power loss"), None]
+        );
         assert_eq!((loss_of(Who::Any, &[1], &[1]), loss_of(Who::Any, &[1], &[])), (Some("power loss"), None));
     }
 }

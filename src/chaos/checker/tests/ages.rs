@@ -43,13 +43,13 @@ fn poll(at: f64, value: u64) -> (f64, u32, What) {
     (at, READER, What::Poll { partition: 0, records: vec![(value, value)], assigned: true })
 }
 
-/// Returns the kinds of anomalies in a history that consists of the events of `world` plus `events` and ends at second
-/// `end`.
+/// Returns the kinds of anomalies in a history that consists of the events of `initial_events` plus `events` and ends
+/// at second `end`.
 fn found(events: Vec<(f64, u32, What)>, end: f64) -> Vec<&'static str> {
-    let mut all = [world(), events, vec![(end, 0, What::Fault { text: "the end".into() })]].concat();
+    let mut all = [world(), events, vec![(end, 0, What::Fault { text: "end of history".into() })]].concat();
     all.sort_by(|a, b| a.0.total_cmp(&b.0));
     let mut history = History::default();
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "times of a few seconds")]
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "test times are small and positive")]
     all.into_iter().for_each(|(at, process, what)| history.push((at * 1e6) as u64, process, what));
     kinds_of(&history)
 }
@@ -63,30 +63,34 @@ fn rests(at: f64) -> (f64, u32, What) {
 fn records_that_wait_while_a_majority_could_take_them_are_a_gap() {
     let waits = |more: Vec<(f64, u32, What)>| [vec![rests(0.0), send(1.0, 1), ok(1.1, 1), send(2.0, 2)], more].concat();
     assert_eq!(found(waits(vec![]), 11.9), NONE);
-    assert_eq!(found(waits(vec![]), 12.1), ["write gap"], "whether a leader fell or not");
-    assert_eq!(found(waits(vec![ok(13.0, 2)]), 14.0), ["write gap"], "and whether it ends or not");
+    assert_eq!(found(waits(vec![]), 12.1), ["write gap"], "even without a leader failure");
+    assert_eq!(found(waits(vec![ok(13.0, 2)]), 14.0), ["write gap"], "even if the record is acknowledged later");
+
     let fell = |well: &[u32]| vec![(3.0, 0, reach(well, &[]))];
-    assert_eq!(found(waits(fell(&[2, 3])), 14.0), ["write gap"], "two of three are enough");
-    assert_eq!(found(waits(fell(&[3])), 25.0), NONE, "one is not");
+    assert_eq!(found(waits(fell(&[2, 3])), 14.0), ["write gap"], "two of three nodes are a majority");
+    assert_eq!(found(waits(fell(&[3])), 25.0), NONE, "one node is not a majority");
     assert_eq!(found(waits(vec![(3.0, 0, reach(&[1, 2, 3], &[(2, 1), (3, 1), (3, 2)]))]), 25.0), NONE);
     let apart = vec![(3.0, 0, reach(&[1, 2, 3], &[(2, 1), (3, 1)]))];
-    assert_eq!(found(waits(apart), 14.0), ["write gap"], "two of them hear each other");
+    assert_eq!(found(waits(apart), 14.0), ["write gap"], "two nodes are still connected");
+
     let back = vec![(3.0, 0, reach(&[3], &[])), (13.0, 0, reach(&[2, 3], &[]))];
-    assert_eq!(found(waits(back.clone()), 22.9), NONE, "a wait counts from when it could end");
+    assert_eq!(found(waits(back.clone()), 22.9), NONE, "the wait counts from when the majority is restored");
     assert_eq!(found(waits(back), 23.1), ["write gap"]);
+
     let other = Fact::Opened { group: 8, replica: 5, end: 0, state: 0 };
     let wiped =
         vec![(3.0, 0, reach(&[3], &[])), (4.0, 2, What::Saw { life: 9, fact: other }), (4.0, 0, reach(&[2, 3], &[]))];
-    assert_eq!(found(waits(wiped), 25.0), NONE, "what voted on node 2 is gone");
+    assert_eq!(found(waits(wiped), 25.0), NONE, "the voter on node 2 no longer exists");
     let empty = vec![(3.0, 0, reach(&[3], &[])), (3.5, 2, What::Wiped), (4.0, 0, reach(&[2, 3], &[]))];
-    assert_eq!(found(waits(empty), 25.0), NONE, "also before it opens anything");
+    assert_eq!(found(waits(empty), 25.0), NONE, "even before the wiped node opens a replica");
+
     let saw = |at, fact| (at, 2, What::Saw { life: 9, fact });
     let promoted = vec![
         (3.0, 0, reach(&[2, 3], &[])),
         saw(3.0, Fact::Opened { group: 7, replica: 21, end: 0, state: 0 }),
         saw(11.0, Fact::Voters { group: 7, index: 2, sets: "10,21,30".into() }),
     ];
-    assert_eq!(found(waits(promoted.clone()), 20.9), NONE, "a learner made no majority");
+    assert_eq!(found(waits(promoted.clone()), 20.9), NONE, "a learner does not count towards a majority");
     assert_eq!(found(waits(promoted), 21.1), ["write gap"]);
 }
 
@@ -97,7 +101,7 @@ fn a_record_has_its_outcome_in_time_whatever_the_faults() {
     let info = What::SendInfo { partition: 0, value: 1 };
     assert_eq!(found(with(info.clone(), 31.5), 40.0), NONE);
     assert_eq!(found(with(info, 32.5), 40.0), ["outcome late"]);
-    assert_eq!(found(vec![rests(0.0), nobody, send(1.0, 1)], 40.0), ["outcome late"], "or never");
+    assert_eq!(found(vec![rests(0.0), nobody, send(1.0, 1)], 40.0), ["outcome late"], "the send never has an outcome");
 }
 
 #[test]
@@ -107,9 +111,14 @@ fn a_record_may_fail_behind_a_fault_only() {
     };
     assert_eq!(found(fails(vec![]), 10.0), ["failed for nothing"]);
     assert_eq!(found(fails(vec![(5.0, 0, reach(&[1, 2], &[]))]), 10.0), NONE);
+
     let leads = |at| (at, 2, What::Saw { life: 2, fact: Fact::Leads { group: 7, replica: 20, term: 4 } });
     assert_eq!(found(fails(vec![leads(8.0)]), 10.0), NONE);
-    assert_eq!(found(fails(vec![leads(7.0)]), 10.0), ["failed for nothing"], "the new leader is there");
+    assert_eq!(
+        found(fails(vec![leads(7.0)]), 10.0),
+        ["failed for nothing"],
+        "the grace period after the election has passed"
+    );
 }
 
 #[test]
@@ -117,14 +126,17 @@ fn what_is_acknowledged_reaches_who_can_read_it() {
     let one = || vec![send(1.0, 1), ok(1.1, 1), poll(1.2, 1), send(2.0, 2), ok(2.0, 2)];
     assert_eq!(found(one(), 6.9), NONE);
     assert_eq!(found(one(), 7.1), ["read late"]);
+
     let slow = || [one(), vec![(0.0, READER, What::Patience { ms: 3_000 })]].concat();
-    assert_eq!(found(slow(), 9.9), NONE, "its line is slow");
+    assert_eq!(found(slow(), 9.9), NONE, "the reader has a slow connection");
     assert_eq!(found(slow(), 10.1), ["read late"]);
-    assert_eq!(found([one(), vec![poll(6.0, 2)]].concat(), 20.0), NONE, "nothing more is there");
-    assert_eq!(found([one(), vec![rests(6.0)]].concat(), 20.0), NONE, "it reads no more");
-    assert_eq!(found([one(), vec![(3.0, 0, reach(&[1], &[]))]].concat(), 20.0), NONE, "nobody leads");
+
+    assert_eq!(found([one(), vec![poll(6.0, 2)]].concat(), 20.0), NONE, "all records were delivered");
+    assert_eq!(found([one(), vec![rests(6.0)]].concat(), 20.0), NONE, "the reader is paused");
+    assert_eq!(found([one(), vec![(3.0, 0, reach(&[1], &[]))]].concat(), 20.0), NONE, "the partition has no leader");
     // The node that is down may be the leader.
     assert_eq!(found([one(), vec![(2.0, 0, reach(&[1, 2], &[]))]].concat(), 20.0), ["read late"]);
+
     // A new reader may start past a record that is acknowledged soon after its seek.
     let late = |at, value| vec![(3.0, READER, What::Seek { partition: 0 }), send(at, value), ok(at, value)];
     assert_eq!(found([one(), late(7.0, 3)].concat(), 20.0), NONE);
@@ -136,7 +148,7 @@ fn a_group_that_elects_again_and_again_needs_a_reason() {
     let leads = |at, term| (at, 2, What::Saw { life: 2, fact: Fact::Leads { group: 9, replica: 20, term } });
     let some = |from: f64| (0u8..4).map(|n| leads(from + 2.0 * f64::from(n), n.into())).collect::<Vec<_>>();
     assert_eq!(found(some(6.0), 20.0), ["leaders restless"]);
-    assert_eq!(found(some(4.0), 20.0), NONE, "the nodes have just come");
+    assert_eq!(found(some(4.0), 20.0), NONE, "the nodes have just started");
     assert_eq!(found([some(6.0), vec![(7.0, 0, reach(&[1, 2], &[]))]].concat(), 20.0), NONE);
     assert_eq!(found([some(6.0), vec![(9.0, 51, What::Transfer { partition: 0 })]].concat(), 20.0), NONE);
 }
@@ -149,6 +161,6 @@ fn a_producer_that_waits_while_others_are_acknowledged_is_left_behind() {
         (1..=others).flat_map(other).chain([rests(0.0), send(10.0, 20), ok(13.0, 20)]).collect::<Vec<_>>()
     };
     assert_eq!(found(waits(9), 14.0), ["left behind"]);
-    assert_eq!(found(waits(3), 14.0), NONE, "the others waited too");
-    assert_eq!(found([waits(9), vec![(9.0, 0, reach(&[1, 2], &[]))]].concat(), 14.0), NONE, "a node fell");
+    assert_eq!(found(waits(3), 14.0), NONE, "the other producer waited too");
+    assert_eq!(found([waits(9), vec![(9.0, 0, reach(&[1, 2], &[]))]].concat(), 14.0), NONE, "a node failed");
 }

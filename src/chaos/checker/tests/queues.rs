@@ -9,6 +9,7 @@ fn clean() -> Vec<What> {
     let at = |offset| (0, offset);
     let begun = |(partition, offset), attempt| JobBegun { partition, offset, key: 3, attempt };
     let ended = |(partition, offset)| JobEnded { partition, offset };
+
     vec![
         Queue { is_keyed: true, credit: 2, lease_ms: 5_000 },
         begun(at(0), 1),
@@ -41,15 +42,18 @@ fn what_becomes_of_jobs() {
     assert_eq!(but(2, Rests), ["key overlap"]);
     assert_eq!(but(10, QueueLeft { partition: 0, end: 3, settled: [1, 1, 0, 0] }), ["left in none or two ways"]);
     assert_eq!(but(11, DeadLetter { partition: 0, offset: 0 }), ["left in two ways"]);
+
     let again = |what: What| clean().into_iter().chain([what]).collect::<Vec<_>>();
     assert!(kinds(again(DeadLetter { partition: 0, offset: 1 })).contains(&"dead-lettered twice"));
     assert_eq!(kinds(again(JobReleased { partition: 0, job: 7 })), ["released twice"]);
     assert_eq!(but(12, Rests), ["left in none or two ways"]);
     assert_eq!(but(10, QueueLeft { partition: 0, end: 3, settled: [2, 1, 0, 0] }), ["left in none or two ways"]);
+
     let three = (2..5).map(|offset| JobBegun { partition: 1, offset, key: offset, attempt: 1 });
     assert_eq!(kinds(clean().into_iter().chain(three).collect::<Vec<_>>()), ["credit exceeded"]);
     let given = JobBegun { partition: 0, offset: 0, key: 3, attempt: 3 };
     assert_eq!(kinds(again(given)), ["key reordered", "settled then delivered"]);
+
     let mut events = clean();
     events.swap(1, 7);
     assert!(kinds(events).contains(&"key reordered"));

@@ -17,9 +17,12 @@ fn long(size: u64) -> History {
     let partitions = size * PARTITIONS;
     let mut history = History::default();
     let mut logs: Vec<Vec<(u64, Value)>> = vec![Vec::new(); usize::try_from(partitions).unwrap()];
+
     for n in 0..size * STEPS {
-        let (partition, value) = (u32::try_from(n % partitions).unwrap(), n + 1);
-        let (offset, at) = (n / partitions, 100 * n);
+        let partition = u32::try_from(n % partitions).unwrap();
+        let value = n + 1;
+        let offset = n / partitions;
+        let at = 100 * n;
         logs[partition as usize].push((offset, value));
         for (i, what) in
             (0..).zip([sent(partition, offset, value, at), seen(n, partition, offset), group(n, partitions)].concat())
@@ -27,6 +30,7 @@ fn long(size: u64) -> History {
             history.push(at + i, 1, what);
         }
     }
+
     let end = 100 * size * STEPS;
     for (partition, records) in (0..).zip(logs) {
         history.push(end, 1, What::Final { partition, start: 0, records });
@@ -35,8 +39,8 @@ fn long(size: u64) -> History {
     history
 }
 
-/// Builds the client events of one record, from send to commit. Their `asked` times assume that the caller records the
-/// first event at `at` and the others 1 µs apart.
+/// Builds the client events of one record, from send to commit. Their `requested_at` times assume that the caller
+/// records the first event at `at` and the others 1 µs apart.
 fn sent(partition: u32, offset: u64, value: Value, at: u64) -> Vec<What> {
     vec![
         What::Send { partition, value },
@@ -49,16 +53,15 @@ fn sent(partition: u32, offset: u64, value: Value, at: u64) -> Vec<What> {
     ]
 }
 
-/// Builds the events that nodes report for record `n`, and a request to create or delete a topic with its answer.
+/// Builds the events that nodes report for record `n`, and a request to create or delete a topic with its response.
 fn seen(n: u64, partition: u32, offset: u64) -> Vec<What> {
     let raft = 1024 + u64::from(partition);
     let high_watermark = offset + 1;
     let applied =
         |life| saw(life, Fact::Applied { group: raft, replica: life, index: offset, term: 2, digest: offset });
-    let (parked, fired) = (
-        Fact::Parked { group: raft, partition, token: n, by_bytes: false, mark: high_watermark + 1 },
-        Fact::Unparked { group: raft, token: n },
-    );
+    let parked = Fact::Parked { group: raft, partition, token: n, by_bytes: false, mark: high_watermark + 1 };
+    let fired = Fact::Unparked { group: raft, token: n };
+
     let facts = [
         Fact::Kept { group: raft, replica: 1, end: offset },
         Fact::Marks {
@@ -82,19 +85,23 @@ fn seen(n: u64, partition: u32, offset: u64) -> Vec<What> {
             reset: false,
         },
     ];
+
     let topic = match n % 3 {
         0 => done(create(1)),
         1 => refused(create(1), Because::Exists),
         _ => done(delete()),
     };
+
     [vec![applied(1), applied(2)], facts.map(|fact| saw(1, fact)).into(), topic].concat()
 }
 
 /// Builds the group events of step `n`: a member is assigned its partitions, or all but one; now and then it leaves, to
 /// rejoin later.
 fn group(n: u64, partitions: u64) -> Vec<What> {
-    let (members, of) = (partitions / HELD, "g");
-    let (turn, member) = (n / members, format!("m-{}", n % members));
+    let members = partitions / HELD;
+    let of = "g";
+    let turn = n / members;
+    let member = format!("m-{}", n % members);
     let first = (n % members) * HELD;
     let named = |count: u64| (first..first + count).map(|p| format!("t/{p}")).collect::<Vec<_>>().join(" ");
     let partitions = named(if turn.is_multiple_of(2) { HELD } else { HELD - 1 });
@@ -110,23 +117,26 @@ fn work_is_linear_in_the_history() {
     let families: [(&str, Family); 11] = [
         ("writes", writes::check),
         ("order", order::check),
-        ("marks", marks::check),
-        ("trims", trims::check),
+        ("watermarks", marks::check),
+        ("retention", trims::check),
         ("groups", groups::check),
         ("replicas", |events, _, found| replicas::check(events, found)),
-        ("promises", |events, _, found| promises::check(events, found)),
+        ("durability", |events, _, found| promises::check(events, found)),
         ("commits", |events, _, found| commits::check(events, found)),
         ("topics", |events, _, found| topics::check(events, found)),
-        ("wakes", |events, _, found| wakes::check(events, found)),
+        ("wakeups", |events, _, found| wakes::check(events, found)),
         ("credit", |events, _, found| credit::check(events, found)),
     ];
+
     let judged = [1, 8].map(|size| {
         let history = long(size);
         let verdict = check(&history);
         assert!(verdict.is_clean(), "{:?}", verdict.lines().collect::<Vec<_>>());
-        let (events, begun) = (&history.events, Instant::now());
+
+        let events = &history.events;
+        let begun = Instant::now();
         let facts = Facts::gather(events);
-        let mut took = vec![("facts", begun.elapsed())];
+        let mut took = vec![("index", begun.elapsed())];
         let looked = groups::ownership(events, &mut Vec::new());
         for (name, family) in families {
             let begun = Instant::now();
@@ -135,12 +145,14 @@ fn work_is_linear_in_the_history() {
         }
         (events.len() as u64, looked, took)
     });
+
     let [(few, looked_few, small), (many, looked_many, large)] = judged;
-    println!("{few} and {many} events; partitions looked at for owners: {looked_few} and {looked_many}");
+    println!("{few} and {many} events; partitions examined: {looked_few} and {looked_many}");
     for ((name, small), (_, large)) in small.into_iter().zip(large) {
-        let ns = |took: std::time::Duration, events: u64| took.as_nanos() / u128::from(events);
-        println!("{name:>9}: {:>5} and {:>5} ns an event", ns(small, few), ns(large, many));
+        let ns = |elapsed: std::time::Duration, events: u64| elapsed.as_nanos() / u128::from(events);
+        println!("{name:>10}: {:>5} and {:>5} ns per event", ns(small, few), ns(large, many));
     }
+
     assert!(many > 7 * few && many < 9 * few, "{few} and {many} events");
     assert!(looked_few * 9 > looked_many && looked_many < 4 * HELD * many, "{looked_few} and {looked_many}");
 }

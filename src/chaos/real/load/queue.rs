@@ -71,16 +71,18 @@ impl Load {
             waits: RefCell::default(),
             is_drained: Cell::default(),
         });
-        let late = || format!("waited {} s for {}", CATCH_UP.as_secs(), queue.waits.borrow());
+        let late = || format!("timed out after {} s waiting for {}", CATCH_UP.as_secs(), queue.waits.borrow());
+
         timeout(CATCH_UP, jobs::create(&*queue, &queue.load.client, mode)).await.with_context(late)?;
         let mut workers = JoinSet::new();
         for process in jobs::WORKERS {
             workers.spawn_local(jobs::work(queue.clone(), process));
         }
         jobs::produce(queue.clone(), jobs::PRODUCER).await;
+
         timeout(CATCH_UP, jobs::finish(&*queue)).await.with_context(late)?;
         queue.is_drained.set(true);
-        timeout(CATCH_UP, workers.join_all()).await.context("workers do not end")?;
+        timeout(CATCH_UP, workers.join_all()).await.context("timed out waiting for the workers to stop")?;
         Ok(())
     }
 }

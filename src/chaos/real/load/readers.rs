@@ -1,5 +1,5 @@
-//! Observers beside the consumer group: a standalone reader of one partition, and a watcher that queries watermarks and
-//! committed offsets.
+//! Observers besides the consumer group: a standalone reader of one partition, and a watcher that queries watermarks
+//! and committed offsets.
 //!
 //! Reading a single partition reveals skipped records as well as reading all would, and keeps the history small: 16
 //! bytes per record, and one event per poll.
@@ -23,7 +23,8 @@ const BACK: u64 = 10_000;
 const ASK: Duration = Duration::from_millis(500);
 
 impl Load {
-    /// Reads one partition without a group. Every `LIFE` a new reader takes over and starts `BACK` records earlier.
+    /// Reads one partition without a consumer group. After each `READER_LIFETIME` a new reader takes over and starts
+    /// `REWIND_RECORDS` earlier.
     pub(in crate::chaos::real) async fn read(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
         let mut from = Position::Earliest;
         while !self.caught_up.get() {
@@ -36,7 +37,7 @@ impl Load {
                     consumer.close().await?;
                 }
                 Err(error) => {
-                    tracing::warn!(%error, process, "no reader could be made");
+                    tracing::warn!(%error, process, "failed to create reader");
                     tokio::time::sleep(AGAIN).await;
                 }
             }
@@ -44,7 +45,7 @@ impl Load {
         Ok(())
     }
 
-    /// Polls for up to `LIFE` and records the results; returns the start position for the next reader.
+    /// Polls for up to `READER_LIFETIME` and records the results; returns the start position for the next reader.
     async fn follow(&self, consumer: &mut Consumer, process: u32) -> Position {
         let until = Instant::now() + LIFE;
         while !self.caught_up.get() && Instant::now() < until {
@@ -73,7 +74,8 @@ impl Load {
 
     /// Queries the watermarks and the group's committed offsets repeatedly until the readers have caught up.
     pub(in crate::chaos::real) async fn watch(self: Rc<Self>, process: u32) -> anyhow::Result<()> {
-        let (admin, of) = (self.onlooker.admin(), self.group()?);
+        let admin = self.onlooker.admin();
+        let of = self.group()?;
         while !self.caught_up.get() {
             let asked = self.now_us();
             if let Ok(offsets) = admin.list_known_offsets(&self.topic, Position::Latest).await {
@@ -81,22 +83,24 @@ impl Load {
                     self.note(process, What::Latest { partition, asked, offset });
                 }
             }
+
             let asked = self.now_us();
             if let Ok(offsets) = admin.committed(&of, &self.topic).await {
                 for (partition, offset) in offsets {
                     self.note(process, What::Committed { group: GROUP, partition, asked, offset });
                 }
             }
+
             tokio::time::sleep(ASK).await;
         }
         Ok(())
     }
 }
 
-/// Describes the lag, if any, of the standalone reader, whose next offset is `followed`.
+/// Describes the lag, if any, of the standalone reader, whose next offset is `reader_offset`.
 pub(super) fn behind(ends: &BTreeMap<u32, u64>, followed: u64) -> Option<String> {
     let end = ends.get(&FOLLOWED).copied().unwrap_or(0);
-    (followed < end).then(|| format!("the reader by itself stands at {followed} of {end} in partition {FOLLOWED}"))
+    (followed < end).then(|| format!("the standalone reader is at offset {followed} of {end} in partition {FOLLOWED}"))
 }
 
 #[cfg(test)]
@@ -106,7 +110,7 @@ mod tests {
     #[test]
     fn a_reader_that_is_behind_is_told() {
         let ends = BTreeMap::from([(FOLLOWED, 5), (FOLLOWED + 1, 9)]);
-        assert_eq!(behind(&ends, 4).unwrap(), "the reader by itself stands at 4 of 5 in partition 0");
+        assert_eq!(behind(&ends, 4).unwrap(), "the standalone reader is at offset 4 of 5 in partition 0");
         assert_eq!((behind(&ends, 5), behind(&BTreeMap::new(), 0)), (None, None));
     }
 }

@@ -39,17 +39,17 @@ impl Listener for Bridge {
         Box::pin(async move {
             match handled.await {
                 Ok(()) => ControlFlow::Continue(()),
-                // The actor is gone: the record is not done, and nobody takes the next one.
+                // The actor has stopped: the record stays unprocessed, and delivery ends.
                 Err(_) => ControlFlow::Break(()),
             }
         })
     }
 }
 
-/// Sends a consumer's records to an actor, one after the other. `credit` limits the records and bytes that brokers may
-/// send ahead of the actor. Delivery ends when the actor stops or the returned handle is dropped, so keep the handle.
+/// Sends a consumer's records to an actor, one at a time. `credit` limits the records and bytes that brokers may send
+/// ahead of the actor. Delivery ends when the actor stops or the returned handle is dropped, so keep the handle.
 ///
-/// A handler cannot refuse a record: once it has returned, the record is done and will be committed.
+/// A handler cannot reject a record: once it has returned, the record is processed and will be committed.
 pub fn deliver_to(consumer: Consumer, credit: Credit, recipient: Recipient<Delivery>) -> Listening {
     consumer.listen(credit, Bridge(recipient))
 }

@@ -1,4 +1,4 @@
-//! A whole cluster inside a program.
+//! A complete cluster embedded in a program.
 
 use crate::{
     client::{Client, ConnectError},
@@ -20,7 +20,7 @@ use std::{
 /// The cluster's name, which its certificates carry.
 const NAME: &str = "embedded";
 
-/// Cluster whose nodes all run in this process. They keep everything in one folder: data, certificates, and a config
+/// Cluster whose nodes all run in this process. They keep everything in one directory: data, certificates, and a config
 /// file each.
 ///
 /// ```no_run
@@ -45,11 +45,11 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts the cluster of `nodes` nodes that the folder holds, or creates it there, and resolves when all nodes
-    /// serve. The first start creates certificates and chooses ports on 127.0.0.1, which later starts reuse.
+    /// Starts the cluster of `nodes` nodes stored in `directory`, or creates it there, and resolves when all nodes
+    /// are serving. The first start creates certificates and chooses ports on 127.0.0.1, which later starts reuse.
     ///
     /// # Errors
-    /// When the folder cannot be written, a port is in use, or a node does not start. Nodes that had started are
+    /// When the directory cannot be written, a port is in use, or a node does not start. Nodes that had started are
     /// stopped again first.
     pub async fn open(folder: impl AsRef<Path>, nodes: u16) -> Result<Self, NodeError> {
         let folder = folder.as_ref();
@@ -57,6 +57,7 @@ impl LocalCluster {
         let folder = folder.canonicalize().map_err(|error| unusable(folder, &error))?;
         let configs = configs(&folder, nodes.max(1))?;
         certificates(&folder, &configs).map_err(|error| NodeError::Identity(error.to_string()))?;
+
         let mut cluster = Self { nodes: Vec::new(), folder };
         for config in configs {
             match Node::builder(config).start().await {
@@ -67,6 +68,7 @@ impl LocalCluster {
                 }
             }
         }
+
         let serving = async {
             for node in &cluster.nodes {
                 node.serving().await;
@@ -77,6 +79,7 @@ impl LocalCluster {
             error = cluster.failed() => Some(error),
             () = serving => None,
         };
+
         match failed {
             None => Ok(cluster),
             Some(error) => {
@@ -89,7 +92,7 @@ impl LocalCluster {
     /// Connects a client to the nodes over in-process channels.
     ///
     /// # Errors
-    /// When no node answers.
+    /// When no node responds.
     pub async fn client(&self) -> Result<Client, ConnectError> {
         Client::in_process(&self.nodes).await
     }
@@ -104,7 +107,7 @@ impl LocalCluster {
         self.folder.join("certs/ca.pem")
     }
 
-    /// Resolves with the error of the first node that fails. The other nodes go on serving, as long as they are a
+    /// Resolves with the error of the first node that fails. The other nodes keep serving, as long as they are a
     /// majority.
     pub async fn failed(&self) -> NodeError {
         let ended = |node: &Node| {
@@ -138,12 +141,11 @@ impl LocalCluster {
 
 impl std::fmt::Debug for LocalCluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalCluster").field("folder", &self.folder).field("nodes", &self.nodes.len()).finish()
+        f.debug_struct("LocalCluster").field("directory", &self.folder).field("nodes", &self.nodes.len()).finish()
     }
 }
 
-/// Loads the nodes' configs from the folder, with their paths updated to the folder's current location, or creates new
-/// configs.
+/// Loads the nodes' configs from `directory`, with their paths updated to its current location, or creates new configs.
 fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
     let file = |id: u16| folder.join(format!("node-{id}.toml"));
     let mut configs = Vec::new();
@@ -154,7 +156,7 @@ fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
         if configs[0].cluster.seeds.len() != configs.len() {
             let count = configs[0].cluster.seeds.len();
             return Err(NodeError::Directory(format!(
-                "{} holds a cluster of {count} nodes, not {nodes}",
+                "{} contains a cluster of {count} nodes, not {nodes}",
                 folder.display()
             )));
         }
@@ -162,12 +164,14 @@ fn configs(folder: &Path, nodes: u16) -> Result<Vec<Config>, NodeError> {
         let ports = free_ports(usize::from(nodes)).map_err(|error| unusable(folder, &error))?;
         configs.extend((1..=nodes).map(|id| config(id, &ports)));
     }
+
     for (id, config) in (1..).zip(&mut configs) {
         config.node.data_dir = folder.join(format!("node-{id}"));
         config.tls.ca = folder.join("certs/ca.pem");
         config.tls.certificate = folder.join(format!("certs/node-{id}.pem"));
         config.tls.key = folder.join(format!("certs/node-{id}.key"));
     }
+
     // The config of node 1 is written last, so that its presence means that all configs exist.
     for (id, config) in (1..=nodes).zip(&configs).rev() {
         write(&file(id), &config.to_toml()).map_err(|error| unusable(folder, &error))?;
@@ -180,10 +184,12 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     if std::fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(());
     }
+
     let new = path.with_extension("toml.new");
     let mut file = File::create(&new)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
+
     std::fs::rename(new, path)?;
     path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
@@ -193,10 +199,13 @@ fn config(id: u16, ports: &[[u16; 4]]) -> Config {
     let mut config = Config::local(id, u16::try_from(ports.len()).unwrap_or(u16::MAX));
     config.cluster.name = NAME.into();
     for (seed, [_, peer, control, _]) in config.cluster.seeds.iter_mut().zip(ports) {
-        (seed.peer, seed.control) = (loopback(*peer).into(), loopback(*control).into());
+        seed.peer = loopback(*peer).into();
+        seed.control = loopback(*control).into();
     }
+
     let [native, peer, control, http] = ports[usize::from(id) - 1];
-    (config.node.peer_bind, config.node.control_bind) = (loopback(peer), loopback(control));
+    config.node.peer_bind = loopback(peer);
+    config.node.control_bind = loopback(control);
     config.listeners.0 =
         vec![Listener::new(ListenerKind::Native, loopback(native)), Listener::new(ListenerKind::Http, loopback(http))];
     config.log.wal_file_bytes = limits::WAL_FILE_BYTES_DEV;
@@ -207,8 +216,10 @@ fn config(id: u16, ports: &[[u16; 4]]) -> Config {
 /// nodes) and a TCP port for HTTP.
 fn free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
     // The sockets stay bound until the last port is chosen, so that none is chosen twice.
-    let (mut held, mut listeners) = (Vec::new(), Vec::new());
+    let mut held = Vec::new();
+    let mut listeners = Vec::new();
     let mut ports = Vec::new();
+
     for _ in 0..nodes {
         let udp = [(); 3].map(|()| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)));
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -225,10 +236,12 @@ fn free_ports(nodes: usize) -> io::Result<Vec<[u16; 4]>> {
 }
 
 fn certificates(folder: &Path, configs: &[Config]) -> Result<(), TlsError> {
-    let (certs, now_ms) = (folder.join("certs"), Env::real().now_ms());
+    let certs = folder.join("certs");
+    let now_ms = Env::real().now_ms();
     if configs.iter().all(|config| config.tls.certificate.exists() && config.tls.key.exists()) {
         return Ok(());
     }
+
     let authority = if certs.join("ca.pem").exists() {
         Authority::read(&certs, NAME, now_ms)?
     } else {
@@ -238,6 +251,7 @@ fn certificates(folder: &Path, configs: &[Config]) -> Result<(), TlsError> {
         made.write(&certs)?;
         made
     };
+
     for id in (1..).take(configs.len()) {
         authority.issue_node(NodeId(id), &[], FOR_DAYS_DEFAULT)?.write(&certs, &format!("node-{id}"))?;
     }
@@ -255,22 +269,25 @@ mod tests {
     #[test]
     fn a_cluster_keeps_its_ports_and_moves_with_its_folder() {
         let parent = tempfile::tempdir().unwrap();
-        let (before, after) = (parent.path().join("before"), parent.path().join("after"));
+        let before = parent.path().join("before");
+        let after = parent.path().join("after");
         std::fs::create_dir(&before).unwrap();
         let made = configs(&before, 3).unwrap();
         certificates(&before, &made).unwrap();
+
         std::fs::rename(&before, &after).unwrap();
         let again = configs(&after, 3).unwrap();
         assert_eq!(again[2].listeners, made[2].listeners);
         assert_eq!(again[2].cluster, made[2].cluster);
         assert_eq!(again[2].node.data_dir, after.join("node-3"));
         certificates(&after, &again).unwrap();
+
         let other = configs(&after, 1).unwrap_err().to_string();
         assert!(other.contains("a cluster of 3 nodes, not 1"), "{other}");
     }
 
-    /// Half-created configs and certificates are created again, as after a process that ended, or a disk that filled
-    /// up, during the first start.
+    /// Half-created configs and certificates are created again, as after a process that was killed, or a disk that
+    /// filled up, during the first start.
     #[test]
     fn what_is_half_made_is_made_anew() {
         let folder = tempfile::tempdir().unwrap();
@@ -280,9 +297,10 @@ mod tests {
         configs(folder, 3).unwrap_err();
         std::fs::remove_dir(in_the_way).unwrap();
         let made = configs(folder, 3).unwrap();
+
         // The CA's key is written before its certificate, so an interrupted start can leave only the key.
         std::fs::create_dir(folder.join("certs")).unwrap();
-        std::fs::write(folder.join("certs/ca.key"), "of nothing").unwrap();
+        std::fs::write(folder.join("certs/ca.key"), "orphaned key").unwrap();
         certificates(folder, &made).unwrap();
         assert_eq!(configs(folder, 3).unwrap()[1].listeners, made[1].listeners);
     }

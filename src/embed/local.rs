@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 type Connect = dyn Fn() -> MemoryConnection + Send + Sync;
 
-/// Dialer that reaches nodes of this process over channels, and all others through the dialer given to `elsewhere`.
+/// Dialer that reaches nodes of this process over channels, and all others through the dialer passed to `fallback`.
 #[derive(Default)]
 pub struct LocalDialer {
     here: BTreeMap<NodeId, Box<Connect>>,
@@ -44,7 +44,7 @@ impl LocalDialer {
         self
     }
 
-    /// Returns the bootstrap address of a node in this process, used before a handshake has told the node's id.
+    /// Returns the bootstrap address of a node in this process, used before a handshake has reported the node's id.
     pub fn address(node: NodeId) -> String {
         format!("local:{node}")
     }
@@ -52,7 +52,7 @@ impl LocalDialer {
 
 impl std::fmt::Debug for LocalDialer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LocalDialer").field("here", &self.here.keys()).finish_non_exhaustive()
+        f.debug_struct("LocalDialer").field("local_nodes", &self.here.keys()).finish_non_exhaustive()
     }
 }
 
@@ -68,7 +68,7 @@ impl Dialer for LocalDialer {
             (None, Some(elsewhere)) if !address.is_empty() => elsewhere.dial(node, address),
             (None, _) => {
                 let node = node.map_or_else(|| address.to_owned(), |node| format!("node {node}"));
-                Box::pin(std::future::ready(Err(LinkClosed(format!("{node} is not in this process")))))
+                Box::pin(std::future::ready(Err(LinkClosed(format!("{node} is not running in this process")))))
             }
         }
     }
@@ -76,7 +76,7 @@ impl Dialer for LocalDialer {
 
 impl Client {
     /// Connects a client to nodes of this process, without a network port. Pass **all** nodes of the cluster, or build
-    /// the client with a [`LocalDialer`] that can reach the [others](LocalDialer::elsewhere): the client can neither
+    /// the client with a [`LocalDialer`] that can reach the [others](LocalDialer::fallback): the client can neither
     /// produce to nor consume from a partition whose leader it does not reach.
     pub async fn in_process<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Result<Self, ConnectError> {
         let mut dialer = LocalDialer::new();

@@ -2,16 +2,16 @@
 //! consuming.
 //!
 //! - [`LocalCluster`] is a cluster in this process, its certificates and ports included.
-//! - [`Client::in_process`](crate::client::Client::in_process) speaks to nodes of this process over channels, with the
-//!   same types as over the network.
-//! - [`Publisher`] is an actor that takes [`Publish`] messages; [`deliver_to`] hands consumed records to any actor that
-//!   takes [`Delivery`](crate::client::Delivery) messages, and asks for more when the actor has handled them.
-//!   [`work_for`] does the same with records of a work queue; there the handler's result says whether a record is done
-//!   or has failed.
+//! - [`Client::in_process`](crate::client::Client::in_process) connects to nodes of this process over channels, with
+//!   the same types as over the network.
+//! - [`Publisher`] is an actor that accepts [`Publish`] messages; [`deliver_to`] sends consumed records to any actor
+//!   that accepts [`Delivery`](crate::client::Delivery) messages, and requests more when the actor has handled them.
+//!   [`work_for`] does the same with records of a work queue; there the handler's result decides whether a record has
+//!   succeeded or failed.
 //!
 //! A node that fails leaves the program alive, and **the failure shows only in [`Node::run`](crate::node::Node::run)**:
-//! await that future beside the program's own work, from the node's start and for as long as the node is needed. It
-//! also resolves for a node that never gets to serve, while `serving` alone would wait for ever:
+//! await that future alongside the program's own work, from the node's start and for as long as the node is needed. It
+//! also resolves for a node that never starts serving, while `serving` alone would wait forever:
 //!
 //! ```no_run
 //! # async fn example(node: highwater::node::Node) -> Result<(), Box<dyn std::error::Error>> {

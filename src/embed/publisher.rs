@@ -10,7 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-/// Message that publishes a record; answered when the record is acknowledged or has failed.
+/// Message that publishes a record; resolves when the record is acknowledged or has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publish(pub Record);
 
@@ -21,11 +21,11 @@ impl Message for Publish {
 /// Why a record is not published.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
-    /// Too many bytes already wait for room in the producer's buffer. The record is refused, since an actor's mailbox
-    /// cannot slow down its senders.
-    #[error("{bytes_max} bytes wait for the producer already")]
+    /// Too many bytes are already waiting for space in the producer's buffer. The record is rejected, since an actor's
+    /// mailbox cannot apply backpressure.
+    #[error("publisher queue is full (limit: {bytes_max} bytes)")]
     Full {
-        /// Maximum number of bytes that may wait for room in the producer's buffer.
+        /// Maximum number of bytes that may wait for space in the producer's buffer.
         bytes_max: usize,
     },
     /// The producer did not accept the record.
@@ -34,8 +34,8 @@ pub enum PublishError {
     /// The producer accepted the record, but it was not acknowledged.
     #[error(transparent)]
     Produce(#[from] ProduceError),
-    /// The publisher ended before it had handed the record to the producer.
-    #[error("the publisher has ended")]
+    /// The publisher stopped before it had passed the record to the producer.
+    #[error("publisher has stopped")]
     Ended,
 }
 
@@ -51,15 +51,15 @@ impl Advice for PublishError {
 
     fn advice(&self) -> String {
         match self {
-            Self::Full { .. } => "wait for answers before publishing more".into(),
+            Self::Full { .. } => "wait for pending publishes to complete before publishing more".into(),
             Self::Send(error) => error.advice(),
             Self::Produce(error) => error.advice(),
-            Self::Ended => "start another publisher".into(),
+            Self::Ended => "start a new publisher".into(),
         }
     }
 }
 
-/// Maximum number of bytes of records that wait for room in the producer's buffer.
+/// Maximum number of bytes of records that wait for space in the producer's buffer.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
 struct Waiting {
@@ -87,13 +87,14 @@ impl Publisher {
     }
 }
 
-/// Passes queued records to the producer, waiting for room in its buffer on behalf of the actor, which must not wait.
-/// Records whose topic is being looked up wait separately, so that a topic that does not exist holds up no other
+/// Passes queued records to the producer, waiting for space in its buffer on behalf of the actor, which must not wait.
+/// Records whose topic is being looked up wait separately, so that a topic that does not exist blocks no other
 /// records.
 async fn feed(producer: Producer, mut queue: mpsc::UnboundedReceiver<Waiting>) {
     let mut searches = FuturesUnordered::new();
     let mut sought = BTreeMap::<TopicName, Vec<Waiting>>::new();
     let mut more = true;
+
     loop {
         tokio::select! {
             biased;
@@ -114,7 +115,8 @@ async fn feed(producer: Producer, mut queue: mpsc::UnboundedReceiver<Waiting>) {
                     } else if let Some(topic) = producer.knows(record) {
                         publish(&producer, &topic, waiting).await;
                     } else {
-                        let (producer, record) = (&producer, record.clone());
+                        let producer = &producer;
+                        let record = record.clone();
                         sought.insert(record.topic.clone(), vec![waiting]);
                         searches.push(async move {
                             let found = producer.topic(&record).await;
@@ -138,7 +140,7 @@ async fn publish(producer: &Producer, topic: &Arc<Topic>, Waiting { record, perm
 
 impl std::fmt::Debug for Publisher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Publisher").field("room", &self.room.available_permits()).finish_non_exhaustive()
+        f.debug_struct("Publisher").field("capacity", &self.room.available_permits()).finish_non_exhaustive()
     }
 }
 
@@ -150,11 +152,12 @@ impl Handler<Publish> for Publisher {
     type Result = ResponseFuture<Result<Acked, PublishError>>;
 
     fn handle(&mut self, Publish(record): Publish, _: &mut Context<Self>) -> Self::Result {
-        // A record larger than the whole budget takes all of it and goes alone.
+        // A record larger than the whole budget reserves all of it, and is queued alone.
         let bytes = u32::try_from(record.cost().min(WAITING_BYTES_MAX)).unwrap_or(u32::MAX);
         let Ok(permit) = self.room.clone().try_acquire_many_owned(bytes) else {
             return Box::pin(std::future::ready(Err(PublishError::Full { bytes_max: WAITING_BYTES_MAX })));
         };
+
         let (answer, receipt) = oneshot::channel();
         let queued = self.queue.send(Waiting { record, permit, answer });
         Box::pin(async move {

@@ -4,10 +4,11 @@
 //!
 //! ```text
 //!  controller replica in the directory ─▶ open it
-//!  a seed, all seeds answered, all empty ─▶ the lowest founds: mints the cluster id, notes the founders with their
-//!                                           directories; the others find themselves in its answer. Each of them writes
-//!                                           the same first membership into its log, and goes on without the lowest
-//!  else ─▶ register at the cluster: a new replica id
+//!  a seed, all seeds responded, all empty ─▶ the lowest founds: generates the cluster id, stores the founders with
+//!                                            their directories; the others find themselves in its response. Each
+//!                                            writes the same first membership into its log, and continues without
+//!                                            the lowest
+//!  else ─▶ register with the cluster: a new replica id
 //! ```
 //! **Invariant:** a seed takes its first replica id in the controller group (its node id) only with the directory that
 //! the founding record names, and only until it has joined. A wiped seed has another directory, so it registers like a
@@ -47,8 +48,8 @@ pub(crate) struct Founding {
     pub(crate) founders: BTreeMap<NodeId, DirectoryId>,
 }
 
-/// The request and the answer of [`Service::Seed`]: the sender's config digest, its data directory, and its cluster if
-/// it has one.
+/// The request and the response of [`Service::Seed`]: the sender's config digest, its data directory, and its cluster
+/// if it has one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Seeding {
     #[serde(rename = "h")]
@@ -59,7 +60,7 @@ pub(crate) struct Seeding {
     pub(crate) cluster: Option<Founding>,
 }
 
-/// Cluster discovery: answers other seeds, and finds or founds this node's cluster.
+/// Cluster discovery: responds to other seeds, and finds or founds this node's cluster.
 #[derive(Clone)]
 pub(super) struct Seeds {
     node: NodeId,
@@ -81,7 +82,9 @@ impl Seeds {
     ) -> Self {
         let noted = directory.noted(FOUNDING).or_else(|| directory.noted(CLUSTER));
         let known = noted.and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
-        let (node, cluster, digest) = (config.node.id, config.cluster.clone(), config.digest());
+        let node = config.node.id;
+        let cluster = config.cluster.clone();
+        let digest = config.digest();
         Self { node, cluster, digest, directory, peer_client, known: Arc::new(Mutex::new(known)), env }
     }
 
@@ -108,7 +111,7 @@ impl Seeds {
         self.known().filter(|known| !self.has_joined() && founds(known))
     }
 
-    /// Serves [`Service::Seed`]: answers with this node's config digest, the id of its data directory, and its cluster
+    /// Serves [`Service::Seed`]: responds with this node's config digest, the id of its data directory, and its cluster
     /// if it has one.
     pub(super) fn answer(&self, _: &Bytes) -> Bytes {
         let said = Seeding { digest: self.digest, directory: self.directory.id(), cluster: self.known() };
@@ -126,9 +129,10 @@ impl Seeds {
             }
             None => {}
         }
+
         let is_seed = self.cluster.seeds.iter().any(|seed| seed.id == self.node);
         if !is_seed {
-            // Every seed that answers must have the same config. If none answers, registration waits for one.
+            // Every seed that responds must have the same config. If none responds, registration waits for one.
             self.ask_seeds().await?;
             return self.register(register).await;
         }
@@ -136,10 +140,12 @@ impl Seeds {
             self.ask_seeds().await?;
             return self.register(register).await;
         }
+
         loop {
             if self.founding().is_some() {
                 return Ok(self.first());
             }
+
             let answers = self.ask_seeds().await?;
             if let Some(founding) =
                 answers.values().find_map(|seeding| seeding.cluster.clone().filter(|f| !f.founders.is_empty()))
@@ -154,7 +160,10 @@ impl Seeds {
                 let me = (self.node, self.directory.id());
                 let founders = answers.iter().map(|(node, seeding)| (*node, seeding.directory)).chain([me]).collect();
                 let cluster_id = self.env.random_u64() >> 1;
-                tracing::info!(cluster_id = format!("{cluster_id:016x}"), "all seeds are empty: founding the cluster");
+                tracing::info!(
+                    cluster_id = format!("{cluster_id:016x}"),
+                    "all seeds are empty; creating a new cluster"
+                );
                 self.note(FOUNDING, Founding { cluster_id, founders }).await?;
             } else {
                 tokio::time::sleep(AGAIN).await;
@@ -169,7 +178,7 @@ impl Seeds {
         why: &str,
         register: machine::RegisterNode,
     ) -> Result<ReplicaId, NodeError> {
-        tracing::error!(why, "the controller's replica is damaged: another one takes its place");
+        tracing::error!(reason = why, "controller replica is damaged; replacing it");
         let known = self.register(register.clone()).await?;
         if damaged != Some(known) {
             // The controller already assigns this node another replica, as it does when the directory's id has changed.
@@ -211,6 +220,7 @@ impl Seeds {
             let answer = self.peer_client.ask(id, Service::Seed, self.answer(&Bytes::new()), ASK).await.ok()?;
             Some((id, decode::<Seeding>(&answer).ok()?))
         });
+
         let answers: BTreeMap<_, _> = futures_util::future::join_all(asked).await.into_iter().flatten().collect();
         let differs = |(node, seeding): (&NodeId, &Seeding)| {
             Some((*node, config::Config::sections_that_differ(self.digest, seeding.digest)?))
@@ -227,15 +237,16 @@ impl Seeds {
                 self.joined(cluster_id).await?;
                 Ok(controller)
             }
-            other => Err(NodeError::Refused { why: format!("registering was answered with {other:?}") }),
+            other => Err(NodeError::Refused { why: format!("unexpected response to registration: {other:?}") }),
         }
     }
 
-    /// Runs a controller command before this node has a controller replica: asks the seeds in turn, and follows their
+    /// Runs a controller command before this node has a controller replica: tries the seeds in turn, and follows their
     /// leader hints.
     async fn execute(&self, command: &machine::Command) -> Result<Answer, NodeError> {
         let Raw { kind, body } = command.encode();
         let request: Bytes = [&[kind], &body[..]].concat().into();
+
         loop {
             let mut next: Vec<NodeId> =
                 self.cluster.seeds.iter().map(|seed| seed.id).filter(|id| *id != self.node).rev().collect();
@@ -256,6 +267,7 @@ impl Seeds {
                     _ => {}
                 }
             }
+
             tokio::time::sleep(AGAIN).await;
         }
     }

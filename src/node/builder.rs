@@ -38,7 +38,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 const _: () = assert!(
     limits::CERTIFIED_NAME_BYTES_MAX == CLUSTER_NAME_BYTES_MAX,
-    "what config and certificates take, peers take"
+    "the config and the peer transport must have the same limit on cluster name length"
 );
 
 /// A builder for a node.
@@ -117,7 +117,7 @@ impl Builder {
     }
 
     /// Lets data directories that were rolled back to an older copy join: durably forgets which starts of its peers
-    /// this node has seen, and that any peer refused this node's directory. Use it for one start of all nodes after a
+    /// this node has seen, and that any peer rejected this node's directory. Use it for one start of all nodes after a
     /// restore from backups; records acknowledged since the backups may be lost.
     pub fn accept_older_copies(mut self, accept: bool) -> Self {
         self.accept_older_copies = accept;
@@ -136,7 +136,9 @@ impl Builder {
                 if self.config.node.arbiters == 0 { cores.saturating_sub(1) } else { self.config.node.arbiters };
             Arbiters::own(&format!("highwater-{}", self.config.node.id), count).map_err(threads)?
         };
-        let (on_it, all) = (env.clone(), arbiters.clone());
+
+        let on_it = env.clone();
+        let all = arbiters.clone();
         let built = arbiters.run(&env, 0, move || self.build(on_it, all)).await;
         let node = built.unwrap_or_else(|error| Err(NodeError::Threads(error.to_string())));
         if node.is_err() {
@@ -148,12 +150,14 @@ impl Builder {
     async fn build(self, env: Env, arbiters: Arbiters) -> Result<Node, NodeError> {
         let Self { config, disk, network, native_address, certificates, boot, accept_older_copies, .. } = self;
         for problem in config.problems().into_iter().chain(config.remarks()) {
-            tracing::warn!(problem, "the config");
+            tracing::warn!(problem, "configuration problem");
         }
+
         let certificates = Certificates { config: config.tls.clone(), given: certificates };
         let watch = tls::Watch::new(if env.is_simulated() { Vec::new() } else { certificates.files() });
         let node = config.node.id;
         let boot = boot.unwrap_or_else(|| BootId(env.random_u64()));
+
         let disk = match disk {
             Some(disk) => disk,
             None => {
@@ -162,8 +166,12 @@ impl Builder {
         };
         let directory = Directory::open(disk, log_options(&config), env.clone()).await.map_err(NodeError::Log)?;
         if directory.groups().is_empty() {
-            tracing::info!(path = %config.node.data_dir.display(), "the data directory is empty: the node begins without records");
+            tracing::info!(
+                path = %config.node.data_dir.display(),
+                "the data directory is empty; starting without records"
+            );
         }
+
         let (network, quic) = match network {
             Some(network) => (network, None),
             None if config.listeners.0.is_empty() && config.cluster.is_only(node) => {
@@ -174,6 +182,7 @@ impl Builder {
                 (quic.clone() as Arc<dyn Network>, Some(quic))
             }
         };
+
         let ages: group::Arbiters = Arc::new({
             let arbiters = arbiters.clone();
             move || arbiters.ages()
@@ -183,14 +192,17 @@ impl Builder {
         let options = HostOptions { timing, arbiters: Some(ages.clone()), ..HostOptions::new(node.into(), boot) };
         let host = RaftHost::start(options, directory.clone(), network, env.clone())
             .map_err(|error| NodeError::Threads(error.to_string()))?;
+
         let peer_client: Arc<dyn PeerClient> = Arc::new(Peers::new(host.clone()));
         let controller = Controller::new(node, Leaders::default(), peer_client.clone());
         if !env.is_simulated() {
             controller.replica_health().note_room(node, quota::replicas_max(&config));
         }
+
         let metrics = Metrics::new(node);
         let flushes = metrics.clone();
         directory.observe_flushes(move |took| flushes.wal_flush_seconds.observe(took.as_secs_f64()));
+
         let groups = Groups::new(Arc::new(controller.clone()), metrics.clone());
         groups.keep_for(config.groups.retention_ms.0);
         let partitions = Partitions::default();
@@ -201,6 +213,7 @@ impl Builder {
             metrics: metrics.clone(),
             tails: tails.clone(),
         };
+
         let (manager, failures) = ReplicaManager::new(
             (env.clone(), arbiters.clone()),
             (host.clone(), directory.clone()),
@@ -208,11 +221,13 @@ impl Builder {
             groups.clone(),
             (partitions.clone(), context),
         );
+
         let seeds = Seeds::new(&config, directory.clone(), peer_client.clone(), env.clone());
         if let Some(owner) = seeds.other_owner() {
             let refusal = Refusal::OtherNodesDirectory { owner, node };
             return Err(NodeError::Refused { why: format!("{refusal}; {}", refusal.advice()) });
         }
+
         let answer = seeds.clone();
         host.serve(Arc::new(peer::PeerServer {
             controller: controller.clone(),
@@ -222,6 +237,7 @@ impl Builder {
             append: burials::serve(partitions.clone(), controller.clone()),
             env: env.clone(),
         }));
+
         let phases = Phases::default();
         let pools = Pools::new(&config.pools);
         let broker = Broker::new(
@@ -233,6 +249,7 @@ impl Builder {
             pools.response.clone(),
         );
         let gateway = Gateway::new(env.clone(), arbiters.clone(), phases.clone(), pools, broker);
+
         let health = Arc::new(NodeHealth {
             controller: controller.clone(),
             directory: directory.clone(),
@@ -247,8 +264,10 @@ impl Builder {
             phases: phases.clone(),
             metrics: metrics.clone(),
         });
+
         let listeners = open_listeners(&config, &certificates, &gateway, &health, &phases, &env).await?;
         let addresses = addresses(&config, &listeners, native_address);
+
         let failure = Failure::default();
         let inner = Inner {
             config: config.clone(),
@@ -270,6 +289,7 @@ impl Builder {
         };
         let ended = failure.clone();
         inner.arbiters.on_end(move |error| ended.set(NodeError::Threads(error.to_string())));
+
         let startup = Startup {
             config,
             env,
@@ -285,13 +305,14 @@ impl Builder {
             phases,
             failure,
         };
+
         if let Some(quic) = startup.quic.clone().filter(|_| !watch.is_empty()) {
             let config = startup.config.clone();
-            startup.keep("the renewal of certificates", move || {
+            startup.keep("certificate reloader", move || {
                 certificates.clone().renew(watch.clone(), config.clone(), quic.clone())
             });
         }
-        startup.keep("the measure of lag", move || {
+        startup.keep("consumer lag monitor", move || {
             lag::run(groups.clone(), partitions.clone(), controller.clone(), peer_client.clone(), metrics.clone())
         });
         startup.begin(failures);
@@ -311,7 +332,8 @@ fn log_options(config: &Config) -> Options {
 }
 
 fn timing(config: &Config) -> Timing {
-    let (ms, raft) = (Duration::from_millis, &config.raft);
+    let ms = Duration::from_millis;
+    let raft = &config.raft;
     Timing {
         heartbeat: ms(raft.heartbeat_ms),
         heartbeat_min: ms(raft.heartbeat_ms / 2),
@@ -332,23 +354,23 @@ struct Certificates {
 }
 
 impl Certificates {
-    /// The files that [`of_peer`](Self::of_peer) reads.
+    /// The files that [`load_peer_identity`](Self::load_peer_identity) reads.
     fn files(&self) -> Vec<std::path::PathBuf> {
         let own = [&self.config.ca, &self.config.certificate, &self.config.key];
         own.into_iter().filter(|_| self.given.is_none()).chain(&self.config.revoked).cloned().collect()
     }
 
-    /// Gives the network new certificates whenever the files change. If the new certificates are unusable, the former
+    /// Gives the network new certificates whenever the files change. If the new certificates are unusable, the previous
     /// ones stay in use.
     async fn renew(self, mut watch: tls::Watch, config: Config, quic: Arc<QuicNetwork>) {
         loop {
             watch.changed().await;
             let identity = self.of_peer(&config).map_err(|error| error.to_string());
             match identity.and_then(|identity| quic.replace_identity(&identity).map_err(|error| error.to_string())) {
-                Ok(()) => tracing::info!("the files of [tls] have changed and are used for other nodes from now on"),
+                Ok(()) => tracing::info!("reloaded the [tls] files for peer connections"),
                 Err(error) => tracing::warn!(
                     error,
-                    "the files of [tls] have changed and cannot be used for other nodes: the former ones stay in use"
+                    "failed to reload the [tls] files for peer connections; keeping the previous certificates"
                 ),
             }
         }
@@ -363,7 +385,8 @@ impl Certificates {
             ca_pem.push(b'\n');
             ca_pem.extend(read(revoked)?);
         }
-        let (cluster_name, node) = (config.cluster.name.clone(), config.node.id.into());
+        let cluster_name = config.cluster.name.clone();
+        let node = config.node.id.into();
         Ok(NodeIdentity { cluster_name, node, ca_pem, cert_pem, key_pem })
     }
 }
@@ -380,6 +403,7 @@ async fn dial(
     let (peer, control) = config.advertised_to_peers();
     let mut options = quic::Options::new(identity, boot, config.node.peer_bind, config.node.control_bind);
     options.advertised = Some((peer.to_string(), control.to_string()));
+
     if accept_older_copies {
         older_copies::accept(directory).await.map_err(NodeError::Storage)?;
     }
@@ -391,7 +415,7 @@ fn read(path: &Path) -> Result<Vec<u8>, NodeError> {
     // A relative path depends on the working directory, so the error shows the absolute one.
     let cannot = |error| {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        NodeError::Identity(format!("cannot read {}: {error}", path.display()))
+        NodeError::Identity(format!("failed to read {}: {error}", path.display()))
     };
     std::fs::read(path).map_err(cannot)
 }
@@ -405,13 +429,16 @@ async fn open_listeners(
     env: &Env,
 ) -> Result<Vec<SocketAddr>, NodeError> {
     let certificates = gateway::Certificates::new(config, certificates.given.clone());
-    let (mut opened, mut kafka) = (Vec::new(), Vec::new());
+    let mut opened = Vec::new();
+    let mut kafka = Vec::new();
+
     for listener in &config.listeners.0 {
         let failed = |why: String| NodeError::Listen { what: format!("listener {}", listener.bind), why };
         let listen_failed = |error| match error {
             ListenError::Tls(error) => NodeError::Identity(error.to_string()),
             error => failed(error.to_string()),
         };
+
         let address = match listener.kind {
             ListenerKind::Native => {
                 let native = gateway.listen(listener, &certificates).map_err(listen_failed)?;
@@ -437,6 +464,7 @@ async fn open_listeners(
         };
         opened.push(address);
     }
+
     health.controller.replica_health().note_kafka(config.node.id, kafka);
     Ok(opened)
 }

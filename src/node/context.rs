@@ -34,7 +34,7 @@ impl ClusterView for Controller {
     fn topics(&self) -> (u64, BTreeMap<TopicId, TopicFacts>) {
         let metadata = self.metadata();
         let facts = metadata.topics.iter().map(|(name, topic)| {
-            let partitions = u32::try_from(topic.partitions.len()).expect("limited per topic");
+            let partitions = u32::try_from(topic.partitions.len()).expect("the partition count of a topic fits in u32");
             (topic.id, TopicFacts { name: name.clone(), partitions })
         });
         (metadata.version, facts.collect())

@@ -11,25 +11,25 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The data directory cannot be used.
-    #[error("the data directory: {0}")]
+    #[error("cannot use the data directory: {0}")]
     Directory(String),
     /// The node's log cannot be opened.
     #[error(transparent)]
     Log(log::OpenError),
-    /// A replica does not open.
+    /// A replica failed to open.
     #[error(transparent)]
     Replica(group::OpenError),
     /// A write or sync failed. The node stops, since it could lose records that it acknowledges.
     #[error("storage failed: {0}")]
     Storage(io::Error),
     /// The certificates or the key do not identify this node of this cluster.
-    #[error("the node's certificates: {0}")]
+    #[error("TLS certificate error: {0}")]
     Identity(String),
     /// The network to other nodes cannot be started.
-    #[error("replication: {0}")]
+    #[error("failed to start the peer network: {0}")]
     Network(quic::StartError),
     /// An address cannot be listened on.
-    #[error("{what}: {why}")]
+    #[error("failed to open {what}: {why}")]
     Listen {
         /// A description of the listener, with its address.
         what: String,
@@ -37,29 +37,29 @@ pub enum NodeError {
         why: String,
     },
     /// Config sections that must match on all nodes differ at another node.
-    #[error("node {node} has another {sections} than this node")]
+    #[error("config mismatch with node {node} in {sections}")]
     OtherConfig {
         /// The node's id.
         node: NodeId,
         /// The sections that differ.
         sections: &'static str,
     },
-    /// The data directory belongs to another cluster than the one that the config's seed nodes are in.
-    #[error("the data directory belongs to cluster {stored:016x}, the seeds to cluster {found:016x}")]
+    /// The data directory and the config's seed nodes belong to different clusters.
+    #[error("the data directory belongs to cluster {stored:016x}, but the seed nodes belong to cluster {found:016x}")]
     OtherCluster {
         /// The cluster id in the data directory.
         stored: u64,
         /// The cluster id that the seed nodes report.
         found: u64,
     },
-    /// The cluster refuses this node.
-    #[error("the cluster refuses this node: {why}")]
+    /// The cluster rejected this node.
+    #[error("the cluster rejected this node: {why}")]
     Refused {
         /// The cluster's reason.
         why: String,
     },
     /// A thread or task of the node could not be started, or ended unexpectedly.
-    #[error("threads: {0}")]
+    #[error("thread or task failed: {0}")]
     Threads(String),
 }
 
@@ -76,21 +76,23 @@ impl Advice for NodeError {
             Self::Log(error) => error.advice(),
             Self::Replica(error) => error.advice(),
             Self::Network(error) => error.advice(),
-            Self::Storage(_) => "check the disk, then start the node again: it keeps all that it acknowledged".into(),
+            Self::Storage(_) => "check the disk, then restart the node: all acknowledged records are kept".into(),
             Self::Identity(_) => {
-                "check that the files of [tls] are there and readable, and were made by `highwater cert` for \
+                "check that the [tls] files exist, are readable, and were created by `highwater cert` for \
                  `cluster.name` and `node.id`"
                     .into()
             }
-            Self::Listen { .. } => "check that the address is this machine's and free".into(),
+            Self::Listen { .. } => "check that the address belongs to this machine and is not in use".into(),
             Self::OtherConfig { node, sections } => {
-                format!("make {sections} the same in the configs of this node and node {node}")
+                format!("make {sections} identical in the configs of this node and node {node}")
             }
             Self::OtherCluster { .. } => {
                 "use the data directory of this cluster, or an empty one to join it as a new node".into()
             }
-            Self::Refused { .. } => "do what the message says, then start the node again".into(),
-            Self::Threads(_) => "check the limits of processes and memory for this user; after a panic start the node again, and report it".into(),
+            Self::Refused { .. } => "fix the reported problem, then restart the node".into(),
+            Self::Threads(_) => {
+                "check this user's process and memory limits; after a panic, restart the node and report the bug".into()
+            }
         }
     }
 }

@@ -48,7 +48,7 @@ impl Course {
     }
 }
 
-/// Measures the lag of consumer groups for as long as the node lives.
+/// Measures the lag of consumer groups for as long as the node runs.
 pub(super) async fn run(
     groups: Groups,
     partitions: Partitions,
@@ -74,19 +74,23 @@ fn measure(
     controller: &Controller,
     metrics: &Metrics,
 ) {
-    let (now, metadata) = (clock::now(), controller.metadata());
+    let now = clock::now();
+    let metadata = controller.metadata();
     for (at, span) in spans {
         courses.entry(*at).or_default().note(now, span.high_watermark);
     }
+
     let mut lags = BTreeMap::<_, (u64, Duration)>::new();
     for Committed { group, at, offset } in committed {
-        let (Some(course), Some(topic)) = (courses.get(at), metadata.name_of(at.topic)) else { continue };
+        let Some(course) = courses.get(at) else { continue };
+        let Some(topic) = metadata.name_of(at.topic) else { continue };
         let offset = spans.get(at).map_or(*offset, |span| span.log_start.max(*offset));
         let behind = course.0.back().map_or(0, |(_, high_watermark)| high_watermark.saturating_sub(offset));
         let age = if behind > 0 { course.age(now, offset) } else { Duration::ZERO };
         let lag = lags.entry((group, topic)).or_default();
         *lag = (lag.0 + behind, lag.1.max(age));
     }
+
     let mut lags: Vec<_> = lags.into_iter().collect();
     lags.sort_by_key(|(_, lag)| Reverse(*lag));
     metrics.group_lag_records.clear();
@@ -104,17 +108,19 @@ mod tests {
 
     #[test]
     fn a_record_is_as_old_as_the_last_look_without_it() {
-        let (begun, mut course) = (clock::now(), Course::default());
+        let begun = clock::now();
+        let mut course = Course::default();
         let at = |seconds: u32| begun + Duration::from_secs(1) * seconds;
         for n in 0..1_000_u32 {
             course.note(at(5 * n), u64::from(10 * n));
         }
         assert!(course.0.len() <= LOOKS_MAX);
+
         let now = at(5_000);
         assert_eq!(course.age(now, 9_990), Duration::from_secs(5));
         assert_eq!(course.age(now, 9_985), Duration::from_secs(10));
         let old = course.age(now, 5_000).as_secs();
         assert!((2_500..3_500).contains(&old), "{old}");
-        assert_eq!(course.age(now, 0), Duration::from_secs(5_000), "since the first look");
+        assert_eq!(course.age(now, 0), Duration::from_secs(5_000), "age is capped at that of the first sample");
     }
 }

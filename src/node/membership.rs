@@ -26,13 +26,13 @@ use std::{
 };
 
 const EVERY: Duration = Duration::from_millis(500);
-/// The time for which no node must have come, gone or restarted before leaders move back to their preferred nodes.
+/// The time for which no node must have joined, left or restarted before leaders move back to their preferred nodes.
 const SETTLED: Duration = Duration::from_secs(5);
 const EXECUTE: Duration = Duration::from_secs(5);
 /// Maximum lag, in entries, of a learner that counts as caught up: the missing entries fit into one append.
 const BEHIND_MAX: u64 = 64;
 
-/// Maintains the Raft groups that this node leads, for as long as the node lives.
+/// Maintains the Raft groups that this node leads, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     tokio::join!(
         lead(&manager, &controller, peer_client),
@@ -41,20 +41,21 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
     );
 }
 
-/// Tells this node's leaders whether they hear a majority of their voters. A leader that hears no majority may have
-/// been replaced, so its readers must look for the new one.
+/// Notifies this node's leaders whether they can reach a majority of their voters. An isolated leader may have been
+/// replaced, so its readers must find the new one.
 async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
-    if Bug::CutLeaderKept.is_injected() {
-        return;
-    }
-    // This task may have been restarted: leaders that it told of a lost majority must still be told when the majority
+    let false = Bug::CutLeaderKept.is_injected() else { return };
+
+    let mut lives = manager.liveness();
+    // This task may have been restarted: leaders that it marked as isolated must still be notified when the majority
     // is back.
-    let (mut lives, mut deaf) = (manager.liveness(), controller.leaders().doubted());
+    let mut deaf = controller.leaders().doubted();
     loop {
         // The timeout catches changes of roles and members, which send no notification here.
         if let Ok(Err(_)) = tokio::time::timeout(EVERY, lives.changed()).await {
             return;
         }
+
         let suspected: BTreeSet<_> = {
             let lives = lives.borrow_and_update();
             lives
@@ -63,11 +64,13 @@ async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
                 .map(|(node, _)| *node)
                 .collect()
         };
+
         let hosted = manager.all();
         let is_deaf = |(group, hosted): (&GroupId, &Hosted)| {
             let role = hosted.raft.role();
             let role = role.borrow();
-            let (mut voters, mut silent) = (0, 0);
+            let mut voters = 0;
+            let mut silent = 0;
             for member in role.members.values().filter(|member| member.voter) {
                 voters += 1;
                 silent += usize::from(suspected.contains(&member.node));
@@ -75,6 +78,7 @@ async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
             (role.leading && 2 * silent >= voters).then_some((*group, role.term))
         };
         let now_deaf: BTreeMap<GroupId, u64> = hosted.iter().filter_map(is_deaf).collect();
+
         for (group, term) in deaf.iter().filter(|(group, term)| now_deaf.get(group) != Some(term)) {
             hosted.get(group).into_iter().for_each(|hosted| hosted.replica_handle.deaf(*term, false));
         }
@@ -82,7 +86,7 @@ async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
             tracing::info!(
                 group = group.0,
                 term,
-                "leads and hears no majority: readers are sent to look for another leader"
+                "Raft leader cannot reach a majority; readers are told to find another leader"
             );
             hosted[group].replica_handle.deaf(*term, true);
         }
@@ -92,9 +96,11 @@ async fn watch_hearing(manager: &ReplicaManager, controller: &Controller) {
 }
 
 async fn lead(manager: &ReplicaManager, controller: &Controller, peer_client: Arc<dyn PeerClient>) {
-    let (mut lives, mut since) = (BTreeMap::new(), clock::now());
+    let mut lives = BTreeMap::new();
+    let mut since = clock::now();
     loop {
         tokio::time::sleep(EVERY).await;
+
         let metadata = controller.metadata();
         let hosted = manager.all();
         for (group, hosted) in &hosted {
@@ -104,27 +110,30 @@ async fn lead(manager: &ReplicaManager, controller: &Controller, peer_client: Ar
                 && role.ready
                 && let Err(error) = attend(controller, *group, hosted, placement, &role).await
             {
-                tracing::debug!(group = group.0, %error, "the members are not as planned yet");
+                tracing::debug!(group = group.0, %error, "failed to change Raft membership; retrying");
             }
         }
+
         let now_lives = manager.lives();
         if now_lives != lives {
-            (lives, since) = (now_lives, clock::now());
+            lives = now_lives;
+            since = clock::now();
         } else if since.elapsed() >= SETTLED {
             leader_balancer::balance(controller, &hosted, &peer_client.others()).await;
         }
     }
 }
 
-/// Tells the leader of each offline partition (a majority of its replicas is damaged or lost) whether a quorum still
-/// answers. Without a quorum the leader keeps its role, as no other can be elected, and its clients would wait in vain.
-/// The check can last a whole quorum timeout, so the partitions are checked concurrently.
+/// Notifies the leader of each offline partition (a majority of its replicas is damaged or lost) whether a quorum still
+/// responds. Without a quorum the leader keeps its role, as no other can be elected, and its clients would wait in
+/// vain. The check can last a whole quorum timeout, so the partitions are checked concurrently.
 async fn watch_offline(manager: &ReplicaManager, controller: &Controller) {
-    // This task may have been restarted, and then any leader may have been told that it is stranded.
+    // This task may have been restarted, so any leader may already be marked as having lost its quorum.
     let mut asked: BTreeSet<_> = manager.all().into_keys().collect();
     loop {
         tokio::time::sleep(EVERY).await;
-        let (hosted, metadata) = (manager.all(), controller.metadata());
+        let hosted = manager.all();
+        let metadata = controller.metadata();
         let offline: BTreeSet<GroupId> =
             metadata.groups.iter().filter(|(_, placement)| placement.is_offline()).map(|(group, _)| *group).collect();
         let led = |group: &GroupId| {
@@ -133,10 +142,12 @@ async fn watch_offline(manager: &ReplicaManager, controller: &Controller) {
             let handle = manager.partitions().find(partition).filter(|_| raft.role().borrow().leading)?;
             Some((handle, raft))
         };
+
         // These partitions are no longer offline: their damaged or lost replicas are replaced or back.
         for (handle, _) in asked.difference(&offline).filter_map(led) {
             handle.strand(false);
         }
+
         let answers = offline.iter().filter_map(led);
         let answers = answers.map(|(handle, raft)| async move { handle.strand(raft.barrier().await.is_err()) });
         futures_util::future::join_all(answers).await;
@@ -158,6 +169,7 @@ async fn attend(
             return hosted.raft.add_learner(replica.id, replica.node.into()).await;
         }
     }
+
     let last = hosted.raft.log().last().map_or(0, |last| last.index);
     let progress = hosted.raft.progress().unwrap_or_default();
     for replica in placement.replicas.iter().filter(|replica| replica.state == ReplicaState::Learner) {
@@ -166,10 +178,12 @@ async fn attend(
             say(controller, Command::ReplicaCaughtUp(ReplicaCaughtUp { group, replica: replica.id })).await;
         }
     }
+
     let wanted = placement.voters_wanted(&actual);
     if wanted != actual && wanted.iter().all(|id| role.members.contains_key(id)) {
         return hosted.raft.set_voters(wanted, true).await;
     }
+
     let is_news = |replica: &Replica| match replica.state {
         ReplicaState::Ready => actual.contains(&replica.id),
         ReplicaState::Dying => !actual.contains(&replica.id),
@@ -189,6 +203,6 @@ async fn attend(
 
 async fn say(controller: &Controller, command: Command) {
     if let Err(error) = controller.execute(command, EXECUTE).await {
-        tracing::debug!(%error, "the controller was not told; it will be again");
+        tracing::debug!(%error, "failed to notify the controller; retrying");
     }
 }

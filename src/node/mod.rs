@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!  start:  disk → log → network → Raft host → peers → controller, groups, partitions → gateways
-//!          → find the cluster → open the controller's replica → register → host what the metadata says
-//!  stop:   no new connection → leaderships to others → what is in flight is answered → Raft closed → log sealed → threads
+//!          → find the cluster → open the controller's replica → register → host the replicas in the metadata
+//!  stop:   stop accepting → transfer leaderships → finish in-flight requests → close Raft → seal log → stop threads
 //! ```
 //! **Invariants**
-//! - A storage error ends the node: [`Node::run`] resolves to it, the node stops serving, and the host program keeps
+//! - A storage error stops the node: [`Node::run`] resolves to it, the node stops serving, and the host program keeps
 //!   running.
-//! - A panic in one replica's actor ends that replica alone.
-//! - Several nodes live in one process without sharing anything; in simulation all of a node runs on the current
+//! - A panic in one replica's actor stops only that replica.
+//! - Several nodes can run in one process without sharing anything; in simulation all of a node runs on the current
 //!   thread.
 
 #![deny(missing_debug_implementations)]
@@ -91,7 +91,7 @@ struct Inner {
     closing: tokio::sync::Mutex<()>,
 }
 
-/// The first failure that ends a node.
+/// The first failure that stops a node.
 #[derive(Clone)]
 struct Failure(Arc<(Mutex<Option<NodeError>>, watch::Sender<bool>)>);
 
@@ -111,7 +111,7 @@ impl Failure {
         self.note(error);
         self.0.1.send_replace(true);
         // Logged last: if the disk has failed, logging may fail too.
-        tracing::error!(error = why, "the node cannot go on");
+        tracing::error!(error = why, "fatal error; stopping the node");
     }
 
     async fn wait(&self) {
@@ -165,7 +165,7 @@ impl Node {
 
     /// Resolves when the node has stopped: `Ok` after [`Node::shutdown`], an error when it failed. The future may be
     /// dropped at any time, as in a `select!` with a signal: [`Node::shutdown`] and [`Node::stop`] finish a stop that
-    /// has begun, and return its cause.
+    /// has started, and return its cause.
     pub async fn run(&self) -> Result<(), NodeError> {
         tokio::select! {
             biased;
@@ -198,7 +198,7 @@ impl Node {
         &self.0.partitions
     }
 
-    /// Returns the node's metrics, as its page `/metrics` shows them.
+    /// Returns the node's metrics, as served at `/metrics`.
     pub fn metrics(&self) -> String {
         self.0.health.metrics()
     }
@@ -221,7 +221,7 @@ impl Node {
         &self.0.listeners
     }
 
-    /// Drains the node, then stops it: leaderships go to other nodes, requests in flight are answered, and the log is
+    /// Drains the node, then stops it: leaderships go to other nodes, requests in flight are completed, and the log is
     /// sealed.
     ///
     /// # Errors
@@ -252,7 +252,7 @@ impl Node {
     pub fn fail_replica(&self, group: highwater_raft::GroupId) -> bool {
         let hosted = self.0.manager.all().remove(&group);
         let failed_replica =
-            hosted.map(|it| replicas::FailedReplica { group, replica: it.replica, why: "it is to fail".into() });
+            hosted.map(|it| replicas::FailedReplica { group, replica: it.replica, why: "injected failure".into() });
         failed_replica.map(|failed_replica| self.0.manager.has_failed(failed_replica)).is_some()
     }
 
@@ -270,11 +270,13 @@ impl Node {
                 inner.host.shutdown().await;
                 inner.directory.close().await
             });
+
             match closing.await {
                 Ok(None) => {}
                 Ok(Some(error)) => inner.failure.note(NodeError::Storage(error)),
-                Err(_) => tracing::warn!("something does not end: the log is left as after a crash, and loses nothing"),
+                Err(_) => tracing::warn!("timed out closing the node; the log will be recovered without data loss"),
             }
+
             if let Some(quic) = &inner.quic {
                 quic.shutdown().await;
             }

@@ -1,4 +1,4 @@
-//! Durable state for refusing data directories that were rolled back to an older copy, such as a backup.
+//! Durable state for rejecting data directories that were rolled back to an older copy, such as a backup.
 //!
 //! A *start* is one run of a node, identified by a random *boot id* and by how often its data directory has been
 //! opened. The transport compares starts in the handshake (HELLO) of each connection. A *note* is a small durable
@@ -7,14 +7,14 @@
 //! **Invariants**
 //! - A node remembers its peers' newest starts across its own restarts. Raft alone may never notice an older copy: the
 //!   copy can help elect a second leader in a term, whose entries are mistaken for those of the first.
-//! - Restarting an older copy does not make it look current: a boot id is durable before a peer hears it, and each peer
-//!   looks for the boot id it knows among the directory's recent boot ids.
-//! - A refused node that joins no majority stops, and its directory does not start again. Its records stay on disk:
+//! - Restarting an older copy does not make it look current: a boot id is durable before a peer receives it, and each
+//!   peer looks for the boot id it knows among the directory's recent boot ids.
+//! - A rejected node that joins no majority stops, and its directory does not start again. Its records stay on disk:
 //!   they may exist nowhere else, so emptying the directory is left to the operator.
-//! - A copy that is started while the original node runs stops. If it kept running, a short silence of the original
-//!   would let it in, and the original would then count as the older copy.
-//! - A node that a majority has admitted is never stopped by a refusal: the refusing peer may be the one with the wrong
-//!   directory.
+//! - A copy that is started while the original node runs stops. If it kept running, it would be admitted as soon as the
+//!   original was briefly unresponsive, and the original would then count as the older copy.
+//! - A node that a majority has admitted is never stopped by a rejection: the rejecting peer may be the one with the
+//!   wrong directory.
 
 use super::{Failure, NodeError};
 use crate::{
@@ -38,22 +38,23 @@ const BOOTS: &str = "node.boots";
 /// Key of the data directory's note with the last starts of other nodes' directories, seen directly or reported by
 /// peers.
 const LINEAGES: &str = "peer.lineages";
-/// Key of the directory's note that says whether a peer has refused the directory as an older copy.
+/// Key of the directory's note that records whether a peer has rejected the directory as an older copy.
 const REFUSED: &str = "node.refused";
-/// Time within which a node that a peer has refused must start serving (which takes a majority of nodes); otherwise the
-/// node stops.
+/// Time within which a node that a peer has rejected must start serving (which requires a majority of nodes); otherwise
+/// the node stops.
 const JOIN_WITHIN: Duration = Duration::from_secs(5);
-const RUNS_TWICE: &str = "another process runs with its id. To add a node, give this one a node.id of its own, a certificate for that \
-                          and an empty data directory; to move one, stop the other process first and copy its directory again";
+const RUNS_TWICE: &str = "another process is running with the same node id; to add a node, give this one its own \
+                          node.id, a certificate for that id and an empty data directory; to move a node, stop the \
+                          other process first and copy its directory again";
 
-/// Forgets the peers' starts and any refusal of this directory, durably.
+/// Forgets the peers' starts and any rejection of this directory, durably.
 pub(super) async fn accept(directory: &Directory) -> io::Result<()> {
     note_peers(directory, &PeerStarts::new(), &Lineages::default()).await?;
     directory.note(REFUSED, encode(&false)).await
 }
 
-/// Records this start and gives the transport the starts that earlier runs have stored. Fails if a peer has refused the
-/// directory.
+/// Records this start and gives the transport the starts that earlier runs have stored. Fails if a peer has rejected
+/// the directory.
 pub(super) async fn prepare(directory: &Directory, options: &mut Options) -> Result<(), NodeError> {
     if noted(directory, REFUSED) {
         return Err(refusal());
@@ -76,23 +77,25 @@ async fn note_boot(directory: &Directory, boot: BootId) -> io::Result<Boots> {
     Ok(boots)
 }
 
-/// Stores peers' starts and handles refusals while the node lives. Storage errors are left to the storage monitor,
-/// which ends the node.
+/// Stores peers' starts and handles rejections while the node runs. Storage errors are left to the storage monitor,
+/// which stops the node.
 pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Phases, failure: Failure) {
     let of_peers =
         async { while note_peers(&directory, &quic.changed_starts().await, &quic.lineages()).await.is_ok() {} };
+
     let own = async {
         quic.refused_as_older_copy().await;
         if tokio::time::timeout(JOIN_WITHIN, phases.reached(Phase::Serving)).await.is_ok() {
             tracing::error!(
-                "a peer knows another copy of this node's data directory, and may have records that this node lacks: see \
-                 \"Restoring from backups\" in config/README.md"
+                "a peer knows another copy of this node's data directory and may have records that this node lacks; \
+                 see \"Restoring from backups\" in config/README.md"
             );
             return;
         }
         let _ = directory.note(REFUSED, encode(&true)).await;
         failure.set(refusal());
     };
+
     let double = async {
         tokio::select! {
             biased;
@@ -100,11 +103,12 @@ pub(super) async fn run(quic: Arc<QuicNetwork>, directory: Directory, phases: Ph
             () = runs_twice(&quic) => failure.set(NodeError::Refused { why: RUNS_TWICE.into() }),
         }
     };
+
     tokio::join!(of_peers, own, double);
 }
 
-/// Resolves when peers keep refusing this node because another process has its id. A node that merely moved is refused
-/// only until its former process counts as silent.
+/// Resolves when peers keep rejecting this node because another process has its id. A node that merely moved is
+/// rejected only until its previous process counts as unresponsive.
 async fn runs_twice(quic: &QuicNetwork) {
     quic.refused_as_double().await;
     let first = clock::now();
@@ -114,10 +118,10 @@ async fn runs_twice(quic: &QuicNetwork) {
 }
 
 fn refusal() -> NodeError {
-    let why = "the data directory is an older copy, and a restart does not change that. If the others can serve without this node, \
-               start it with its newest directory, or move this one aside: they fill an empty one. If not, stop all nodes, keep a \
-               copy of each directory, and see \"Restoring from backups\" in config/README.md before you use \
-               `highwater serve --accept-older-copies`";
+    let why = "the data directory is an older copy, and restarting will not fix this; if the other nodes can serve \
+               without this one, start it with its newest directory, or move this directory aside so that they \
+               replicate into an empty one. Otherwise stop all nodes, back up each directory, and read \"Restoring \
+               from backups\" in config/README.md before using `highwater serve --accept-older-copies`";
     NodeError::Refused { why: why.into() }
 }
 

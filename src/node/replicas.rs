@@ -1,5 +1,5 @@
-//! The replicas of this node, which are opened, created and removed as the metadata says. A *group* is a Raft group; a
-//! replica's *successor* is the new replica, with another id, that replaces it on this node.
+//! The replicas of this node, which are opened, created and removed according to the metadata. A *group* is a Raft
+//! group; a replica's *successor* is the new replica, with another id, that replaces it on this node.
 //!
 //! **Invariant:** the node ignores a metadata snapshot older than one it has acted on: it stores a version durably
 //! before acting on it. (After a restart the snapshot is at first as old as the last checkpoint.) It also ignores a
@@ -194,7 +194,7 @@ impl ReplicaManager {
         self.0.host.liveness()
     }
 
-    /// Reports a replica's failure, which [`ReplicaManager::fail`] then handles.
+    /// Reports a replica's failure, which [`ReplicaManager::handle_failure`] then handles.
     pub(super) fn has_failed(&self, failed_replica: FailedReplica) {
         let _ = self.0.failures.send(failed_replica);
     }
@@ -221,6 +221,7 @@ impl ReplicaManager {
                     (replica_handle, Some(handle))
                 }
             };
+
             match shared.host.open(group, replica, replica_handle.owner()).await {
                 Ok(raft) => {
                     if let Some(handle) = &handle {
@@ -236,11 +237,13 @@ impl ReplicaManager {
                 }
             }
         };
+
         let arbiter = self.0.arbiters.of(group.0);
         self.opening().insert(group, None);
         let opened = self.0.arbiters.run(&self.0.env, arbiter, open).await;
         let mut opening = self.opening();
         let failed_replica = opening.remove(&group).flatten();
+
         let opened = opened.map_err(|e| NodeError::Threads(e.to_string()))?;
         let hosted = opened.map_err(NodeError::Replica)?;
         let raft = hosted.raft.clone();
@@ -258,11 +261,13 @@ impl ReplicaManager {
             (Purpose::Coordinator, _) => self.0.groups.remove(group),
             (Purpose::Controller, _) => {}
         }
+
         self.restarts().closing.insert(group);
         hosted.replica_handle.close();
         // A separate task does the closing: the caller may be cancelled, and a half-closed replica could never be
         // opened again.
-        let (this, (done, closed)) = (self.clone(), oneshot::channel::<()>());
+        let this = self.clone();
+        let (done, closed) = oneshot::channel::<()>();
         self.0.env.spawn(async move {
             hosted.raft.close().await;
             this.restarts().closing.remove(&group);
@@ -274,7 +279,7 @@ impl ReplicaManager {
 
     /// Handles a replica's failure: the replica is closed, so that the others can elect a leader, and the node
     /// continues. A damaged replica is replaced; one that needs a damaged segment waits for the repair; any other is
-    /// reopened, after a pause if it failed before.
+    /// reopened, after a delay if it failed before.
     pub(super) async fn fail(&self, FailedReplica { group, replica, why }: FailedReplica) {
         let hosted = {
             let mut opening = self.opening();
@@ -286,6 +291,7 @@ impl ReplicaManager {
             let Some(hosted) = self.all().remove(&group).filter(|hosted| hosted.replica == replica) else { return };
             hosted
         };
+
         {
             let mut restarts = self.restarts();
             if let Some(why) = self.fault(group) {
@@ -296,18 +302,18 @@ impl ReplicaManager {
                 }
                 if self.lacks_segments(group) {
                     restarts.waiting.insert(group);
-                    tracing::warn!(group = group.0, why, "a replica needs a damaged segment: it waits for a peer's");
+                    tracing::warn!(
+                        group = group.0,
+                        reason = why,
+                        "replica needs a damaged segment; waiting for repair"
+                    );
                 } else {
                     let pause = restarts.failed(group, clock::now());
-                    tracing::error!(
-                        group = group.0,
-                        why,
-                        ?pause,
-                        "a replica has failed: it is opened again after a pause"
-                    );
+                    tracing::error!(group = group.0, reason = why, delay = ?pause, "replica failed; reopening it");
                 }
             }
         }
+
         self.close(group).await;
         self.0.again.notify_one();
     }
@@ -319,6 +325,7 @@ impl ReplicaManager {
         if stays_out || self.all().contains_key(&group) || self.restarts().closing.contains(&group) {
             return Ok(());
         }
+
         let Some(log) = self.0.directory.group(group).filter(|log| log.fault().is_none()) else { return Ok(()) };
         let replica = log.replica();
         let Err(error) = self.open(group, replica, Purpose::Controller).await else { return Ok(()) };
@@ -330,15 +337,15 @@ impl ReplicaManager {
         Ok(())
     }
 
-    /// Starts the back-off of a replica that failed to open; retrying without a pause would starve the node's other
+    /// Starts the back-off of a replica that failed to open; retrying without a delay would starve the node's other
     /// work.
     fn fell_open(&self, group: GroupId, error: NodeError) -> NodeError {
         let pause = self.restarts().failed(group, clock::now());
-        tracing::error!(group = group.0, %error, ?pause, "a replica does not open: it is tried again after a pause");
+        tracing::error!(group = group.0, %error, delay = ?pause, "failed to open replica; retrying");
         error
     }
 
-    /// Replaces an older local replica with replica `by`, deleting the old data.
+    /// Replaces an older local replica with `successor`, deleting the old data.
     pub(super) async fn replace(&self, group: GroupId, by: ReplicaId, purpose: Purpose) -> Result<Group, NodeError> {
         let _one = self.0.changing.lock().await;
         if let Some(hosted) = self.all().remove(&group).filter(|hosted| hosted.replica >= by) {
@@ -351,7 +358,7 @@ impl ReplicaManager {
         self.open(group, by, purpose).await
     }
 
-    /// Reconciles the local replicas with the metadata for as long as the node lives.
+    /// Reconciles the local replicas with the metadata for as long as the node runs.
     pub(super) async fn follow(self) -> Result<(), NodeError> {
         let mut changed = self.0.controller.changed();
         loop {
@@ -359,6 +366,7 @@ impl ReplicaManager {
             let begun = clock::now();
             let stepped = self.step().await;
             let now = clock::now();
+
             // A replica whose back-off ended during the step was not part of that step.
             let looked = if Bug::PauseForgotten.is_injected() { now } else { begun };
             let again = match stepped {
@@ -367,10 +375,11 @@ impl ReplicaManager {
                 Ok(()) => self.restarts().next(looked).unwrap_or(now + LOOK_ANYWAY),
                 Err(NodeError::Storage(error)) => return Err(NodeError::Storage(error)),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot host what the metadata says yet");
+                    tracing::warn!(%error, "failed to reconcile replicas with the metadata; retrying");
                     now + AGAIN
                 }
             };
+
             tokio::select! {
                 biased;
                 gone = changed.changed() => if gone.is_err() { return Ok(()) },
@@ -383,6 +392,7 @@ impl ReplicaManager {
     async fn step(&self) -> Result<(), NodeError> {
         let _one = self.0.changing.lock().await;
         self.reopen_controller().await?;
+
         let metadata = self.0.controller.metadata();
         let seen = self.0.directory.noted(SEEN).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
         let knows = |node: &controller::machine::Node| node.directory == Some(self.0.directory.id());
@@ -391,9 +401,11 @@ impl ReplicaManager {
         {
             return Ok(());
         }
+
         let mut here: BTreeMap<_, _> = self.all().into_iter().map(|(group, hosted)| (group, hosted.replica)).collect();
         let on_disk: Vec<_> = self.0.directory.groups();
-        // The stored replica of a group that is not open is compared too, so that it is removed when nobody wants it.
+        // The stored replica of a group that is not open is compared too, so that it is removed when the metadata drops
+        // it.
         for (group, replica, _) in &on_disk {
             here.entry(*group).or_insert(*replica);
         }
@@ -401,6 +413,7 @@ impl ReplicaManager {
         let to_open =
             here.iter().filter(|(group, _)| !open.contains_key(group)).map(|(group, replica)| (*group, *replica));
         let closed: BTreeMap<_, _> = to_open.collect();
+
         let steps = reconcile::plan(&metadata, self.0.controller.node(), &here);
         let reopen =
             reconcile::plan(&metadata, self.0.controller.node(), &open.iter().map(|(g, h)| (*g, h.replica)).collect());
@@ -408,10 +421,12 @@ impl ReplicaManager {
             self.restarts().waiting.clear();
             return Ok(());
         }
+
         if seen != Some(metadata.version) {
             let version = Bytes::copy_from_slice(&metadata.version.to_be_bytes());
             self.0.directory.note(SEEN, version).await.map_err(NodeError::Storage)?;
         }
+
         // Removals can wait until the end, except that a replaced replica must be gone before its successor is created.
         let hosts = |group| reopen.iter().any(|step| matches!(step, Step::Host { group: it, .. } if *it == group));
         let gone = steps.iter().filter_map(|step| match step {
@@ -420,8 +435,10 @@ impl ReplicaManager {
         });
         let (replaced, deleted): (Vec<_>, Vec<_>) = gone.partition(|group| hosts(*group));
         self.remove(&replaced).await?;
+
         let known = std::mem::take(&mut self.restarts().damaged);
-        let (out, mut waiting) = (self.failed(), BTreeSet::new());
+        let out = self.failed();
+        let mut waiting = BTreeSet::new();
         let mut begins = Vec::new();
         for step in reopen {
             let Step::Host { group, replica, purpose, initial } = step else { continue };
@@ -431,6 +448,7 @@ impl ReplicaManager {
                 waiting.extend(self.waits(group).then_some(group));
                 continue;
             }
+
             if let Some((_, why)) = known.get(&group).filter(|(lost, _)| *lost == replica) {
                 self.lose(group, replica, why);
                 continue;
@@ -442,6 +460,7 @@ impl ReplicaManager {
                 self.lose(group, replica, why);
                 continue;
             }
+
             if out.contains(&group) || self.restarts().closing.contains(&group) {
                 continue;
             }
@@ -449,12 +468,13 @@ impl ReplicaManager {
                 waiting.insert(group);
                 continue;
             }
+
             begins.push(async move {
                 let Err(error) = self.begin(group, replica, purpose, initial).await else { return Ok(None) };
                 match self.fault(group) {
                     Some(why) => self.lose(group, replica, &why),
                     None if self.lacks_segments(group) => {
-                        tracing::warn!(group = group.0, %error, "a replica waits for a segment from a peer");
+                        tracing::warn!(group = group.0, %error, "replica is waiting for a segment from a peer");
                         return Ok(Some(group));
                     }
                     None => return Err(self.fell_open(group, error)),
@@ -462,16 +482,18 @@ impl ReplicaManager {
                 Ok(None)
             });
         }
+
         // A replica that cannot be opened does not keep the others from opening.
-        let begun: Vec<_> = stream::iter(begins).buffered(OPENED_AT_ONCE).collect().await;
+        let outcomes: Vec<_> = stream::iter(begins).buffered(OPENED_AT_ONCE).collect().await;
         let mut result = Ok(());
-        for begun in begun {
+        for begun in outcomes {
             match begun {
                 Ok(waits) => waiting.extend(waits),
                 Err(error) => result = Err(error),
             }
         }
         self.restarts().waiting = waiting;
+
         self.remove(&deleted[..deleted.len().min(REMOVED_AT_ONCE)]).await?;
         if deleted.len() > REMOVED_AT_ONCE {
             self.0.again.notify_one();
@@ -514,7 +536,7 @@ impl ReplicaManager {
         let one = |group: &GroupId| {
             let group = *group;
             async move {
-                tracing::info!(group = group.0, "removing a replica");
+                tracing::info!(group = group.0, "removing replica");
                 self.close(group).await;
                 self.0.controller.leaders().forget(group);
                 self.0.host.remove(group).await.map_err(NodeError::Storage)?;
@@ -525,20 +547,20 @@ impl ReplicaManager {
         futures_util::future::try_join_all(groups.iter().map(one)).await.map(drop)
     }
 
-    /// Tells the controller that a closed replica is damaged, so that the controller plans a replacement.
+    /// Reports to the controller that a closed replica is damaged, so that the controller plans a replacement.
     fn lose(&self, group: GroupId, replica: ReplicaId, why: &str) {
         self.restarts().lost(group, replica, why.to_owned());
         tracing::error!(
             group = group.0,
             replica = replica.0,
-            why,
-            "a replica is damaged: asking for another one in its place"
+            reason = why,
+            "replica is damaged; requesting a replacement"
         );
         let controller = self.0.controller.clone();
         self.0.env.spawn(async move {
             let faulty = Command::ReplicaFaulty(ReplicaFaulty { group, replica });
             if let Err(error) = controller.execute(faulty, EXECUTE).await {
-                tracing::warn!(%error, group = group.0, "the damage could not be reported");
+                tracing::warn!(%error, group = group.0, "failed to report damaged replica to the controller");
             }
         });
     }

@@ -3,16 +3,17 @@
 //!
 //! | state of the replica | action |
 //! |---|---|
-//! | it failed | opened again at once; when it fails again within [`STEADY`], after a pause that doubles from [`PAUSE`] on |
-//! | its data are damaged | another replica takes its place |
-//! | it needs a segment that is damaged | it waits, closed, for a peer's copy |
+//! | failed | reopened at once; after another failure within [`STABLE_PERIOD`], reopened with exponential back-off |
+//! | data is damaged | replaced by a new replica |
+//! | needs a damaged segment | stays closed until a peer's copy of the segment arrives |
 //!
-//! **Invariant:** the *marks* (log start and high watermark) that a failed replica has served are kept. If the replica
-//! is reopened in the same *boot* (run of the node's process), it serves nothing until it has reached those marks
-//! again.
+//! **Invariant:** the watermarks (log start and high watermark) that a failed replica has served are kept. If the
+//! replica is reopened in the same *boot* (run of the node's process), it serves nothing until it has reached those
+//! watermarks again.
 
 use crate::partition::{Handle, Marks};
 use highwater_raft::{GroupId, ReplicaId};
+use highwater_util::Backoff;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -21,9 +22,9 @@ use tokio::time::Instant;
 
 /// The running time after which a replica's earlier failures are forgotten.
 const STEADY: Duration = Duration::from_secs(600);
-/// The first pause before reopening a replica that has failed again within `STEADY`, most likely because of something
+/// The delays before reopening a replica that has failed again within `STABLE_PERIOD`, most likely because of something
 /// in its log.
-const PAUSE: Duration = Duration::from_secs(10);
+const REOPEN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), STEADY);
 
 #[derive(Default)]
 pub(super) struct Restarts {
@@ -43,17 +44,17 @@ struct Streak {
     back: Instant,
 }
 
-/// The marks (log start, high watermark) that a replica served in this boot.
+/// The watermarks (log start, high watermark) that a replica served in this boot.
 struct Served {
     replica: ReplicaId,
-    /// The highest marks that the replica's failed instances served, not yet counting the instance in `last`.
+    /// The highest watermarks that the replica's failed instances served, not yet counting `last_handle`.
     marks: Option<Marks>,
-    /// The handle of the instance that failed last, whose marks may still advance until it is closed.
+    /// The handle of the instance that failed last, whose watermarks may still advance until it is closed.
     last: Option<Handle>,
 }
 
 impl Restarts {
-    /// Records a replica's failure and returns the pause before it is reopened.
+    /// Records a replica's failure and returns the delay before it is reopened.
     pub(super) fn failed(&mut self, group: GroupId, now: Instant) -> Duration {
         let streak = self.streaks.entry(group).or_insert(Streak { times: 0, back: now });
         if now.saturating_duration_since(streak.back) > STEADY {
@@ -61,7 +62,7 @@ impl Restarts {
         }
         let pause = match streak.times {
             0 => Duration::ZERO,
-            times => PAUSE.saturating_mul(1 << (times - 1).min(16)).min(STEADY),
+            times => REOPEN_BACKOFF.delay(times - 1),
         };
         *streak = Streak { times: streak.times + 1, back: now + pause };
         pause
@@ -86,18 +87,18 @@ impl Restarts {
         self.streaks.iter().filter(|(_, streak)| streak.back > now).map(|(group, _)| *group).collect()
     }
 
-    /// Returns the earliest end of a back-off after `then`.
+    /// Returns the earliest end of a back-off after `instant`.
     pub(super) fn next(&self, then: Instant) -> Option<Instant> {
         self.streaks.values().map(|streak| streak.back).filter(|back| *back > then).min()
     }
 
-    /// Keeps a failed replica's handle, to remember the marks it served.
+    /// Keeps a failed replica's handle, to remember the watermarks it served.
     pub(super) fn keep(&mut self, group: GroupId, replica: ReplicaId, handle: Handle) {
         let marks = self.served(group, replica);
         self.served.insert(group, Served { replica, marks, last: Some(handle) });
     }
 
-    /// Returns the marks that a replica served before it failed in this boot. Call this only after the replica is
+    /// Returns the watermarks that a replica served before it failed in this boot. Call this only after the replica is
     /// closed.
     pub(super) fn served(&mut self, group: GroupId, replica: ReplicaId) -> Option<Marks> {
         let served = self.served.get_mut(&group).filter(|served| served.replica == replica)?;
@@ -118,8 +119,11 @@ mod tests {
 
     #[test]
     fn pauses_double_and_steadiness_forgives() {
-        let (mut restarts, group) = (Restarts::default(), GroupId(7));
-        let (begun, secs) = (Instant::now(), Duration::from_secs);
+        let mut restarts = Restarts::default();
+        let group = GroupId(7);
+        let begun = Instant::now();
+        let secs = Duration::from_secs;
+
         let mut now = begun;
         let mut pauses = Vec::new();
         for _ in 0..9 {
@@ -131,8 +135,9 @@ mod tests {
             now += pause;
             assert!(restarts.out(now).is_empty());
         }
+
         assert_eq!(pauses, [0, 10, 20, 40, 80, 160, 320, 600, 600]);
         assert_eq!(restarts.failed(group, now + STEADY + secs(1)), Duration::ZERO);
-        assert_eq!(restarts.failed(GroupId(8), now), Duration::ZERO, "each for itself");
+        assert_eq!(restarts.failed(GroupId(8), now), Duration::ZERO, "each Raft group has its own back-off");
     }
 }

@@ -31,7 +31,7 @@ use doubt::Watch;
 use highwater_raft::machine::stamp_ms;
 use std::{io, sync::Arc, time::Duration};
 
-/// Applies retention to every hosted replica, for as long as the node lives.
+/// Applies retention to every hosted replica, for as long as the node runs.
 pub(super) async fn run(
     manager: ReplicaManager,
     controller: Controller,
@@ -39,22 +39,29 @@ pub(super) async fn run(
     env: Env,
     retention: config::Retention,
 ) {
-    let (mut watch, mut ahead) = (Watch::default(), None);
+    let mut watch = Watch::default();
+    let mut ahead = None;
     loop {
         tokio::time::sleep(Duration::from_millis(retention.check_ms)).await;
         let others = clocks::ask(&*peer_client, &env, controller.metadata().nodes.len()).await;
         let now_ms = watch.believed(clock::now(), env.now_ms(), &others);
+
         let metadata = controller.metadata();
         for (group, hosted) in manager.all() {
             if let Err(error) = look(&hosted, &metadata, &retention, now_ms).await {
-                tracing::warn!(group = group.0, %error, "retention cannot be kept; old records stay for now");
+                tracing::warn!(group = group.0, %error, "failed to apply retention; old records are kept for now");
             }
         }
+
         if let Some(now_ms) = now_ms {
             manager.groups().forget_idle(now_ms);
             let before = std::mem::replace(&mut ahead, stamped_ahead(&manager, now_ms));
             if let Some((partition, until_ms)) = ahead.filter(|_| ahead != before) {
-                tracing::warn!(%partition, until_ms, "a leader's clock was ahead: records count as new until that time");
+                tracing::warn!(
+                    %partition,
+                    until_ms,
+                    "a leader's clock was ahead; retention treats the records as new until that time"
+                );
             }
         }
     }
@@ -84,10 +91,11 @@ async fn look(
         expire(hosted, handle, metadata, now_ms).await?;
         let offset = trim_to(hosted, handle, metadata, retention, now_ms).await?;
         if offset > marks.log_start {
-            tracing::debug!(partition = %handle.partition(), offset, "retention moves the log start");
+            tracing::debug!(partition = %handle.partition(), offset, "advancing log start offset for retention");
             handle.propose(Trim { offset }.command());
         }
     }
+
     // Compacts even if the log start did not move: entries that were still in the write-ahead log may be in a segment
     // by now.
     if marks.log_start > 0 { hosted.raft.compact(marks.log_start).await } else { Ok(()) }
@@ -98,7 +106,8 @@ async fn expire(hosted: &Hosted, handle: &Handle, metadata: &Metadata, now_ms: O
     let (Some(topic), Some(now_ms)) = (metadata.topic(handle.partition().topic), now_ms) else { return Ok(()) };
     for (_, queue) in topic.settings.queues() {
         let Some(ttl_ms) = queue.ttl_ms else { continue };
-        let (end, before) = (handle.marks().high_watermark, now_ms.saturating_sub(ttl_ms));
+        let end = handle.marks().high_watermark;
+        let before = now_ms.saturating_sub(ttl_ms);
         let log = hosted.raft.log();
         let young = log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|came| came >= before)).await?;
         handle.expire(queue.id, young.unwrap_or(end));
@@ -118,15 +127,18 @@ async fn trim_to(
     // Read before the search, so that records appended meanwhile are not trimmed if the search finds nothing to keep.
     let end = handle.marks().high_watermark;
     let log = hosted.raft.log();
+
     let mut offset = 0;
     if let Some((ms, now_ms)) = topic.settings.retention_ms(retention.ms.0).zip(now_ms) {
         let before = now_ms.saturating_sub(ms);
         let stays = log.first_kept(|entry| stamp_ms(&entry.payload).is_none_or(|came| came >= before)).await?;
         offset = stays.unwrap_or(end);
     }
+
     if let Some(bytes) = topic.settings.retention_bytes(retention.bytes.0) {
         offset = offset.max(log.offset_within(bytes).await?);
     }
+
     if topic.settings.queues().next().is_some() && topic.settings.holds_for_queues() {
         // A partition that has not learnt of its topic's queues yet keeps all its records.
         let held = offset.min(handle.unsettled().unwrap_or(0));

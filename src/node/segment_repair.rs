@@ -3,11 +3,11 @@
 //! request.
 //!
 //! ```text
-//!  read ─▶ does not verify ─┬─ sealed segment: set aside; all its entries from a peer ─▶ in its place, served again
-//!                           └─ anything else: the replica is faulty ─▶ ReplicaManager::fail ─▶ another replica id
+//!  read ─▶ fails to verify ─┬─ sealed segment: set aside; all its entries from a peer ─▶ replaced, served again
+//!                           └─ anything else: replica is faulty ─▶ ReplicaManager::handle_failure ─▶ new replica id
 //! ```
 //! A replica that cannot be opened without such a segment stays closed until the repair. The replica becomes faulty if
-//! all other nodes of the group report that they no longer retain those entries.
+//! all other nodes of the Raft group report that they no longer retain those entries.
 //!
 //! **Invariant:** a peer's entries replace a segment only as a whole, and the log itself checks their index range,
 //! offsets and checksums.
@@ -44,12 +44,12 @@ pub(crate) struct Wanted {
     pub(crate) to: u64,
 }
 
-/// The answer to a request for entries: a prefix of them, or none if the answering node does not have them.
+/// The response to a request for entries: a prefix of them, or none if the responding node does not have them.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Page {
     #[serde(rename = "e", default)]
     pub(crate) entries: Vec<Piece>,
-    /// The index of the first entry that the answering node keeps; absent if it has no open replica of the group, or
+    /// The index of the first entry that the responding node keeps; absent if it has no open replica of the group, or
     /// cannot read the log.
     #[serde(rename = "b", default)]
     pub(crate) begin: Option<u64>,
@@ -125,7 +125,7 @@ impl From<Piece> for Applied {
     }
 }
 
-/// Serves [`Service::Entries`]: answers a peer's request for log entries with one page of them.
+/// Serves [`Service::Entries`]: responds to a peer's request for log entries with one page of them.
 pub(super) fn serve(manager: ReplicaManager) -> crate::peer::ServiceHandler {
     Arc::new(move |request| -> BoxFuture<'static, Bytes> {
         let manager = manager.clone();
@@ -146,10 +146,11 @@ async fn page(manager: &ReplicaManager, request: &Bytes) -> Option<Page> {
     Some(Page { entries: entries.into_iter().map(Piece::from).collect(), begin: Some(begin) })
 }
 
-/// Handles damage in this node's replicas, for as long as the node lives.
+/// Handles damage in this node's replicas, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_client: Arc<dyn PeerClient>) {
     loop {
         tokio::time::sleep(EVERY).await;
+
         let mut repairing = BTreeMap::new();
         for (group, log) in manager.logs() {
             if let Some(why) = log.fault() {
@@ -162,6 +163,7 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller, peer_cl
             }
         }
         say(&manager, &controller, repairing.keys().copied());
+
         for (group, (log, ranges)) in repairing {
             for range in ranges {
                 match repair(&controller, &*peer_client, group, &log, range).await {
@@ -195,7 +197,7 @@ fn say(manager: &ReplicaManager, controller: &Controller, repairing: impl Iterat
 /// The outcome of an attempt to repair a segment.
 enum Outcome {
     Repaired,
-    /// Some peer has not answered, or cannot read the segment either.
+    /// Some peer has not responded, or cannot read the segment either.
     NotYet,
     /// No other node retains the segment's entries.
     Gone,
@@ -212,7 +214,9 @@ async fn repair(
     let Some(placement) = metadata.groups.get(&group) else { return Outcome::NotYet };
     let mut others = placement.nodes();
     others.retain(|node| *node != controller.node());
-    let (alive, mut gone) = (peer_client.others(), 0);
+
+    let alive = peer_client.others();
+    let mut gone = 0;
     for peer in others.iter().filter(|node| alive.contains(node)) {
         let entries = match fetch(peer_client, *peer, group, (first, end)).await {
             Fetched::All(entries) => entries,
@@ -222,16 +226,18 @@ async fn repair(
                 continue;
             }
         };
+
         match log.replace_segment(entries).await {
             Ok(()) => {
-                tracing::info!(group = group.0, first, end, from = peer.0, "a damaged segment was replaced");
+                tracing::info!(group = group.0, first, end, peer = peer.0, "a damaged segment was replaced");
                 return Outcome::Repaired;
             }
             Err(error) => {
-                tracing::warn!(group = group.0, first, end, from = peer.0, %error, "a peer's entries do not fit")
+                tracing::warn!(group = group.0, first, end, peer = peer.0, %error, "failed to replace segment");
             }
         }
     }
+
     if gone == others.len() { Outcome::Gone } else { Outcome::NotYet }
 }
 
@@ -249,6 +255,7 @@ async fn fetch(peer_client: &dyn PeerClient, peer: NodeId, group: GroupId, (firs
         if from >= end {
             return Fetched::All(entries);
         }
+
         let wanted = Wanted { group: group.0, from, to: end };
         let page = match peer_client.ask(peer, Service::Entries, encode(&wanted), ASK).await {
             Ok(answer) => decode::<Page>(&answer).unwrap_or_default(),
@@ -267,7 +274,7 @@ mod tests {
     use crate::runtime::PeerClientError;
     use highwater_raft::testing::golden;
 
-    /// A mock peer that answers every request with the same page.
+    /// A mock peer that responds to every request with the same page.
     struct Always(Bytes);
 
     impl PeerClient for Always {
@@ -291,17 +298,19 @@ mod tests {
     fn a_page_that_does_not_answer_is_none() {
         let fetched = |indexes: &[u64]| {
             let piece = |index: &u64| {
-                let (note, payload) = (Bytes::new(), Bytes::new());
+                let note = Bytes::new();
+                let payload = Bytes::new();
                 Piece { index: *index, term: 2, kind: 1, offset: 0, offset_end: 0, max_timestamp: -1, note, payload }
             };
             let page = Page { entries: indexes.iter().map(piece).collect(), begin: Some(3) };
             let peer_client = Always(rmp_serde::to_vec_named(&page).unwrap().into());
-            match fetch(&peer_client, NodeId(2), GroupId(1_024), (5, 8)).now_or_never().expect("it answers at once") {
+            match fetch(&peer_client, NodeId(2), GroupId(1_024), (5, 8)).now_or_never().expect("mock peer is ready") {
                 Fetched::All(entries) => Some(entries.len()),
                 Fetched::None => None,
-                Fetched::Gone => unreachable!("it keeps them from 3 on"),
+                Fetched::Gone => unreachable!("the peer retains entries from index 3"),
             }
         };
+
         assert_eq!(fetched(&[5, 6, 7]), Some(3));
         for indexes in [&[][..], &[6], &[5, 4], &[5, 5], &[5, 7], &[5, u64::MAX], &[5, 6, 7, 8]] {
             assert_eq!(fetched(indexes), None, "{indexes:?}");
@@ -310,7 +319,8 @@ mod tests {
 
     #[test]
     fn what_is_asked_and_answered_is_what_it_was() {
-        let (note, payload) = (Bytes::from_static(b"note"), Bytes::from_static(b"payload"));
+        let note = Bytes::from_static(b"note");
+        let payload = Bytes::from_static(b"payload");
         let piece = Piece { index: 5, term: 2, kind: 1, offset: 40, offset_end: 43, max_timestamp: -1, note, payload };
         let wanted = Wanted { group: 1_024, from: 5, to: 9 };
         golden("peers/entries-wanted.hex", &rmp_serde::to_vec_named(&wanted).unwrap());

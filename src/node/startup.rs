@@ -56,22 +56,28 @@ impl Startup {
     /// Starts the node's background tasks on the current arbiter (actor thread).
     pub(super) fn begin(self, mut failures: mpsc::UnboundedReceiver<FailedReplica>) {
         self.set_peers(&Metadata::default());
-        let (directory, failure) = (self.directory.clone(), self.failure.clone());
-        self.until_closed("the watch over storage", async move {
+
+        let directory = self.directory.clone();
+        let failure = self.failure.clone();
+        self.until_closed("storage monitor", async move {
             failure.set(NodeError::Storage(directory.failed().await));
         });
+
         if let Some(quic) = self.quic.clone() {
             self.until_closed(
-                "the watch for older copies",
+                "rollback detector",
                 older_copies::run(quic, self.directory.clone(), self.phases.clone(), self.failure.clone()),
             );
         }
-        let (vital, failure) = (self.env.clone(), self.failure.clone());
-        self.until_closed("the watch over replication", async move {
+
+        let vital = self.env.clone();
+        let failure = self.failure.clone();
+        self.until_closed("critical task monitor", async move {
             failure.set(NodeError::Threads(vital.failed().await));
         });
+
         let startup = self.clone();
-        self.until_closed("the watch over replicas", async move {
+        self.until_closed("replica failure handler", async move {
             let mut replaced = BTreeSet::new();
             while let Some(failed_replica) = failures.recv().await {
                 match startup.manager.fault(failed_replica.group).filter(|_| failed_replica.group == controller::GROUP)
@@ -82,7 +88,7 @@ impl Startup {
                     // must not wait.
                     Some(why) => {
                         let replacing = startup.clone();
-                        startup.until_closed("the controller's replacement", async move {
+                        startup.until_closed("controller replica replacement", async move {
                             if let Err(error) = replacing.replace_controller(&why).await {
                                 replacing.failure.set(error);
                             }
@@ -92,18 +98,21 @@ impl Startup {
                 }
             }
         });
-        let (startup, failure) = (self.clone(), self.failure.clone());
-        self.until_closed("the node's life", async move {
+
+        let startup = self.clone();
+        let failure = self.failure.clone();
+        self.until_closed("node main task", async move {
             if let Err(error) = startup.join().await {
                 failure.set(error);
             }
         });
     }
 
-    /// Runs a task until the node closes. A panic in the task ends the node: a restarted task would miss the events
+    /// Runs a task until the node closes. A panic in the task stops the node: a restarted task would miss the events
     /// already received.
     fn until_closed(&self, what: &'static str, task: impl Future<Output = ()> + 'static) {
-        let (phases, failure) = (self.phases.clone(), self.failure.clone());
+        let phases = self.phases.clone();
+        let failure = self.failure.clone();
         self.env.spawn_local(async move {
             tokio::select! {
                 biased;
@@ -136,6 +145,7 @@ impl Startup {
         if let Some(known) = self.seeds.known() {
             self.set_cluster_id(known.cluster_id);
         }
+
         let replica = self.seeds.find(register.clone()).await?;
         let founding = self.seeds.founding().filter(|_| replica == self.seeds.first());
         let founded = match &founding {
@@ -146,6 +156,7 @@ impl Startup {
             }
             _ => false,
         };
+
         let raft = match self.manager.open(controller::GROUP, replica, Purpose::Controller).await {
             Ok(raft) => raft,
             Err(error) => match self.manager.fault(controller::GROUP) {
@@ -156,10 +167,11 @@ impl Startup {
         if founded && founding.is_some_and(|founding| founding.founders.keys().next() == Some(&self.config.node.id)) {
             raft.stand_first();
         }
+
         // From here on the reconciler runs, and reopens the controller's replica if it fails.
         tokio::select! {
             biased;
-            followed = keep("the reconciler", || self.manager.clone().follow()) => followed,
+            followed = keep("replica reconciler", || self.manager.clone().follow()) => followed,
             failed = self.serve(&raft, register) => failed,
         }
     }
@@ -174,33 +186,39 @@ impl Startup {
             self.set_cluster_id(cluster_id);
             self.seeds.joined(cluster_id).await?;
         }
+
         let controller = self.register(register).await?;
         if raft.replica() < controller {
             // The node ran with another directory meanwhile, so the replica in this one is no longer a member of the
             // group.
             tracing::warn!(
                 replica = controller.0,
-                "the controller's replica here was replaced while its directory was away"
+                "controller replica was replaced while the node used another data directory"
             );
             self.manager.replace(controller::GROUP, controller, Purpose::Controller).await?;
         }
+
         let cluster_id = self.cluster_id().await;
         self.seeds.joined(cluster_id).await?;
         self.phases.enter(Phase::Serving);
         tracing::info!(node = self.config.node.id.0, cluster_id = format!("{cluster_id:016x}"), "serving");
-        let (manager, controller, peer_client) =
-            (self.manager.clone(), self.controller.clone(), self.peer_client.clone());
+
+        let manager = self.manager.clone();
+        let controller = self.controller.clone();
+        let peer_client = self.peer_client.clone();
         let parts = move || (manager.clone(), controller.clone(), peer_client.clone());
-        let (startup, of) = (self.clone(), parts.clone());
+        let startup = self.clone();
+        let of = parts.clone();
         self.keep("gossip", move || gossip::run(of().1, of().2, startup.env.clone()));
         let of = parts.clone();
-        self.keep("the care for membership", move || membership::run(of().0, of().1, of().2));
+        self.keep("membership manager", move || membership::run(of().0, of().1, of().2));
         let of = parts.clone();
-        self.keep("the repair of segments", move || segment_repair::run(of().0, of().1, of().2));
+        self.keep("segment repair", move || segment_repair::run(of().0, of().1, of().2));
         let of = parts.clone();
-        self.keep("the attachment of queues", move || queues::run(of().0, of().1));
-        let (startup, of) = (self.clone(), parts.clone());
-        self.keep("the copying of dead letters", move || {
+        self.keep("queue sync", move || queues::run(of().0, of().1));
+        let startup = self.clone();
+        let of = parts.clone();
+        self.keep("dead-letter forwarder", move || {
             let (manager, controller, peer_client) = of();
             burials::run(manager, controller, peer_client, startup.partitions.clone(), startup.env.clone())
         });
@@ -209,9 +227,10 @@ impl Startup {
             retention::run(parts().0, parts().1, parts().2, startup.env.clone(), startup.config.retention.clone())
         });
         let startup = self.clone();
-        self.keep("the watch over free space", move || startup.clone().watch_space());
+        self.keep("free space monitor", move || startup.clone().watch_space());
         let startup = self.clone();
-        self.keep("the peers' addresses", move || startup.clone().follow_peers());
+        self.keep("peer address updater", move || startup.clone().follow_peers());
+
         std::future::pending().await
     }
 
@@ -254,12 +273,13 @@ impl Startup {
             seeds: self.config.cluster.seeds.iter().map(seed).collect(),
             coordinators: self.config.cluster.home_groups,
         });
+
         while self.controller.metadata().cluster_id.is_none() {
             match self.controller.execute(command.clone(), EXECUTE).await {
                 Ok(_) => return Ok(()),
                 // An earlier attempt succeeded, or the cluster was bootstrapped long ago and this node is catching up.
                 Err(ExecuteError::Refused(_)) if self.controller.leader().is_some() => return Ok(()),
-                Err(error) => tracing::debug!(%error, "not bootstrapped yet"),
+                Err(error) => tracing::debug!(%error, "failed to bootstrap the cluster; retrying"),
             }
         }
         Ok(())
@@ -271,12 +291,12 @@ impl Startup {
             match self.controller.execute(Command::RegisterNode(register.clone()), EXECUTE).await {
                 Ok(Answer::Registered { controller, .. }) => return Ok(controller),
                 Ok(other) => {
-                    return Err(NodeError::Refused { why: format!("registering was answered with {other:?}") });
+                    return Err(NodeError::Refused { why: format!("unexpected response to registration: {other:?}") });
                 }
                 Err(ExecuteError::Refused(refused)) if !refused.code.is_retriable() => {
                     return Err(NodeError::Refused { why: refused.message });
                 }
-                Err(error) => tracing::debug!(%error, "not registered yet"),
+                Err(error) => tracing::debug!(%error, "failed to register the node; retrying"),
             }
         }
     }
@@ -295,6 +315,7 @@ impl Startup {
         let known = metadata.nodes.iter().filter(|(_, node)| !node.addresses.peer.is_empty());
         peers.extend(known.map(|(id, node)| (*id, (node.addresses.peer.clone(), node.addresses.control.clone()))));
         peers.remove(&me);
+
         let peer = |(node, (address, control_address)): (crate::types::NodeId, (String, String))| Peer {
             node: node.into(),
             address,
@@ -334,10 +355,11 @@ impl Startup {
                 low = !low;
                 self.controller.replica_health().note_full(self.controller.node(), low);
                 self.controller.leaders().stir();
-                let (free, least) = (self.directory.stats().free_bytes, self.config.log.free_bytes_min);
+                let free_bytes = self.directory.stats().free_bytes;
+                let free_bytes_min = self.config.log.free_bytes_min;
                 match low {
-                    true => tracing::warn!(free, least, "little free space: produce is refused until there is more"),
-                    false => tracing::info!(free, least, "there is free space again: produce is taken"),
+                    true => tracing::warn!(free_bytes, free_bytes_min, "low disk space; rejecting produce requests"),
+                    false => tracing::info!(free_bytes, free_bytes_min, "disk space freed; accepting produce requests"),
                 }
             }
             tokio::time::sleep(MEASURE).await;

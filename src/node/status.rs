@@ -27,7 +27,7 @@ pub(super) struct NodeHealth {
     pub(super) host: RaftHost,
     pub(super) manager: ReplicaManager,
     pub(super) quic: Option<Arc<QuicNetwork>>,
-    /// A function that gives the time since each arbiter (actor thread) last ran a task. Above `arbiter_age_max` the
+    /// A function that returns the time since each arbiter (actor thread) last ran a task. Above `arbiter_age_max` the
     /// node is not live.
     pub(super) ages: group::Arbiters,
     pub(super) arbiter_age_max: Duration,
@@ -44,6 +44,7 @@ impl NodeHealth {
         let metrics = &self.metrics;
         let metadata = self.controller.metadata();
         metrics.keep_topics(|topic| topic.parse().is_ok_and(|name| metadata.topics.contains_key::<TopicName>(&name)));
+
         let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let partitions: Vec<_> = self.manager.all().into_values().filter_map(|hosted| hosted.handle).collect();
         let led = partitions.iter().filter(|handle| handle.marks().role == Role::Leader).count();
@@ -51,15 +52,18 @@ impl NodeHealth {
         let unwell = self.controller.replica_health().of(self.controller.node()).len();
         metrics.replicas_unwell.set(gauge(unwell as u64));
         metrics.partitions_led.set(gauge(led as u64));
+
         metrics.connections.set(self.gateway.connections().into());
         if let Some(refused @ 1..) = self.quic.as_ref().map(|quic| quic.refused()) {
             let counter = metrics.connections_refused.get_or_create(&Reason { reason: "peer_port" });
             counter.inner().fetch_max(refused, Ordering::Relaxed);
         }
+
         let stats = self.directory.stats();
         metrics.wal_files.set(gauge(stats.wal_files as u64));
         metrics.wal_bytes.set(gauge(stats.wal_bytes));
         metrics.disk_free_bytes.set(gauge(stats.free_bytes));
+
         let pools = self.gateway.pools();
         let three = [("produce", &pools.produce), ("response", &pools.response), ("control", &pools.control)];
         let three = three.map(|(pool, bytes)| (pool, bytes.taken(), bytes.limit()));
@@ -69,6 +73,7 @@ impl NodeHealth {
             metrics.pool_used_bytes.get_or_create(&Pool { pool }).set(gauge(used));
             metrics.pool_size_bytes.get_or_create(&Pool { pool }).set(gauge(size));
         }
+
         let lives = self.host.liveness();
         let lives = lives.borrow();
         let word = |state: &State| match state {
@@ -88,15 +93,16 @@ impl Health for NodeHealth {
         if self.phases.now() == Phase::Stopped {
             return Err("the node has stopped".into());
         }
-        // A single poll tells whether storage has failed.
+        // A single poll shows whether storage has failed.
         if let Some(error) = self.directory.failed().now_or_never().map(NodeError::Storage) {
-            // This page is open to anybody, so paths appear only in the node's log.
-            return Err(format!("storage failed: {}; the node's log says more", error.advice()));
+            // This page needs no authentication, so paths appear only in the node's log.
+            return Err(format!("storage failed: {}; see the node's log for details", error.advice()));
         }
         // A stuck arbiter also makes the other nodes consider this one dead.
         match (self.ages)().into_iter().enumerate().find(|(_, age)| *age > self.arbiter_age_max) {
             Some((arbiter, age)) => Err(format!(
-                "arbiter {arbiter} has not turned for {} ms: restart the node if it stays so, and report a stack trace of its threads",
+                "arbiter {arbiter} has made no progress for {} ms; if this persists, restart the node and report a \
+                 stack trace of its threads",
                 age.as_millis()
             )),
             None => Ok(()),
@@ -110,7 +116,7 @@ impl Health for NodeHealth {
         match self.phases.now() {
             // An expired certificate is the exception: such a node has no clients to lose.
             Phase::Serving => self.gateway.certificate_over().map_or(Ok(()), Err),
-            other => Err(format!("the node is {other:?}")),
+            other => Err(format!("the node is not serving (phase: {other:?})")),
         }
     }
 
@@ -141,6 +147,7 @@ mod tests {
         config.log.wal_file_bytes = 1 << 20;
         config.log.segment_bytes = 1 << 20;
         config.log.free_bytes_min = 1 << 20;
+
         let disk = SimDisk::new(Env::simulated(1, EPOCH_MS, TaskSet::default()), SimLimits::default());
         let tasks = TaskSet::default();
         let env = Env::simulated(2, EPOCH_MS, tasks.clone());
@@ -170,11 +177,13 @@ mod tests {
                 phases: of.phases.clone(),
                 metrics: of.metrics.clone(),
             };
+
             *turned.lock() = health.arbiter_age_max;
             assert_eq!((health.live(), health.ready()), (Ok(()), Ok(())));
+
             *turned.lock() = health.arbiter_age_max + Duration::from_millis(1);
             let why = health.live().unwrap_err();
-            assert!(why.starts_with("arbiter 1 has not turned for 2001 ms"), "{why}");
+            assert!(why.starts_with("arbiter 1 has made no progress for 2001 ms"), "{why}");
             assert_eq!(health.ready(), Err(why));
             node.stop().await.unwrap();
         };
@@ -202,14 +211,20 @@ mod tests {
             let (node, disk) = one_node().await;
             let health = node.0.health.clone();
             assert_eq!(health.live(), Ok(()));
+
             // The test does not await `Node::run`: the health report must not depend on that.
             disk.fail_next_sync();
             let _ = health.directory.note("a-note", Bytes::from_static(b"x")).await;
             timeout(SOON, health.directory.failed()).await.unwrap();
+
             let why = health.live().unwrap_err();
             assert!(why.starts_with("storage failed: ") && why.contains("check the disk"), "{why}");
-            assert!(!why.contains(&health.directory.failed().await.to_string()), "paths are in the log alone: {why}");
+            assert!(
+                !why.contains(&health.directory.failed().await.to_string()),
+                "paths must appear only in the log: {why}"
+            );
             assert_eq!(health.ready(), Err(why));
+
             node.stop().await.unwrap_err();
             assert_eq!(health.live(), Err("the node has stopped".into()));
         };

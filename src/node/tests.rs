@@ -1,4 +1,4 @@
-//! Tests of whole nodes in virtual time, on one thread, with simulated disks and a simulated network.
+//! Tests of complete nodes in virtual time, on one thread, with simulated disks and a simulated network.
 
 use super::*;
 use crate::{
@@ -79,6 +79,7 @@ impl World {
             let env = Env::simulated(seed + u64::from(id), EPOCH_MS, TaskSet::default());
             Server::new(config, env, SimLimits::default(), Some(hub.clone()))
         };
+
         let slots = (1..=nodes).map(slot).collect();
         Self { hub, seed, slots, lives: 0, began: Instant::now(), jumped_ms: Default::default() }
     }
@@ -131,8 +132,8 @@ impl World {
         id
     }
 
-    /// Waits until a partition has a leader that serves, and returns the index of its node in `slots` and the replica's
-    /// handle.
+    /// Waits until a partition has a leader that serves, and returns the index of its node in `servers` and the
+    /// replica's handle.
     async fn leader(&self, partition: TopicPartition) -> (usize, Handle) {
         let find = async {
             loop {
@@ -156,7 +157,9 @@ fn secs(n: u64) -> Duration {
 }
 
 async fn within<T>(limit: u64, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(secs(limit), future).await.unwrap_or_else(|_| panic!("not within {limit} s of virtual time"))
+    tokio::time::timeout(secs(limit), future)
+        .await
+        .unwrap_or_else(|_| panic!("timed out after {limit} s of virtual time"))
 }
 
 fn batch(value: &str) -> Batch {
@@ -210,17 +213,20 @@ async fn one_node_serves_what_it_acknowledged_over_a_restart() {
         let topic = world.topic("alpha", 2, 1).await;
         let partition = TopicPartition { topic, partition: 1 };
         let (_, handle) = world.leader(partition).await;
+
         for n in 0..5 {
             let produced = produce(&handle, AckLevel::Quorum, &format!("v{n}")).await.unwrap();
             assert_eq!((produced.base_offset, produced.quorum, produced.voters), (Some(n), 1, 1));
         }
         let on_leader = produce(&handle, AckLevel::Leader, "leader").await.unwrap();
         assert_eq!((on_leader.base_offset, on_leader.level), (None, AckLevel::Leader));
+
         within(5, handle.barrier()).await.unwrap();
         assert_eq!(handle.offset_at(Position::Latest).await.unwrap().offset, 6);
         assert_eq!(handle.offset_at(Position::Time(1_000)).await.unwrap().offset, 0);
         let before = values(&read(&handle, 0).await);
         assert_eq!(before, ["v0", "v1", "v2", "v3", "v4", "leader"]);
+
         world.crash(0);
         world.start(0).await;
         within(30, world.node(0).serving()).await;
@@ -238,13 +244,14 @@ async fn an_answer_of_the_leaders_disk_alone_waits_for_no_other() {
         let topic = world.topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
         let (n, handle) = world.leader(partition).await;
-        assert_eq!(produce(&handle, AckLevel::Quorum, "all hear of it").await.unwrap().base_offset, Some(0));
+        assert_eq!(produce(&handle, AckLevel::Quorum, "replicated").await.unwrap().base_offset, Some(0));
+
         world.hub.isolate(world.slots[n].config.node.id.into());
         let begun = tokio::time::Instant::now();
-        let on_leader = produce(&handle, AckLevel::Leader, "nobody else does").await.unwrap();
+        let on_leader = produce(&handle, AckLevel::Leader, "leader only").await.unwrap();
         assert_eq!((on_leader.level, on_leader.quorum, on_leader.voters), (AckLevel::Leader, 1, 3));
         assert!(begun.elapsed() < Duration::from_millis(20), "{:?}", begun.elapsed());
-        assert_eq!(handle.marks().high_watermark, 1, "no quorum has it");
+        assert_eq!(handle.marks().high_watermark, 1, "the record must not be committed");
     })
     .await;
 }
@@ -255,6 +262,7 @@ async fn three_nodes_go_on_when_the_leader_dies() {
         let mut world = World::new(3, 11).await;
         let topic = world.topic("alpha", 3, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
+
         let mut acknowledged = Vec::new();
         for n in 0..10 {
             let value = format!("a{n}");
@@ -262,6 +270,7 @@ async fn three_nodes_go_on_when_the_leader_dies() {
             assert_eq!((produced.quorum, produced.voters), (2, 3));
             acknowledged.push((produced.base_offset.unwrap(), value));
         }
+
         let (first, _) = world.leader(partition).await;
         world.crash(first);
         let crashed = Instant::now();
@@ -269,10 +278,11 @@ async fn three_nodes_go_on_when_the_leader_dies() {
             let value = format!("b{n}");
             acknowledged.push((produce_surely(&world, partition, &value).await.base_offset.unwrap(), value));
             if n == 0 {
-                eprintln!("from the crash to the next acknowledgement: {:?} of virtual time", crashed.elapsed());
+                eprintln!("time from crash to next acknowledgement: {:?} of virtual time", crashed.elapsed());
                 assert!(crashed.elapsed() < NO_LEADER_MAX, "{:?}", crashed.elapsed());
             }
         }
+
         world.start(first).await;
         within(30, world.node(first).serving()).await;
         acknowledged.push((produce_surely(&world, partition, "c").await.base_offset.unwrap(), "c".into()));
@@ -281,6 +291,7 @@ async fn three_nodes_go_on_when_the_leader_dies() {
         for (offset, value) in &acknowledged {
             assert_eq!(&there[usize::try_from(*offset).unwrap()], value);
         }
+
         // The restarted node catches up and has all records too.
         let caught_up = async {
             loop {
@@ -293,7 +304,8 @@ async fn three_nodes_go_on_when_the_leader_dies() {
         };
         let returned = within(20, caught_up).await;
         assert_eq!(values(&read(&returned, 0).await), there);
-        // Every node knows who leads.
+
+        // Every node knows the leader.
         tokio::time::sleep(secs(1)).await;
         let (_, handle) = world.leader(partition).await;
         let epoch = handle.marks().epoch;
@@ -314,6 +326,7 @@ async fn a_storage_error_ends_the_node_with_an_error() {
         let world = World::new(1, 17).await;
         let topic = world.topic("alpha", 1, 1).await;
         let (_, handle) = world.leader(TopicPartition { topic, partition: 0 }).await;
+
         world.slots[0].disk.fail_next_sync();
         let (slot, answer) = ReplySlot::channel();
         handle.produce(Produce {
@@ -322,9 +335,10 @@ async fn a_storage_error_ends_the_node_with_an_error() {
             permit: BytePermit::internal(),
             slot,
         });
+
         let ended = within(20, world.node(0).run()).await;
         assert!(matches!(ended, Err(NodeError::Storage(_))), "{ended:?}");
-        assert!(within(20, answer).await.is_err(), "nothing that is not on disk is acknowledged");
+        assert!(within(20, answer).await.is_err(), "an unsynced record must not be acknowledged");
         assert_eq!(handle.marks().role, Role::Gone);
     })
     .await;

@@ -9,12 +9,12 @@ use tokio::time::Instant;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Doubt {
     #[error(
-        "the clock of node {node} is {} ms {} this node's, and no majority has this node's time",
+        "the clock of node {node} is {} ms {} this node's, and no majority agrees with this node's clock",
         ahead_ms.unsigned_abs(),
         if *ahead_ms < 0 { "behind" } else { "ahead of" }
     )]
     Contradicted { node: NodeId, ahead_ms: i64 },
-    #[error("no other node says what time it has")]
+    #[error("no other node reported its time")]
     Unheard,
     #[error("this node's clock has jumped by {by_ms} ms")]
     Jumped { by_ms: i64 },
@@ -37,9 +37,9 @@ impl Watch {
         match (&self.doubt, &doubt) {
             (Some(before), Some(now)) if same(before, now) => {}
             (_, Some(why)) => {
-                tracing::warn!(%why, "retention by time stands still: compare the clocks of all nodes");
+                tracing::warn!(reason = %why, "time-based retention paused: clock not trusted; check node clocks");
             }
-            (Some(_), None) => tracing::info!("retention by time goes on: this node's clock is right"),
+            (Some(_), None) => tracing::info!("time-based retention resumed: clock trusted again"),
             (None, None) => {}
         }
         self.doubt = doubt;
@@ -55,16 +55,18 @@ impl Watch {
                 self.jumped = Some((at, by_ms));
             }
         }
+
         if others.silent {
             return Some(Doubt::Unheard);
         }
+
         let apart = || others.ahead.iter().filter(|(_, ms)| is_far(*ms));
-        // The clock is trusted only if this node and those that agree with it are more than half of all that were
-        // heard.
+        // The clock is trusted only if this node and those that agree with it are a majority of all that responded.
         let same = 1 + others.ahead.len() - apart().count();
         if let Some((node, ahead_ms)) = apart().next().filter(|_| 2 * same <= 1 + others.ahead.len()) {
             return Some(Doubt::Contradicted { node: *node, ahead_ms: *ahead_ms });
         }
+
         // After a jump, other nodes can confirm the new time at the next check. Without other nodes, an operator gets
         // time to notice.
         let (when, by_ms) = self.jumped?;
@@ -110,7 +112,8 @@ mod tests {
         for (ahead, jump, doubted) in
             [(&[][..], DAY, 61), (&[], -DAY, 61), (&[], 30_000, 0), (&[0], DAY, 1), (&[0, 3], -DAY, 1)]
         {
-            let (mut watch, begun) = (Watch::default(), Instant::now());
+            let mut watch = Watch::default();
+            let begun = Instant::now();
             let mut believes = |minute: u64| {
                 let jumped = if minute >= 2 { jump } else { 0 };
                 let now_ms = 1_700_000_000_000_u64.saturating_add_signed(jumped) + minute * 60_000;

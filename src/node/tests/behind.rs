@@ -41,8 +41,10 @@ async fn fail_a_million(handle: &Handle, queue: u64) {
     let mut records = crate::batch::Builder::new(Compression::None);
     (0..10_000).for_each(|_| records.push(0, None, None, &[]).unwrap());
     let records = records.build().unwrap();
+
     for _ in 0..100 {
-        let ((slot, answer), batches) = (ReplySlot::channel(), vec![records.clone()]);
+        let (slot, answer) = ReplySlot::channel();
+        let batches = vec![records.clone()];
         handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::internal(), slot });
         let base = within(20, answer).await.unwrap().base_offset.unwrap();
         let fail = |first| Step {
@@ -81,7 +83,7 @@ async fn whole_log(handle: &Handle, end: u64) -> Vec<Served> {
     let mut next = handle.marks().log_start;
     while next < end {
         let served = read(handle, next).await;
-        next = served.last().expect("there is something below the watermark").offset_end;
+        next = served.last().expect("records exist below the high watermark").offset_end;
         all.extend(served);
     }
     all
@@ -95,10 +97,12 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
         let topic = world.topic_with("alpha", 1, 3, &[("retention.ms", "-1"), ("queue.workers", "")]).await;
         let partition = TopicPartition { topic, partition: 0 };
         let mut expected = fill(&world, partition, 0, 3, 10).await;
+
         let (leader, _) = world.leader(partition).await;
         let away = (leader + 1) % 3;
         world.crash(away);
         let there: Vec<usize> = (0..3).filter(|n| *n != away).collect();
+
         let producers = limits::PRODUCERS_PER_PARTITION_MAX;
         let (_, handle) = world.leader(partition).await;
         let offsets = produce_as_many(&handle, producers).await;
@@ -108,6 +112,7 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
         let group: GroupId = world.node(leader).controller().metadata().group_of(partition).unwrap();
         let raft = |world: &World, n: usize| world.node(n).0.manager.all()[&group].raft.clone();
         let filled = raft(&world, there[0]).log().last().unwrap().index;
+
         // Enough data to move write-ahead log files into segments of 1 MiB. Once a checkpoint between two segments
         // holds the producers, the earlier segments can be removed.
         expected.extend(fill(&world, partition, 3, 160, 64 << 10).await);
@@ -141,6 +146,7 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             }
         };
         within(60, caught_up).await;
+
         // Produces more, which retires write-ahead log files, until all three replicas have purged up to the same
         // index.
         within(120, async {
@@ -157,6 +163,7 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             }
         })
         .await;
+
         // The checkpoints of all replicas are identical and hold every producer.
         let mut bases = Vec::new();
         for n in 0..3 {
@@ -170,6 +177,7 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             bases.push(base);
         }
         assert!(bases.iter().all(|base| base == &bases[0]), "checkpoints differ");
+
         let end = world.leader(partition).await.1.marks().high_watermark;
         let mut logs = Vec::new();
         for n in 0..3 {
@@ -182,12 +190,13 @@ async fn a_follower_behind_the_log_start_installs_a_checkpoint_with_all_its_prod
             .await;
             logs.push(whole_log(&handle, end).await);
         }
+
         assert!(logs[0].len() >= 20 && logs[0][0].base_offset == trimmed, "{} batches", logs[0].len());
         assert_eq!(values(&logs[0]).last(), expected.last());
         for (n, log) in logs.iter().enumerate() {
             assert_eq!(log.len(), logs[0].len(), "batches of node {n}");
-            let differs = log.iter().zip(&logs[0]).find(|(here, there)| here != there);
-            assert_eq!(differs.map(|(here, _)| here.base_offset), None, "a batch of node {n} is another one");
+            let differs = log.iter().zip(&logs[0]).find(|(here, first)| here != first);
+            assert_eq!(differs.map(|(here, _)| here.base_offset), None, "a batch differs on node {n}");
         }
 
         // A replica that installed the checkpoint knows the earlier producers and deduplicates their batches.

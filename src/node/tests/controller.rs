@@ -25,6 +25,7 @@ async fn a_seed_whose_controller_replica_is_damaged_gets_another() {
             // controller's log.
             world.topic_with("alpha", 1, 3, &[("retention.ms", "123456789")]).await;
             seal().await;
+
             let before = replicas_of(&world, n)[&GROUP];
             world.crash(n);
             flip(&world, n, b"123456789");
@@ -35,6 +36,7 @@ async fn a_seed_whose_controller_replica_is_damaged_gets_another() {
                 ended = node.run() => panic!("{ended:?}"),
                 () = within(60, node.serving()) => {}
             }
+
             whole(&world).await;
             let after = replicas_of(&world, n)[&GROUP];
             assert_ne!(after, before);
@@ -52,11 +54,13 @@ async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_firs
         for n in [0, 1] {
             let mut world = World::new(3, 67).await;
             let other = (n + 1) % 3;
+
             world.node(n).0.manager.close(GROUP).await;
             world.node(n).0.host.remove(GROUP).await.unwrap();
             world.crash(n);
             let lost = ReplicaFaulty { group: GROUP, replica: ReplicaId(n as u64 + 1) };
             world.node(other).controller().execute(Command::ReplicaFaulty(lost), secs(20)).await.unwrap();
+
             world.start(n).await;
             let opened = within(60, async {
                 loop {
@@ -68,6 +72,7 @@ async fn a_seed_that_ends_between_its_controller_replicas_does_not_take_the_firs
             })
             .await;
             assert_ne!(opened, ReplicaId(n as u64 + 1));
+
             within(60, world.node(n).serving()).await;
             whole(&world).await;
         }
@@ -97,14 +102,17 @@ async fn a_seed_that_is_back_with_its_directory_hears_of_the_metadata_again() {
     local(async {
         let mut world = World::new(3, 71).await;
         tokio::time::sleep(secs(8)).await;
+
         let kept = world.slots[2].disk.clone();
         wipe(&mut world, 2).await;
         within(60, world.node(2).serving()).await;
         whole(&world).await;
+
         world.crash(2);
         world.slots[2].disk = kept;
         world.start(2).await;
         within(60, world.node(2).serving()).await;
+
         tokio::time::sleep(secs(10)).await;
         let id = world.topic("late", 1, 3).await;
         within(60, async {
@@ -127,6 +135,7 @@ async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
         let topic = world.topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
         produce_surely(&world, partition, "before").await;
+
         let (n, _) = world.leader(partition).await;
         world.crash((n + 1) % 3);
         world.node(n).0.directory.group(GROUP).unwrap().mark_faulty("a test");
@@ -136,6 +145,7 @@ async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
             }
         })
         .await;
+
         world.node(n).partitions().find(partition).unwrap().panic();
         within(30, produce_surely(&world, partition, "after")).await;
         within(30, async {
@@ -148,15 +158,16 @@ async fn a_replica_that_failed_does_not_wait_for_the_controllers() {
     .await;
 }
 
-/// A client that gets no answer retries at another node, so its first request may be executed long after the retry was
-/// answered.
+/// A client that gets no response retries at another node, so its first request may be executed long after the retry
+/// completed.
 #[tokio::test(start_paused = true)]
 async fn a_creation_that_comes_late_brings_back_no_deleted_topic() {
     local(async {
         let world = World::new(3, 71).await;
         let name: crate::types::TopicName = "alpha".parse().unwrap();
         let create = |id| {
-            let (settings, avoid) = (Vec::new(), Default::default());
+            let settings = Vec::new();
+            let avoid = Default::default();
             Command::CreateTopic(CreateTopic {
                 name: name.clone(),
                 id,
@@ -167,17 +178,19 @@ async fn a_creation_that_comes_late_brings_back_no_deleted_topic() {
             })
         };
         let ask = async |node: usize, command| world.node(node).controller().execute(command, secs(20)).await.map(drop);
-        let (first, second, refused) = (TopicId([1; 16]), TopicId([2; 16]), TopicId([3; 16]));
+
+        let [first, second, refused] = [1, 2, 3].map(|byte| TopicId([byte; 16]));
         ask(0, create(first)).await.unwrap();
         for node in [1, 2] {
             assert!(
                 ask(node, create(refused)).await.unwrap_err().to_string().contains("exists"),
-                "as often as it is asked"
+                "every retry must be rejected"
             );
         }
+
         ask(1, Command::DeleteTopic(DeleteTopic { name: name.clone(), id: Some(first) })).await.unwrap();
         assert!(ask(2, create(first)).await.unwrap_err().to_string().contains("deleted"));
-        assert!(ask(2, create(refused)).await.is_err(), "its client was told that it is not created");
+        assert!(ask(2, create(refused)).await.is_err(), "a rejected creation must stay rejected");
         ask(2, create(second)).await.unwrap();
     })
     .await;

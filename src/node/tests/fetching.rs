@@ -1,4 +1,4 @@
-//! Tests of how many batches the answer to a fetch holds, when they are read from memory and from disk.
+//! Tests of how many batches a fetch response holds, when they are read from memory and from disk.
 
 use super::*;
 use crate::{
@@ -22,11 +22,13 @@ async fn how_much_is_fetched(tail_bytes: u64) {
     for value in ["a", "b", "c"] {
         produce(&handle, AckLevel::Quorum, value).await.unwrap();
     }
+
     let (_, handle) = world.leader(at(1)).await;
     let (slot, answer) = ReplySlot::channel();
     let batches = ["d", "e", "f"].map(batch).to_vec();
     handle.produce(Produce { ack: AckLevel::Quorum, batches, permit: BytePermit::internal(), slot });
     within(20, answer).await.unwrap();
+
     for partition in 0..2 {
         let (_, handle) = world.leader(at(partition)).await;
         assert_eq!(matches!(handle.read(0, 1), Read::Cold(_)), tail_bytes == 0);
@@ -36,11 +38,13 @@ async fn how_much_is_fetched(tail_bytes: u64) {
     let mut link = connection.open().await.unwrap();
     ask(&mut link, Hello { version_min: 1, version_max: 1, client: "test".into() }).await;
     let one = u32::try_from(batch("a").bytes().len()).unwrap();
-    // Columns: the fetch's byte limit, each partition's byte limit, the expected batches in total, and the most from
+
+    // Columns: the fetch's byte limit, each partition's byte limit, the expected batches in total, and the maximum from
     // one partition.
     for (bytes_max, of_each, expected, most) in [
         (0, 0, 6, 3),
-        // The first batch comes whole, whatever the limit, so that a client with too small a limit makes progress.
+        // The first batch is returned intact, whatever the limit, so that a client with too small a limit makes
+        // progress.
         (1, 0, 1, 1),
         (one, 0, 1, 1),
         (2 * one - 1, 0, 1, 1),
@@ -57,18 +61,20 @@ async fn how_much_is_fetched(tail_bytes: u64) {
         let want = |partition| FetchPartition { topic, partition, offset: 0, bytes_max: of_each, from_follower: false };
         let fetch = Fetch { bytes_max, wait_ms_max: 1_000, partitions: vec![want(0), want(1)], ..Fetch::default() };
         let frame = ask(&mut link, fetch).await;
-        let Message::Fetched(fetched) = &frame.message else { panic!("not fetched: {frame:?}") };
+        let Message::Fetched(fetched) = &frame.message else { panic!("expected a fetch response: {frame:?}") };
+
         let mut body = frame.body();
         let mut counts = Vec::new();
         for said in &fetched.partitions {
             assert_eq!(said.refused, None);
             let part = body.split_to(said.bytes as usize);
             let batches: Vec<_> = crate::batch::split(part).map(|batch| batch.unwrap().bytes().len()).collect();
-            assert!(batches.iter().all(|len| *len == one as usize), "whole batches: {batches:?}");
+            assert!(batches.iter().all(|len| *len == one as usize), "batches must be complete: {batches:?}");
             counts.push(batches.len());
         }
         assert!(body.is_empty());
-        let what = format!("{counts:?}: {bytes_max} bytes, {of_each} of each; tails of {tail_bytes} bytes");
+
+        let what = format!("{counts:?}: {bytes_max} bytes, {of_each} per partition; tail cache of {tail_bytes} bytes");
         // The split between partitions varies: they take turns in being first, and entries on disk are larger than
         // their batches.
         assert_eq!(counts.iter().sum::<usize>(), expected, "{what}");
@@ -94,17 +100,21 @@ async fn a_fetch_from_a_slow_disk_is_answered_with_what_was_read_in_time() {
         let at = |partition| TopicPartition { topic, partition };
         produce_surely(&world, at(0), "a").await;
         produce_surely(&world, at(1), "b").await;
+
         // These records evict the first two from the log's cache.
         for _ in 0..12 {
             produce_surely(&world, at(2), &"x".repeat(500_000)).await;
         }
         tokio::time::sleep(secs(3)).await;
+
         let mut asker = super::metrics::link(world.node(0)).await;
         let want = |partition| FetchPartition { topic, partition, offset: 0, bytes_max: 0, from_follower: false };
         for (stall_ms, partitions) in [(700, 1), (0, 2)] {
             world.slots[0].disk.stall(Duration::from_millis(stall_ms));
             let fetch = Fetch { wait_ms_max: 1_000, partitions: vec![want(0), want(1)], ..Fetch::default() };
-            let Message::Fetched(fetched) = ask(&mut asker.link, fetch).await.message else { panic!("not fetched") };
+            let Message::Fetched(fetched) = ask(&mut asker.link, fetch).await.message else {
+                panic!("expected a fetch response")
+            };
             assert_eq!(fetched.partitions.iter().filter(|said| said.bytes > 0).count(), partitions, "{fetched:?}");
         }
     })

@@ -1,4 +1,4 @@
-//! Tests of consumer groups on whole nodes with the real client, including coordinators that crash while members
+//! Tests of consumer groups on complete nodes with the real client, including coordinators that crash while members
 //! consume.
 
 use super::*;
@@ -23,16 +23,16 @@ thread_local! {
 
 type Dialled = (u32, Arc<wire::MemoryConnection>);
 
-/// A client's dialer, which keeps its connections so that a test can cut them.
+/// A client's dialer, which keeps its connections so that a test can close them.
 #[derive(Clone, Default)]
 pub(super) struct Dialer(Arc<Mutex<Vec<Dialled>>>);
 
 impl Dialer {
-    /// Closes all connections to a node, as its death would.
+    /// Closes all connections to a node, as its crash would.
     pub(super) fn cut(&self, node: u32) {
         self.0.lock().retain(|(to, connection)| {
             if *to == node {
-                connection.close("the node died");
+                connection.close("the node crashed");
             }
             *to != node
         });
@@ -92,7 +92,7 @@ pub(super) fn alpha() -> TopicName {
     "alpha".parse().unwrap()
 }
 
-/// Waits until the group's coordinator is known and alive, and returns its node's index in `world.slots`.
+/// Waits until the group's coordinator is known and alive, and returns its node's index in `world.servers`.
 async fn coordinator(world: &World) -> usize {
     let found = async {
         loop {
@@ -121,10 +121,11 @@ async fn kill_coordinator(world: &mut World, dialer: &Dialer) {
 
 type Given = Rc<RefCell<Vec<(u32, u64, bool)>>>;
 
-/// Spawns a task that polls until `over` is set, and adds each record's partition, offset and redelivery flag to
-/// `given`.
+/// Spawns a task that polls until `stop` is set, and adds each record's partition, offset and redelivery flag to
+/// `delivered`.
 fn consume(mut consumer: Consumer, given: &Given, over: &Rc<RefCell<bool>>) -> tokio::task::JoinHandle<()> {
-    let (given, over) = (given.clone(), over.clone());
+    let given = given.clone();
+    let over = over.clone();
     tokio::task::spawn_local(async move {
         while !*over.borrow() {
             let records = consumer.poll(Duration::from_millis(200)).await.unwrap();
@@ -142,13 +143,16 @@ async fn members_live_on_while_each_of_their_coordinators_is_killed() {
         open_doors(&world);
         let dialer = Dialer::default();
         let client = connect(&dialer, 1).await;
-        let (given, over) = (Given::default(), Rc::new(RefCell::new(false)));
+
+        let given = Given::default();
+        let over = Rc::new(RefCell::new(false));
         let mut members = Vec::new();
         for _ in 0..2 {
             let builder = client.consumer().start(Position::Earliest).session(secs(6));
             let consumer = within(20, builder.subscribe(readers(), [alpha()])).await.unwrap();
             members.push(consume(consumer, &given, &over));
         }
+
         let shared = async {
             loop {
                 let details = client.admin().describe_group(&readers()).await.unwrap();
@@ -160,6 +164,7 @@ async fn members_live_on_while_each_of_their_coordinators_is_killed() {
             }
         };
         let generation = within(20, shared).await;
+
         let producer = client.producer().linger(Duration::from_millis(5)).build();
         let sending = over.clone();
         let producing = tokio::task::spawn_local(async move {
@@ -173,23 +178,27 @@ async fn members_live_on_while_each_of_their_coordinators_is_killed() {
             }
             sent
         });
+
         for _ in 0..6 {
             tokio::time::sleep(secs(3)).await;
             kill_coordinator(&mut world, &dialer).await;
         }
+
         tokio::time::sleep(secs(3)).await;
         *over.borrow_mut() = true;
         let sent = producing.await.unwrap();
         for member in members {
             within(30, member).await.unwrap();
         }
+
         let given = given.borrow().clone();
         let seen: BTreeSet<_> = given.iter().map(|(partition, offset, _)| (*partition, *offset)).collect();
         assert!(sent > 500, "{sent}");
         assert!(given.iter().all(|(_, _, redelivered)| !redelivered));
-        assert_eq!(given.len(), seen.len(), "each once");
+        assert_eq!(given.len(), seen.len(), "each record must be delivered once");
         let stats = client.stats();
         assert_eq!((stats.joins, stats.records_redelivered), (2, 0));
+
         let details = client.admin().describe_group(&readers()).await.unwrap();
         // Only the departure of the two members may have changed assignments since.
         assert!(details.generation.0 <= generation.0 + 4, "{} after {generation}", details.generation);
@@ -212,6 +221,7 @@ async fn where_a_group_starts_outlives_its_coordinator_and_its_first_member() {
         open_doors(&world);
         let dialer = Dialer::default();
         let client = connect(&dialer, 2).await;
+
         let producer = client.producer().build();
         let send = async |count: u32| {
             for n in 0..count {
@@ -220,22 +230,26 @@ async fn where_a_group_starts_outlives_its_coordinator_and_its_first_member() {
             }
         };
         send(8).await;
+
         let join = || client.consumer().start(Position::Latest).auto_commit(None).session(secs(6));
         let mut first = within(20, join().subscribe(readers(), [alpha()])).await.unwrap();
         while first.assignment().len() < 4 || (0..4).any(|p| first.position(&alpha(), p).is_none()) {
             assert_eq!(first.poll(Duration::from_millis(100)).await.unwrap(), []);
         }
+
         // The first member has its start offsets and no records. It vanishes without leaving the group, and its
         // coordinator crashes.
         drop(first);
         kill_coordinator(&mut world, &dialer).await;
         send(12).await;
+
         let mut second = within(20, join().subscribe(readers(), [alpha()])).await.unwrap();
         let mut given = Vec::new();
         while given.len() < 12 {
             given.extend(second.poll(secs(20)).await.unwrap().into_iter().map(|r| (r.partition, r.offset)));
             assert!(!given.is_empty());
         }
+
         given.sort_unstable();
         let expected: Vec<_> = (0..4).flat_map(|p| (2..5).map(move |offset| (p, offset))).collect();
         assert_eq!(given, expected);
@@ -251,9 +265,11 @@ async fn records_say_which_attempt_they_are() {
         world.topic("alpha", 1, 1).await;
         open_doors(&world);
         let client = connect(&Dialer::default(), 3).await;
+
         let producer = client.producer().build();
         let send = async |value: &'static str| producer.send(Record::new(alpha(), value)).await.unwrap().await.unwrap();
         send("given").await;
+
         let join = || client.consumer().start(Position::Earliest).auto_commit(None).session(secs(6));
         for attempt in 1..=3 {
             let mut member = within(20, join().subscribe(readers(), [alpha()])).await.unwrap();
@@ -272,7 +288,7 @@ async fn records_say_which_attempt_they_are() {
     .await;
 }
 
-/// Checks what the producer is told at each acknowledgement level (quorum, leader, none), and that the record can be
+/// Checks the producer's result at each acknowledgement level (quorum, leader, none), and that the record can be
 /// read afterwards.
 #[tokio::test(start_paused = true)]
 async fn each_level_of_acknowledgement_says_what_it_promises() {
@@ -281,6 +297,7 @@ async fn each_level_of_acknowledgement_says_what_it_promises() {
         world.topic("alpha", 1, 3).await;
         open_doors(&world);
         let client = connect(&Dialer::default(), 4).await;
+
         let mut reader = client.consumer().assign([(alpha(), 0, Position::Earliest)]).await.unwrap();
         for (offset, ack, copies, voters) in
             [(0, AckLevel::Quorum, 2, 3), (1, AckLevel::Leader, 1, 3), (2, AckLevel::None, 0, 0)]
@@ -293,6 +310,7 @@ async fn each_level_of_acknowledgement_says_what_it_promises() {
                 (placed, ack, copies, voters),
                 "{ack:?}"
             );
+
             let read = within(20, reader.poll(secs(20))).await.unwrap();
             let read: Vec<_> = read.iter().map(|r| (r.offset, r.value.clone().unwrap())).collect();
             assert_eq!(read, [(offset, format!("{ack:?}").into())]);
@@ -311,6 +329,7 @@ pub(super) async fn join(node: &Node) -> api::Joined {
         kind: api::GroupKind::Offset,
         start: Some(Position::Earliest),
     };
+
     let joined = async {
         loop {
             match node.groups().join(join.clone()).await {
@@ -323,7 +342,7 @@ pub(super) async fn join(node: &Node) -> api::Joined {
     within(20, joined).await
 }
 
-/// Sends a heartbeat in which the member owns exactly the partitions that the answer `last` assigned to it.
+/// Sends a heartbeat in which the member owns exactly the partitions that the response `last` assigned to it.
 pub(super) async fn beat(node: &Node, member: &api::Joined, last: &api::HeartbeatAnswer) -> api::HeartbeatAnswer {
     let owned = |given: &api::AssignedPartition| api::OwnedPartition {
         topic: given.topic,
@@ -346,12 +365,14 @@ async fn a_group_shares_partitions_and_takes_over_from_the_silent() {
         let world = World::new(1, 13).await;
         let topic = world.topic("alpha", 4, 1).await;
         let node = world.node(0);
+
         let one = join(node).await;
         assert!(one.created);
         let mut first = api::HeartbeatAnswer::default();
         while first.assigned.len() < 4 {
             first = beat(node, &one, &first).await;
         }
+
         let two = join(node).await;
         assert!(!two.created);
         let mut second = api::HeartbeatAnswer::default();
@@ -360,6 +381,7 @@ async fn a_group_shares_partitions_and_takes_over_from_the_silent() {
             second = beat(node, &two, &second).await;
         }
         assert!(first.assigned.iter().all(|a| second.assigned.iter().all(|b| a.partition != b.partition)));
+
         let mine = &first.assigned[0];
         let offset =
             api::CommitOffset { topic, partition: mine.partition, offset: 5, leader_epoch: 1, metadata: String::new() };
@@ -372,12 +394,14 @@ async fn a_group_shares_partitions_and_takes_over_from_the_silent() {
             offsets: vec![offset],
         };
         assert_eq!(node.groups().commit(commit).await.unwrap(), api::Committed::default());
+
         let silent_since = Instant::now();
         while second.assigned.len() < 4 {
             second = beat(node, &two, &second).await;
         }
         let waited = silent_since.elapsed();
         assert!(waited >= secs(5) && waited <= secs(10), "expired after {waited:?}");
+
         let inherited = second.assigned.iter().find(|given| given.partition == mine.partition).unwrap();
         assert_eq!(inherited.committed, Some(5));
         let described = node.groups().describe(api::DescribeGroup { group }).await.unwrap();
@@ -393,16 +417,20 @@ async fn a_silent_member_is_waited_for_as_long_as_the_config_says() {
         let world = World::with(1, 43, |config| config.groups.session_grace_ms = 3_000).await;
         world.topic("alpha", 4, 1).await;
         open_doors(&world);
-        let (lost, dialer) = (Dialer::default(), Dialer::default());
+
+        let lost = Dialer::default();
+        let dialer = Dialer::default();
         let consumer = connect(&lost, 1).await.consumer();
         let silent = within(20, consumer.subscribe(readers(), [alpha()])).await.unwrap();
         while silent.assignment().len() < 4 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
+
         let mut other = within(20, connect(&dialer, 2).await.consumer().subscribe(readers(), [alpha()])).await.unwrap();
         while (silent.assignment().len(), other.assignment().len()) != (2, 2) {
             other.poll(Duration::from_millis(50)).await.unwrap();
         }
+
         let silent_since = Instant::now();
         DOORS.with_borrow_mut(BTreeMap::clear);
         lost.cut(1);
@@ -410,8 +438,9 @@ async fn a_silent_member_is_waited_for_as_long_as_the_config_says() {
         while other.assignment().len() < 4 {
             other.poll(Duration::from_millis(50)).await.unwrap();
         }
+
         let waited = silent_since.elapsed();
-        assert!(waited >= Duration::from_millis(2_300) && waited < secs(5), "its partitions went after {waited:?}");
+        assert!(waited >= Duration::from_millis(2_300) && waited < secs(5), "reassigned after {waited:?}");
     })
     .await;
 }
@@ -421,13 +450,16 @@ async fn a_draining_coordinator_sends_its_members_away_at_once() {
     local(async {
         let world = World::new(3, 37).await;
         world.topic("alpha", 2, 3).await;
+
         let node = world.node(coordinator(&world).await);
         let one = join(node).await;
         let mut last = api::HeartbeatAnswer::default();
         while last.assigned.len() < 2 {
             last = beat(node, &one, &last).await;
         }
-        let (of_coordinator, parked) = (node.clone(), one.clone());
+
+        let of_coordinator = node.clone();
+        let parked = one.clone();
         let parked = tokio::task::spawn_local(async move {
             let member = parked.member.clone();
             let beat = api::Heartbeat {
@@ -440,6 +472,7 @@ async fn a_draining_coordinator_sends_its_members_away_at_once() {
             (of_coordinator.groups().heartbeat(beat).await, Instant::now())
         });
         tokio::time::sleep(Duration::from_millis(100)).await;
+
         let begun = Instant::now();
         node.shutdown().await.unwrap();
         let (answer, at) = parked.await.unwrap();
@@ -451,7 +484,7 @@ async fn a_draining_coordinator_sends_its_members_away_at_once() {
 
 type Seen = Rc<RefCell<Vec<(u64, Instant)>>>;
 
-/// Starts a push consumer of all four partitions, which spends the time `takes` on each record and then adds it to
+/// Starts a push consumer of all four partitions, which spends `processing_time` on each record and then adds it to
 /// `seen`.
 async fn listen(client: &Client, takes: Duration, seen: &Seen) -> client::consumer::Listening {
     thread_local! {
@@ -461,6 +494,7 @@ async fn listen(client: &Client, takes: Duration, seen: &Seen) -> client::consum
         all.push(seen.clone());
         all.len() - 1
     });
+
     let all = (0..4).map(|partition| (alpha(), partition, Position::Earliest));
     let consumer = client.consumer().assign(all).await.unwrap();
     consumer.listen(
@@ -480,12 +514,15 @@ async fn a_slow_listener_holds_its_credit_and_slows_nobody() {
         open_doors(&world);
         let dialer = Dialer::default();
         let client = connect(&dialer, 3).await;
-        let (slow, fast) = (Rc::default(), Rc::default());
+
+        let slow = Rc::default();
+        let fast = Rc::default();
         let slow_one = listen(&client, Duration::from_millis(500), &slow).await;
         let fast_one = listen(&client, Duration::ZERO, &fast).await;
         let producer = client.producer().linger(Duration::from_millis(5)).build();
         // Gives both listeners time to find the leaders of all partitions.
         tokio::time::sleep(secs(2)).await;
+
         let mut held = (0, 0);
         for n in 0..1_000u32 {
             let receipt = producer.send(Record::new(alpha(), "x").partition(n % 4)).await.unwrap();
@@ -497,8 +534,9 @@ async fn a_slow_listener_holds_its_credit_and_slows_nobody() {
                 held = (held.0.max(slow_one.held()), held.1.max(fast_one.held()));
             }
         }
+
         // The broker itself asserts that it sends no more than the granted credit.
-        assert_eq!(held.0, 40, "all of its credit, and no more");
+        assert_eq!(held.0, 40, "the slow listener must hold exactly its credit");
         assert!(slow.borrow().len() < 20);
         fast_one.stop().await.unwrap();
         slow_one.stop().await.unwrap();
@@ -511,6 +549,7 @@ async fn members_that_wait_for_news_leave_room_for_commits() {
     local(async {
         let world = World::with(1, 47, |config| config.pools.control_bytes = 4 << 10).await;
         let node = world.node(0);
+
         let mut parked = Vec::new();
         for _ in 0..4 {
             let member = join(node).await;
@@ -526,6 +565,7 @@ async fn members_that_wait_for_news_leave_room_for_commits() {
             super::metrics::send(&mut link, heartbeat, None).await;
             parked.push(link);
         }
+
         tokio::time::sleep(Duration::from_millis(100)).await;
         let mut asker = super::metrics::link(node).await;
         super::metrics::send(&mut asker, api::DescribeGroup { group: readers() }, None).await;
@@ -541,6 +581,7 @@ async fn a_group_that_nobody_uses_is_forgotten_and_one_that_is_used_is_not() {
     local(async {
         let mut world = World::new(3, 57).await;
         let topic = world.topic("alpha", 1, 3).await;
+
         let commit = async |world: &World, group: &str, offset| {
             let offset = api::CommitOffset { topic, partition: 0, offset, leader_epoch: 1, metadata: String::new() };
             let commit = api::Commit {
@@ -562,6 +603,7 @@ async fn a_group_that_nobody_uses_is_forgotten_and_one_that_is_used_is_not() {
             })
             .await;
         };
+
         let groups = async |world: &World| {
             let mut known = BTreeSet::new();
             for node in world.alive() {
@@ -569,16 +611,19 @@ async fn a_group_that_nobody_uses_is_forgotten_and_one_that_is_used_is_not() {
             }
             known.into_iter().collect::<Vec<_>>()
         };
+
         for group in ["left", "readers", "used"] {
             commit(&world, group, 0).await;
         }
         let coordinator = coordinator(&world).await;
+
         // A coordinator whose clock alone is a month ahead forgets no group.
         world.slots[coordinator].env.jump_clock(4 * WEEK_MS);
         tokio::time::sleep(secs(70)).await;
         assert_eq!(groups(&world).await, ["left", "readers", "used"]);
         world.slots[coordinator].env.jump_clock(-4 * WEEK_MS);
         tokio::time::sleep(secs(70)).await;
+
         let member = join(world.node(coordinator)).await;
         let mut last = api::HeartbeatAnswer::default();
         for half in 1..=2 {
@@ -589,10 +634,11 @@ async fn a_group_that_nobody_uses_is_forgotten_and_one_that_is_used_is_not() {
             }
             commit(&world, "used", half).await;
         }
-        assert_eq!(groups(&world).await, ["readers", "used"], "one has a member, the other one commits");
+
+        assert_eq!(groups(&world).await, ["readers", "used"], "groups with a member or recent commits must remain");
         world.crash(coordinator);
         tokio::time::sleep(secs(30)).await;
-        assert_eq!(groups(&world).await, ["readers", "used"], "all replicas know it");
+        assert_eq!(groups(&world).await, ["readers", "used"], "the expiry must be replicated");
     })
     .await;
 }

@@ -7,7 +7,7 @@ use crate::{
 };
 use bytes::Bytes;
 
-/// An in-process connection to a node, with one link (an ordered stream of frames) on which tests send raw requests.
+/// An in-process connection to a node, with one stream on which tests send raw requests.
 pub(super) struct Asker {
     _connection: wire::MemoryConnection,
     pub(super) link: Link,
@@ -46,8 +46,8 @@ fn families(text: &str) -> (Vec<String>, Vec<String>) {
         };
         text.lines().any(|line| sample(&line).is_some())
     };
-    let moved = names.iter().filter(|name| moved(name)).cloned().collect();
-    (names, moved)
+    let nonzero = names.iter().filter(|name| moved(name)).cloned().collect();
+    (names, nonzero)
 }
 
 #[tokio::test(start_paused = true)]
@@ -58,12 +58,14 @@ async fn every_family_moves_under_load() {
         let partition = TopicPartition { topic, partition: 0 };
         let (n, _) = world.leader(partition).await;
         let leader = world.node(n);
+
         let produce = api::Produce { topic, partition: 0, ack: AckLevel::Quorum, timeout_ms: 0 };
         let mut producer = link(leader).await;
         let produced = ask(&mut producer, produce.clone(), Some(batch("one").into_bytes())).await;
         assert!(matches!(produced, Message::Produced(_)), "{produced:?}");
         let refused = ask(&mut producer, produce, Some(Bytes::from_static(b"no batch at all"))).await;
         assert!(matches!(refused, Message::Refused(_)), "{refused:?}");
+
         let want = |offset| api::FetchPartition { topic, partition: 0, offset, bytes_max: 0, from_follower: false };
         let fetch = |offset| api::Fetch { wait_ms_max: 30_000, partitions: vec![want(offset)], ..Default::default() };
         let mut consumer = link(leader).await;
@@ -72,6 +74,7 @@ async fn every_family_moves_under_load() {
         let mut listener = link(leader).await;
         let subscribe = api::Subscribe { partitions: vec![want(0)], records: 10, bytes: 10_000 };
         assert!(matches!(ask(&mut listener, subscribe, None).await, Message::Delivery(_)));
+
         let group = "readers".parse().unwrap();
         let coordinator = async {
             loop {
@@ -84,6 +87,7 @@ async fn every_family_moves_under_load() {
             }
         };
         super::groups::join(within(20, coordinator).await).await;
+
         tokio::time::sleep(secs(1)).await;
         let pages: Vec<_> = world.alive().map(|node| families(&node.metrics())).collect();
         let known: std::collections::BTreeSet<_> = pages.iter().flat_map(|page| page.0.clone()).collect();
@@ -92,7 +96,7 @@ async fn every_family_moves_under_load() {
         let unwell = "highwater_replicas_unwell".to_owned();
         assert!(known.contains(&unwell), "{known:?}");
         let still: Vec<_> = known.difference(&moved).filter(|family| **family != unwell).collect();
-        assert!(still.is_empty(), "declared, and nobody feeds them: {still:?}");
+        assert!(still.is_empty(), "metric families declared but never updated: {still:?}");
         assert_eq!(known.len(), 27, "{known:?}");
     })
     .await;
@@ -107,20 +111,24 @@ async fn lag_is_of_all_partitions_and_of_records_that_are_still_there() {
         world.topic_with("alpha", 3, 1, &[("retention.ms", "40000")]).await;
         open_doors(&world);
         let client = connect(&Dialer::default(), 1).await;
+
         client.consumer().subscribe(readers(), [alpha()]).await.unwrap().close().await.unwrap();
         client.admin().reset_group(&readers(), &[alpha()], Position::Earliest).await.unwrap();
         let producer = client.producer().build();
         for n in 0..12 {
             producer.send(crate::client::Record::new(alpha(), "x").partition(n % 3)).await.unwrap().await.unwrap();
         }
+
         let sum = |sample: &str| -> Option<u64> {
             let pages: String = world.alive().map(Node::metrics).collect();
             pages.lines().filter_map(|line| line.strip_prefix(sample)?.parse().ok()).reduce(|a, b| a + b)
         };
         let lag = |unit| sum(&format!("highwater_group_lag_{unit}{{group=\"readers\",topic=\"alpha\"}} "));
+
         tokio::time::sleep(secs(20)).await;
         assert_eq!(sum("highwater_topic_produce_records_total{topic=\"alpha\"} "), Some(12));
-        let (records, seconds) = (lag("records"), lag("seconds"));
+        let records = lag("records");
+        let seconds = lag("seconds");
         tokio::time::sleep(secs(90)).await;
         assert_eq!((records, lag("records"), lag("seconds")), (Some(12), Some(0), Some(0)));
         assert!(matches!(seconds, Some(10..=25)), "{seconds:?}");

@@ -68,13 +68,14 @@ async fn a_time_is_the_first_record_of_it_or_later_in_memory_and_on_disk() {
         let client = connect(&Dialer::default(), 1).await;
         send(&client, [1_000, 2_000, 3_000]).await;
         send(&client, [5_000, 6_000, 7_000]).await;
+
         let (_, handle) = world.leader(partition).await;
-        let Read::Hot(served) = handle.read(0, 1 << 20) else { panic!("what was just written is in memory") };
+        let Read::Hot(served) = handle.read(0, 1 << 20) else { panic!("new records must be in memory") };
         assert_eq!(served.iter().map(|served| served.offset_end).collect::<Vec<_>>(), [3, 6]);
         for (time, offset) in FOUND {
             assert_eq!(offset_at(&client, Position::Time(time)).await, offset, "hot, {time}");
         }
-        assert_eq!(offset_at(&client, Position::Time(7_001)).await, 6, "after all: the end");
+        assert_eq!(offset_at(&client, Position::Time(7_001)).await, 6, "expected the log end");
         assert_eq!(offset_at(&client, Position::Earliest).await, 0);
         assert_eq!(offset_at(&client, Position::Latest).await, 6);
 
@@ -87,14 +88,15 @@ async fn a_time_is_the_first_record_of_it_or_later_in_memory_and_on_disk() {
         world.crash(0);
         world.start(0).await;
         within(30, world.node(0).serving()).await;
+
         open_doors(&world);
         let client = connect(&Dialer::default(), 2).await;
         let (_, handle) = world.leader(partition).await;
-        assert!(matches!(handle.read(0, 1 << 20), Read::Cold(_)), "it comes from disk");
+        assert!(matches!(handle.read(0, 1 << 20), Read::Cold(_)), "the read must go to disk");
         for (time, offset) in FOUND {
             assert_eq!(offset_at(&client, Position::Time(time)).await, offset, "cold, {time}");
         }
-        assert_eq!(offset_at(&client, Position::Time(7_001)).await, 70, "after all: the end");
+        assert_eq!(offset_at(&client, Position::Time(7_001)).await, 70, "expected the log end");
     })
     .await;
 }
@@ -107,6 +109,7 @@ async fn a_group_is_set_to_the_end_an_offset_or_a_time() {
         open_doors(&world);
         let client = connect(&Dialer::default(), 1).await;
         send(&client, (1..=10).map(|n| n * 1_000)).await;
+
         let join = || client.consumer().start(Position::Earliest).auto_commit(None).poll_records_max(4);
         let mut consumer = within(20, join().subscribe(readers(), [alpha()])).await.unwrap();
         let mut given = 0;
@@ -116,6 +119,7 @@ async fn a_group_is_set_to_the_end_an_offset_or_a_time() {
         assert_eq!(given, 4);
         consumer.commit().await.unwrap();
         within(20, consumer.close()).await.unwrap();
+
         let admin = client.admin();
         let at = async || {
             let details = admin.describe_group(&readers()).await.unwrap();
@@ -134,6 +138,7 @@ async fn a_group_is_set_to_the_end_an_offset_or_a_time() {
             assert_eq!(moved, [(alpha(), 0, offset)], "{to:?}");
             assert_eq!(at().await, (Some(offset), Some(lag)), "{to:?}");
         }
+
         // A member that joins afterwards starts at the reset offset.
         let mut consumer = within(20, join().subscribe(readers(), [alpha()])).await.unwrap();
         let given = loop {
@@ -157,12 +162,14 @@ async fn partitions_that_a_group_has_not_begun_are_to_be_read() {
         let client = connect(&Dialer::default(), 1).await;
         let join = client.consumer().start(Position::Earliest).subscribe(readers(), [alpha()]);
         within(20, within(20, join).await.unwrap().close()).await.unwrap();
+
         let admin = client.admin();
         admin.reset_partitions(&readers(), &[(alpha(), 0)], Position::Latest).await.unwrap();
         let producer = client.producer().build();
         for partition in [0, 1, 1] {
             producer.send(Record::new(alpha(), "x").partition(partition)).await.unwrap().await.unwrap();
         }
+
         let details = admin.describe_group(&readers()).await.unwrap();
         let lags: Vec<_> = details.partitions.iter().map(|p| (p.partition, p.committed, p.lag)).collect();
         assert_eq!(lags, [(0, Some(0), Some(1)), (1, None, Some(2))]);
@@ -178,6 +185,7 @@ async fn what_has_no_leader_is_not_known_and_takes_nothing_with_it() {
         open_doors(&world);
         let dialer = Dialer::default();
         let client = connect(&dialer, 1).await;
+
         let producer = client.producer().build();
         let send_each = async || {
             for partition in 0..3 {
@@ -185,6 +193,7 @@ async fn what_has_no_leader_is_not_known_and_takes_nothing_with_it() {
             }
         };
         send_each().await;
+
         let join = client.consumer().start(Position::Earliest).subscribe(readers(), [alpha()]);
         let mut consumer = within(20, join).await.unwrap();
         let mut given = 0;
@@ -192,6 +201,7 @@ async fn what_has_no_leader_is_not_known_and_takes_nothing_with_it() {
             given += consumer.poll(secs(5)).await.unwrap().len();
         }
         within(20, consumer.close()).await.unwrap();
+
         send_each().await;
         let admin = client.admin();
         assert_eq!(admin.describe_group(&readers()).await.unwrap().lag(), Some(3));
@@ -201,11 +211,13 @@ async fn what_has_no_leader_is_not_known_and_takes_nothing_with_it() {
         world.crash(n);
         open_doors(&world);
         dialer.cut(gone);
+
         let details = within(60, admin.describe_group(&readers())).await.unwrap();
         let known: Vec<_> = details.partitions.iter().map(|p| (p.committed, p.high_watermark, p.lag)).collect();
         let there = (Some(1), Some(2), Some(1));
         assert_eq!(known, [there, (Some(1), None, None), there]);
-        assert_eq!(details.lag(), None, "what is not known is not nothing");
+        assert_eq!(details.lag(), None, "unknown lag must not be reported as zero");
+
         let ends = within(60, admin.list_known_offsets(&alpha(), Position::Latest)).await.unwrap();
         assert_eq!(ends, BTreeMap::from([(0, 2), (2, 2)]));
         let whole = within(60, admin.list_offsets(&alpha(), Position::Latest)).await;
@@ -225,8 +237,8 @@ async fn a_time_that_several_records_share_is_the_first_of_them() {
         let client = connect(&Dialer::default(), 1).await;
         send(&client, [1_000, 2_000, 2_000, 2_000, 3_000]).await;
         let (_, handle) = world.leader(TopicPartition { topic, partition: 0 }).await;
-        let Read::Hot(served) = handle.read(0, 1 << 20) else { panic!("what was just written is in memory") };
-        assert_eq!(served.len(), 1, "they are in one batch");
+        let Read::Hot(served) = handle.read(0, 1 << 20) else { panic!("new records must be in memory") };
+        assert_eq!(served.len(), 1, "the records must be in one batch");
         for (time, offset) in [(1_000, 0), (1_001, 1), (2_000, 1), (2_001, 4), (3_000, 4)] {
             assert_eq!(offset_at(&client, Position::Time(time)).await, offset, "{time}");
         }

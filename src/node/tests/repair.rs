@@ -111,11 +111,11 @@ pub(super) fn flip(world: &World, n: usize, bytes: &[u8]) {
     let disk = &world.slots[n].disk;
     let is_wal = |path: &String| path.starts_with("wal/") && path.ends_with(".wal");
     let files = disk.files().into_iter().map(|(path, _)| path).filter(is_wal);
-    let at = |path: String| {
+    let locate = |path: String| {
         let content = disk.content(&path)?;
         Some((path, content.windows(bytes.len()).rposition(|window| window == bytes)? as u64))
     };
-    let (path, at) = files.filter_map(at).next_back().expect("it is in the log");
+    let (path, at) = files.filter_map(locate).next_back().expect("the bytes are in the write-ahead log");
     disk.flip_bit(&path, at, 2);
 }
 
@@ -137,15 +137,18 @@ async fn a_wiped_node_comes_back_under_new_replica_ids() {
         let (mut world, partition) = cluster(21).await;
         let mut expected = fill(&world, partition, 0, 20, 10).await;
         let before = replicas_of(&world, 2);
+
         wipe(&mut world, 2).await;
         expected.extend(fill(&world, partition, 20, 5, 10).await);
         within(60, world.node(2).serving()).await;
         let took = whole(&world).await;
-        eprintln!("whole again after {took:?}");
+        eprintln!("healthy again after {took:?}");
+
         let after = replicas_of(&world, 2);
         assert_eq!(before.keys().collect::<Vec<_>>(), after.keys().collect::<Vec<_>>());
-        assert!(before.iter().all(|(group, replica)| after[group] != *replica), "ids are dead with their data");
+        assert!(before.iter().all(|(group, replica)| after[group] != *replica), "replica ids must not be reused");
         serves(&world, 2, partition, &expected).await;
+
         // The new replica votes: with another node down, the remaining two still commit.
         world.crash(0);
         fill(&world, partition, 25, 5, 10).await;
@@ -160,15 +163,18 @@ async fn a_damaged_record_costs_its_replica_and_no_other() {
         let expected = fill(&world, partition, 0, 20, 10).await;
         seal().await;
         let before = replicas_of(&world, 1);
+
         world.crash(1);
         flip(&world, 1, b"value 000007");
         world.start(1).await;
         within(60, world.node(1).serving()).await;
+
         let group = group_of(&world, partition);
         let began = Instant::now();
         replaced(&world, group, before[&group]).await;
         whole(&world).await;
-        eprintln!("whole again after {:?}", began.elapsed());
+        eprintln!("healthy again after {:?}", began.elapsed());
+
         let after = replicas_of(&world, 1);
         let changed: Vec<_> = before.iter().filter(|(group, replica)| after[group] != **replica).collect();
         assert_eq!(changed, [(&group, &before[&group])]);
@@ -184,6 +190,7 @@ async fn a_damaged_directory_of_a_frame_costs_all_replicas_of_the_node() {
         let expected = fill(&world, partition, 0, 20, 10).await;
         seal().await;
         let before = replicas_of(&world, 1);
+
         world.crash(1);
         let disk = &world.slots[1].disk;
         let (path, at) = disk
@@ -197,9 +204,11 @@ async fn a_damaged_directory_of_a_frame_costs_all_replicas_of_the_node() {
             })
             .unwrap();
         disk.flip_bit(&path, at, 1);
+
         world.start(1).await;
         within(60, world.node(1).serving()).await;
         whole(&world).await;
+
         let after = replicas_of(&world, 1);
         assert!(before.iter().all(|(group, replica)| after[group] != *replica), "{before:?} {after:?}");
         serves(&world, 1, partition, &expected).await;
@@ -217,6 +226,7 @@ async fn a_log_without_its_newest_file_is_not_taken_for_a_shorter_one() {
         let of_late = fill(&world, late, 0, 3, 10).await;
         seal().await;
         let before = replicas_of(&world, 1);
+
         world.crash(1);
         let slot = &mut world.slots[1];
         // Restarts the simulated disk, which the crash has stopped, so that a file can be removed from it.
@@ -226,9 +236,11 @@ async fn a_log_without_its_newest_file_is_not_taken_for_a_shorter_one() {
         assert!(wal.len() > 1, "{wal:?}");
         slot.disk.remove(&wal.pop().unwrap()).await.unwrap();
         slot.disk.sync_directory("wal").await.unwrap();
+
         world.start(1).await;
         within(60, world.node(1).serving()).await;
         whole(&world).await;
+
         let after = replicas_of(&world, 1);
         assert!(before.iter().all(|(group, replica)| after[group] != *replica), "{before:?} {after:?}");
         serves(&world, 1, partition, &expected).await;
@@ -254,7 +266,7 @@ async fn segments(world: &World, partition: TopicPartition) -> Vec<String> {
     expected
 }
 
-/// Returns the path and length of the partition's first file on node `n` whose name ends with `end`.
+/// Returns the path and length of the partition's first file on node `n` whose name ends with `suffix`.
 fn file_of(world: &World, n: usize, partition: TopicPartition, end: &str) -> (String, u64) {
     let of_group = format!("groups/{:016x}", group_of(world, partition).0);
     let files = world.slots[n].disk.files();
@@ -268,11 +280,13 @@ async fn a_damaged_segment_is_fetched_from_a_peer_and_costs_nobody_its_vote() {
         let expected = segments(&world, partition).await;
         let before = replicas_of(&world, 2);
         let (path, len) = file_of(&world, 2, partition, ".seg");
+
         // After the restart the node has none of the segment in memory.
         world.crash(2);
         world.slots[2].disk.flip_bit(&path, len / 2, 0);
         world.start(2).await;
         within(60, world.node(2).serving()).await;
+
         let end = expected.len() as u64;
         let there = || world.node(2).partitions().find(partition).filter(|h| h.marks().high_watermark >= end);
         let handle = within(60, async {
@@ -284,6 +298,7 @@ async fn a_damaged_segment_is_fetched_from_a_peer_and_costs_nobody_its_vote() {
             }
         })
         .await;
+
         let mut refused = false;
         for offset in 0..30 {
             match handle.read(offset, 1) {
@@ -292,11 +307,12 @@ async fn a_damaged_segment_is_fetched_from_a_peer_and_costs_nobody_its_vote() {
                     Err(error) => refused |= error.to_string().contains("damaged"),
                 },
                 Read::Hot(served) => panic!("offset {offset} is in memory: {} batches", served.len()),
-                Read::Empty => panic!("offset {offset} is the end"),
+                Read::Empty => panic!("offset {offset} is at the log end"),
                 Read::Refused(error) => panic!("offset {offset}: {error}"),
             }
         }
-        assert!(refused, "what does not verify is not served");
+        assert!(refused, "damaged data must not be served");
+
         serves(&world, 2, partition, &expected).await;
         whole(&world).await;
         assert_eq!(replicas_of(&world, 2), before);
@@ -314,6 +330,7 @@ async fn a_damaged_checkpoint_costs_its_replica() {
             let expected = segments(&world, partition).await;
             let group = group_of(&world, partition);
             let before = replicas_of(&world, 1);
+
             let (path, len) = file_of(&world, 1, partition, end);
             if end == ".base" {
                 // The base checkpoint is needed only once the segments before it are removed.
@@ -332,10 +349,12 @@ async fn a_damaged_checkpoint_costs_its_replica() {
                 seal().await;
             }
             let (path, len) = if end == ".base" { file_of(&world, 1, partition, end) } else { (path, len) };
+
             world.crash(1);
             world.slots[1].disk.flip_bit(&path, len / 2, 3);
             world.start(1).await;
             within(60, world.node(1).serving()).await;
+
             replaced(&world, group, before[&group]).await;
             whole(&world).await;
             let after = replicas_of(&world, 1);
@@ -353,6 +372,7 @@ async fn damage_on_a_majority_is_offline_and_says_so() {
         fill(&world, partition, 0, 20, 10).await;
         seal().await;
         let group = group_of(&world, partition);
+
         for n in [1, 2] {
             world.crash(n);
         }
@@ -363,6 +383,7 @@ async fn damage_on_a_majority_is_offline_and_says_so() {
         for n in [1, 2] {
             within(60, world.node(n).serving()).await;
         }
+
         within(60, async {
             while !world.alive().all(|node| node.controller().metadata().groups[&group].is_offline()) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -371,8 +392,12 @@ async fn damage_on_a_majority_is_offline_and_says_so() {
         .await;
         for (n, node) in world.alive().enumerate() {
             let handle = node.partitions().find(partition);
-            assert!(handle.is_none_or(|handle| handle.marks().role != Role::Leader), "node {n} leads it");
+            assert!(
+                handle.is_none_or(|handle| handle.marks().role != Role::Leader),
+                "node {n} leads the offline partition"
+            );
         }
+
         // The rest of the cluster keeps working.
         let topic = world.topic("beta", 1, 3).await;
         fill(&world, TopicPartition { topic, partition: 0 }, 0, 3, 10).await;
@@ -391,6 +416,7 @@ async fn a_directory_that_is_back_ends_offline() {
         let mut expected = fill(&world, partition, 0, 20, 10).await;
         seal().await;
         let group = group_of(&world, partition);
+
         let placed = world.node(0).controller().metadata().groups[&group].nodes();
         let [.., first, second] = placed[..] else { panic!("{placed:?}") };
         let [first, second] = [first, second].map(|node| node.0 as usize - 1);
@@ -408,11 +434,13 @@ async fn a_directory_that_is_back_ends_offline() {
                 }
             })
             .await;
+
             world.crash(back);
             world.slots[back].disk = kept;
             world.start(back).await;
             let more = fill(&world, partition, expected.len(), 5, 10).await;
             expected.extend(more);
+
             whole(&world).await;
             for node in &placed {
                 serves(&world, node.0 as usize - 1, partition, &expected).await;
@@ -430,8 +458,10 @@ async fn a_voter_that_raft_does_not_have_becomes_one() {
         let (world, partition) = cluster(33).await;
         let group = group_of(&world, partition);
         let (leader, _) = world.leader(partition).await;
-        let (node, controller) = ((leader + 1) % 3, world.node(leader).controller());
+        let node = (leader + 1) % 3;
+        let controller = world.node(leader).controller();
         let lost = replicas_of(&world, node)[&group];
+
         let tell = |command| controller.execute(command, secs(5));
         tell(Command::ReplicaFaulty(ReplicaFaulty { group, replica: lost })).await.unwrap();
         let placement = || controller.metadata().groups[&group].clone();
@@ -440,8 +470,9 @@ async fn a_voter_that_raft_does_not_have_becomes_one() {
         let voters = placement().replicas.iter().map(|r| r.id).filter(|id| *id != lost).collect();
         tell(Command::Swapped(Swapped { group, voters })).await.unwrap();
         assert!(placement().replicas.iter().all(|r| r.state == ReplicaState::Voter));
+
         let members = || world.node(leader).0.manager.all()[&group].raft.role().borrow().members.clone();
-        assert!(!members().contains_key(&voter), "nobody has told Raft");
+        assert!(!members().contains_key(&voter), "Raft must not have the new voter yet");
         within(30, async {
             while !members().get(&voter).is_some_and(|member| member.voter) || members().contains_key(&lost) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -460,15 +491,18 @@ async fn a_panic_in_one_replica_fails_that_replica_alone() {
         let partition = |partition| TopicPartition { topic, partition };
         let mut expected = fill(&world, partition(0), 0, 5, 10).await;
         let mut others = fill(&world, partition(1), 0, 5, 10).await;
+
         let (leader, handle) = world.leader(partition(0)).await;
         let group = group_of(&world, partition(0));
         handle.panic();
         others.extend(fill(&world, partition(1), 5, 5, 10).await);
         expected.extend(fill(&world, partition(0), 5, 5, 10).await);
+
         // The failed replica is reopened from its disk.
         serves(&world, leader, partition(0), &expected).await;
         assert!(world.node(leader).0.manager.failed().is_empty());
-        // After a second failure in quick succession the replica stays closed, and all nodes hear of that.
+
+        // After a second failure in quick succession the replica stays closed, and all nodes learn of that.
         world.node(leader).partitions().find(partition(0)).unwrap().panic();
         expected.extend(fill(&world, partition(0), 10, 5, 10).await);
         within(30, async {
@@ -480,8 +514,9 @@ async fn a_panic_in_one_replica_fails_that_replica_alone() {
             }
         })
         .await;
+
         for n in 0..3 {
-            // The failed replica is back after its pause.
+            // The failed replica is back after its back-off.
             serves(&world, n, partition(0), &expected).await;
             serves(&world, n, partition(1), &others).await;
         }
@@ -499,6 +534,7 @@ async fn a_replica_that_fails_before_its_opening_has_ended_is_opened_again() {
         let mut expected = fill(&world, partition, 0, 5, 10).await;
         let group = group_of(&world, partition);
         let (n, _) = world.leader(partition).await;
+
         let manager = &world.node(n).0.manager;
         let replica = manager.all()[&group].replica;
         let fail = || manager.fail(crate::node::replicas::FailedReplica { group, replica, why: "a test".into() });
@@ -507,12 +543,14 @@ async fn a_replica_that_fails_before_its_opening_has_ended_is_opened_again() {
         let purpose = crate::controller::machine::Purpose::Partition(partition);
         let (opened, ()) = tokio::join!(manager.replace(group, replica, purpose), fail());
         opened.unwrap();
+
         within(5, async {
             while !manager.failed().contains(&group) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
         .await;
+
         expected.extend(fill(&world, partition, 5, 5, 10).await);
         serves(&world, n, partition, &expected).await;
     })
@@ -526,6 +564,7 @@ async fn the_controllers_replica_comes_back_though_the_metadata_are_older_than_w
         let topic = world.topic("alpha", 2, 3).await;
         let partition = |partition| TopicPartition { topic, partition };
         let expected = fill(&world, partition(0), 0, 5, 10).await;
+
         world.crash(2);
         world.start(2).await;
         // The controller's replica fails before it has learnt what was committed since its last checkpoint.
@@ -538,13 +577,16 @@ async fn the_controllers_replica_comes_back_though_the_metadata_are_older_than_w
                 }
             }
         };
+
         let replica = within(10, open).await;
-        assert!(world.node(2).controller().metadata().topic(topic).is_none(), "it knows of nothing yet");
+        assert!(world.node(2).controller().metadata().topic(topic).is_none(), "the metadata must still be stale");
         let failed_replica =
             || crate::node::replicas::FailedReplica { group: crate::controller::GROUP, replica, why: "a test".into() };
         world.node(2).0.manager.fail(failed_replica()).await;
+
         within(30, world.node(2).serving()).await;
         serves(&world, 2, partition(0), &expected).await;
+
         let later = world.topic("beta", 1, 3).await;
         let expected = fill(&world, TopicPartition { topic: later, partition: 0 }, 0, 5, 10).await;
         serves(&world, 2, TopicPartition { topic: later, partition: 0 }, &expected).await;
@@ -565,7 +607,8 @@ async fn replicas_whose_pauses_end_one_behind_the_other_come_back_all() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        // All replicas fail together, repeatedly; each one's pause ends slightly after that of the one before.
+
+        // All replicas fail together, repeatedly; each one's back-off ends slightly after that of the one before.
         for out in [0, 10, 20, 40] {
             within(10, all_are_back()).await;
             highwater_raft::clock::let_time_pass(Some((out, Duration::from_micros(600))));
@@ -601,9 +644,11 @@ async fn a_replica_that_fails_while_it_is_opened_stays_out_for_a_while() {
         let topic = world.topic("alpha", 1, 1).await;
         let partition = TopicPartition { topic, partition: 0 };
         world.leader(partition).await;
-        let (node, group) = (world.node(0), group_of(&world, partition));
+        let node = world.node(0);
+        let group = group_of(&world, partition);
         let manager = &node.0.manager;
         let replica = manager.all()[&group].replica;
+
         manager.close(group).await;
         // The manager cannot open the replica while another owner has it open.
         let taken = node.0.host.open(group, replica, Arc::new(Squatter)).await.unwrap();
@@ -614,6 +659,7 @@ async fn a_replica_that_fails_while_it_is_opened_stays_out_for_a_while() {
             }
         })
         .await;
+
         taken.close().await;
         world.leader(partition).await;
     })
@@ -627,7 +673,8 @@ async fn a_replica_whose_closing_nobody_waits_for_is_closed_and_opened_again() {
         let topic = world.topic("alpha", 1, 1).await;
         let partition = TopicPartition { topic, partition: 0 };
         let expected = fill(&world, partition, 0, 3, 10).await;
-        let (manager, group) = (&world.node(0).0.manager, group_of(&world, partition));
+        let manager = &world.node(0).0.manager;
+        let group = group_of(&world, partition);
         assert!(futures_util::FutureExt::now_or_never(manager.close(group)).is_none());
         assert!(!manager.all().contains_key(&group));
         serves(&world, 0, partition, &expected).await;

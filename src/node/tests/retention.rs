@@ -27,7 +27,7 @@ async fn until(what: &str, mut done: impl FnMut() -> Result<(), String>) {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("{what}: not within a minute: {}", done().unwrap_err());
+    panic!("timed out after a minute waiting until {what}: {}", done().unwrap_err());
 }
 
 fn check(good: bool, said: impl std::fmt::Debug) -> Result<(), String> {
@@ -55,6 +55,7 @@ async fn bytes_above_the_limit_leave_every_disk() {
         for n in 0..64 {
             assert_eq!(produce_surely(&world, partition, &large(n)).await.base_offset, Some(n as u64));
         }
+
         // At least the limit is retained, and at most one more segment plus the records that are not in segments yet.
         let small_enough = |world: &World| {
             let all = replicas(world, partition).into_iter();
@@ -64,31 +65,34 @@ async fn bytes_above_the_limit_leave_every_disk() {
             };
             check(all.len() == 3 && all.iter().all(good), &all)
         };
-        until("old segments go everywhere", || small_enough(&world)).await;
+        until("old segments are deleted on all replicas", || small_enough(&world)).await;
+
         let (_, leader) = world.leader(partition).await;
         let start = leader.marks().log_start;
         match leader.read(start - 1, 1 << 20) {
             Read::Refused(FetchError::OutOfRange { offset, log_start }) => {
                 assert_eq!((offset, log_start), (start - 1, start));
             }
-            _ => panic!("what was removed is not served"),
+            _ => panic!("deleted records must not be served"),
         }
         assert_eq!(leader.offset_at(Position::Earliest).await.unwrap().offset, start);
+
         for n in 0..3 {
             world.crash(n);
         }
         for n in 0..3 {
             world.start(n).await;
         }
+
         let (_, leader) = world.leader(partition).await;
-        assert!(leader.marks().log_start >= start, "the log start does not go back");
+        assert!(leader.marks().log_start >= start, "the log start must not decrease");
         let mut at = leader.marks().log_start;
         while at < 64 {
             let served = read(&leader, at).await;
             assert_eq!(values(&served[..1])[0], large(usize::try_from(at).unwrap()));
             at = served[0].offset_end;
         }
-        until("the files stay away", || small_enough(&world)).await;
+        until("the limit holds after the restart", || small_enough(&world)).await;
     })
     .await;
 }
@@ -106,9 +110,11 @@ async fn old_records_go_when_the_topic_says_so_and_stay_without_a_limit() {
         for n in 0..32 {
             produce_surely(&world, partition, &large(n)).await;
         }
+
         let (_, leader) = world.leader(partition).await;
         tokio::time::sleep(secs(10)).await;
-        assert_eq!(leader.marks().log_start, 0, "the config keeps everything");
+        assert_eq!(leader.marks().log_start, 0, "unlimited retention must keep all records");
+
         let before = segments(&world.slots[0], &leader);
         let alter = crate::controller::machine::AlterTopic {
             name: "alpha".parse().unwrap(),
@@ -117,9 +123,10 @@ async fn old_records_go_when_the_topic_says_so_and_stay_without_a_limit() {
             avoid: Default::default(),
         };
         world.node(0).controller().execute(Command::AlterTopic(alter), secs(20)).await.unwrap();
-        until("all are too old", || check(leader.marks().log_start == 32, leader.marks())).await;
+
+        until("all records expire", || check(leader.marks().log_start == 32, leader.marks())).await;
         let left = || segments(&world.slots[0], &leader);
-        until("their segments go", || check(left() <= 128 << 10, left())).await;
+        until("their segments are deleted", || check(left() <= 128 << 10, left())).await;
         assert!(before > 4 * (128 << 10), "{before} bytes were in segments");
         assert_eq!(produce(&leader, AckLevel::Quorum, "next").await.unwrap().base_offset, Some(32));
     })
@@ -137,6 +144,7 @@ async fn logs_of_group_coordinators_do_not_grow_for_ever() {
         while told.assigned.is_empty() {
             told = super::groups::beat(node, &one, &told).await;
         }
+
         let mine = told.assigned[0].clone();
         for n in 0..400_u64 {
             let commit = api::Commit {
@@ -157,13 +165,14 @@ async fn logs_of_group_coordinators_do_not_grow_for_ever() {
                 told = super::groups::beat(node, &one, &told).await;
             }
         }
+
         let coordinator = node.groups().coordinator_of(&"readers".parse().unwrap()).0;
         let folder = format!("groups/{:016x}-", coordinator.0);
         let files = || -> Vec<_> {
             let all = world.slots[0].disk.files().into_iter();
             all.filter(|(path, _)| path.starts_with(&folder) && path.ends_with(".seg")).collect()
         };
-        until("sealed segments go", || {
+        until("sealed segments are deleted", || {
             check(files().len() == 1 && !files()[0].0.contains("/0000000000000000-"), files())
         })
         .await;

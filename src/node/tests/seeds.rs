@@ -11,10 +11,11 @@ async fn a_majority_of_seeds_founds_nothing_and_the_last_one_does() {
         world.start(0).await;
         world.start(1).await;
         let serving = tokio::time::timeout(secs(300), world.node(0).serving()).await;
-        assert!(serving.is_err(), "two of three seeds made a cluster");
+        assert!(serving.is_err(), "two of three seeds must not create a cluster");
         for n in 0..2 {
             assert_eq!(world.node(n).controller().metadata().cluster_id, None);
         }
+
         world.start(2).await;
         for n in 0..3 {
             within(30, world.node(n).serving()).await;
@@ -33,7 +34,8 @@ async fn seeds_that_disagree_about_the_cluster_say_so_and_end() {
         for n in 0..3 {
             world.start(n).await;
         }
-        // A node keeps answering its peers until its program has seen the failure.
+
+        // A node keeps responding to its peers until its program has seen the failure.
         tokio::time::sleep(secs(5)).await;
         let ended = within(30, world.node(2).run()).await;
         assert!(
@@ -58,11 +60,17 @@ async fn seeds_with_another_lease_say_so_and_end() {
         for n in 0..3 {
             world.start(n).await;
         }
-        // A node keeps answering its peers until its program has seen the failure.
+
+        // A node keeps responding to its peers until its program has seen the failure.
         tokio::time::sleep(secs(5)).await;
         for n in 0..3 {
             let ended = within(30, world.node(n).run()).await.unwrap_err();
-            assert!(ended.to_string().contains("another [raft] than this node"), "node {}: {ended}", n + 1);
+            let message = ended.to_string();
+            assert!(
+                message.starts_with("config mismatch") && message.ends_with("in [raft]"),
+                "node {}: {message}",
+                n + 1
+            );
         }
     })
     .await;
@@ -75,6 +83,7 @@ async fn a_node_with_the_disk_of_another_says_whose_it_is_and_ends() {
         for n in 0..3 {
             world.node(n).stop().await.unwrap();
         }
+
         let disk = world.slots[1].disk.restart_losing_unsynced(world.slots[0].env.clone());
         let config = world.slots[0].config.clone();
         world.slots.clear();
@@ -82,6 +91,7 @@ async fn a_node_with_the_disk_of_another_says_whose_it_is_and_ends() {
         let boot = BootId(9);
         let network = world.hub.join(config.node.id.into(), boot, &env);
         let started = Node::builder(config).env(env).boot(boot).disk(disk).network(network).start().await;
+
         let said = started.err().map(|error| error.to_string());
         assert!(said.unwrap().contains("the data directory belongs to node 2, and the config says node 1; give"));
     })

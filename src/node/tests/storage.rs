@@ -16,6 +16,7 @@ async fn a_full_disk_refuses_produce_in_time_and_takes_it_again_with_room() {
         let topic = world.topic("alpha", 1, 1).await;
         let (_, handle) = world.leader(TopicPartition { topic, partition: 0 }).await;
         produce(&handle, AckLevel::Quorum, "before").await.unwrap();
+
         world.slots[0].disk.fill_up(true);
         tokio::time::sleep(secs(2)).await;
         let refused = produce(&handle, AckLevel::Quorum, "full").await.unwrap_err();
@@ -23,7 +24,8 @@ async fn a_full_disk_refuses_produce_in_time_and_takes_it_again_with_room() {
         assert_eq!(refused.refused().code, Code::DiskFull);
         assert!(refused.refused().code.is_retriable() && matches!(refused.reaction(), Reaction::Retry { .. }));
         assert!(refused.advice().contains("free space"), "{}", refused.advice());
-        assert_eq!(values(&read(&handle, 0).await), ["before"], "readers are served");
+        assert_eq!(values(&read(&handle, 0).await), ["before"], "reads must still be served");
+
         // Nothing is written meanwhile: the node must notice the free space by itself.
         tokio::time::sleep(secs(30)).await;
         world.slots[0].disk.fill_up(false);
@@ -40,12 +42,14 @@ async fn a_storage_error_of_one_node_leaves_the_others_serving() {
         let topic = world.topic("alpha", 1, 3).await;
         let partition = TopicPartition { topic, partition: 0 };
         produce_surely(&world, partition, "before").await;
+
         let (failing, handle) = world.leader(partition).await;
         world.slots[failing].disk.fail_next_sync();
         let _ = produce(&handle, AckLevel::Quorum, "maybe").await;
         let ended = within(30, world.node(failing).run()).await.unwrap_err();
         assert!(matches!(ended, NodeError::Storage(_)), "{ended:?}");
         assert!(ended.advice().contains("check the disk"), "{}", ended.advice());
+
         world.crash(failing);
         produce_surely(&world, partition, "after").await;
         let (_, leader) = world.leader(partition).await;
@@ -82,15 +86,19 @@ async fn what_a_hanging_disk_holds_up_is_bounded_in_bytes_and_refused_above() {
         let (_, handle) = world.leader(TopicPartition { topic, partition: 0 }).await;
         let node = world.node(0);
         let mut producer = link(node).await;
+
         world.slots[0].disk.stall(secs(20));
         let produce = api::Produce { topic, partition: 0, ack: AckLevel::Leader, timeout_ms: 60_000 };
         for _ in 0..64 {
             send(&mut producer, produce.clone(), Some(batch(&"v".repeat(100 << 10)).into_bytes())).await;
         }
+
         tokio::time::sleep(secs(5)).await;
         let taken = node.pools().produce.taken();
-        assert!(taken <= POOL && taken > POOL / 2, "{taken} bytes wait");
-        let (mut acknowledged, mut refused) = (0, 0);
+        assert!(taken <= POOL && taken > POOL / 2, "{taken} bytes in flight");
+
+        let mut acknowledged = 0;
+        let mut refused = 0;
         for _ in 0..64 {
             match within(60, producer.link.receiver.receive()).await.unwrap().message {
                 Message::Produced(_) => acknowledged += 1,
@@ -101,7 +109,8 @@ async fn what_a_hanging_disk_holds_up_is_bounded_in_bytes_and_refused_above() {
                 other => panic!("{other:?}"),
             }
         }
-        assert!(acknowledged >= 5 && refused > acknowledged, "{acknowledged} acknowledged, {refused} refused");
+
+        assert!(acknowledged >= 5 && refused > acknowledged, "{acknowledged} acknowledged, {refused} rejected");
         tokio::time::sleep(secs(1)).await;
         assert_eq!((node.pools().produce.taken(), handle.marks().high_watermark), (0, acknowledged));
     })
@@ -118,10 +127,12 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_follows_once_it_moves_again()
         produce_surely(&world, partition, "before").await;
         let (stuck, old) = world.leader(partition).await;
         let epoch = old.marks().epoch;
+
         world.slots[stuck].disk.stall(secs(HANGS));
         let hung = tokio::time::Instant::now();
         // This write starts a flush that hangs. The other two nodes are a majority, so it is acknowledged anyway.
         produce(&old, AckLevel::Quorum, "under way").await.unwrap();
+
         let next = async {
             loop {
                 let others = world.slots.iter().enumerate().filter(|(n, _)| *n != stuck);
@@ -137,11 +148,13 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_follows_once_it_moves_again()
             }
         };
         let leader = within(5, next).await;
-        assert!(hung.elapsed() < secs(3), "another leads after {:?}", hung.elapsed());
+        assert!(hung.elapsed() < secs(3), "failover took {:?}", hung.elapsed());
+
         for n in 0..50 {
             produce(&leader, AckLevel::Quorum, &format!("after {n}")).await.unwrap();
         }
-        assert!(hung.elapsed() < secs(5), "the others are as fast as ever: {:?}", hung.elapsed());
+        assert!(hung.elapsed() < secs(5), "the new leader must not be slowed: {:?}", hung.elapsed());
+
         // When its disk recovers, the old leader learns of the new term and catches up.
         tokio::time::sleep_until(hung + secs(HANGS)).await;
         let caught_up = async {
@@ -150,6 +163,7 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_follows_once_it_moves_again()
             }
         };
         within(10, caught_up).await;
+
         let expected: Vec<String> =
             ["before".into(), "under way".into()].into_iter().chain((0..50).map(|n| format!("after {n}"))).collect();
         assert_eq!(values(&read(&old, 0).await), expected);
@@ -181,6 +195,7 @@ async fn whoever_gives_up_a_close_leaves_it_to_the_next_who_asks() {
                 world.slots[0].disk.fail_next_sync();
                 let _ = node.directory().note("a-note", bytes::Bytes::from_static(b"x")).await;
             }
+
             let first = match fails {
                 true => given_up(polls, node.run()).await,
                 false => given_up(polls, node.shutdown()).await,
@@ -188,7 +203,7 @@ async fn whoever_gives_up_a_close_leaves_it_to_the_next_who_asks() {
             let second = within(10, node.stop()).await;
             assert_eq!(node.phases().now(), Phase::Stopped, "after {polls} polls");
             let told = [first, Some(second)].into_iter().flatten().any(|ended| ended.is_err());
-            assert_eq!(told, fails, "why it ended is told after {polls} polls");
+            assert_eq!(told, fails, "the failure must be reported after {polls} polls");
         }
     })
     .await;

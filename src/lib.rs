@@ -1,13 +1,13 @@
-//! A message broker whose log is replicated by Raft: a client, and nodes that live inside your program.
+//! A message broker with a Raft-replicated log: the client, and nodes that can be embedded in your program.
 //!
 //! | to | see |
 //! |---|---|
-//! | connect to a cluster, produce, consume, have records pushed | [`client`] |
+//! | connect to a cluster, produce, consume, subscribe to pushed records | [`client`] |
 //! | run a cluster or a node in your program, and connect actors to it | [`embed`], [`node`] |
-//! | test a service against a cluster that fails, in virtual time | `testing`, with the feature of that name |
+//! | test a service against injected cluster faults, in virtual time | `testing`, with the feature of that name |
 //!
-//! With `default-features = false, features = ["client"]` only the client is built. Whole programs are in the folder
-//! `examples`.
+//! With `default-features = false, features = ["client"]` only the client is built. Complete programs are in the
+//! `examples` directory.
 //!
 //! ```
 //! use highwater::{NewTopic, Position, Record, TopicName, embed::LocalCluster};
@@ -15,15 +15,15 @@
 //!
 //! const ORDERS: TopicName = TopicName::from_static("orders");
 //! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let folder = tempfile::tempdir()?;
-//! // Three nodes in this process. Their certificates, ports and records are kept in the folder.
-//! let cluster = LocalCluster::open(folder.path(), 3).await?;
+//! # let data_dir = tempfile::tempdir()?;
+//! // Three nodes in this process. Their certificates, ports and records are stored in the directory.
+//! let cluster = LocalCluster::open(data_dir.path(), 3).await?;
 //! let client = cluster.client().await?;
 //! client.admin().create_topic(NewTopic::new(ORDERS)).await?;
 //!
 //! let producer = client.producer().build();
 //! let receipt = producer.send(Record::new(ORDERS, "2 apples")).await?;
-//! receipt.await?; // on disk on a majority
+//! receipt.await?; // stored on disk by a majority of replicas
 //!
 //! let mut consumer = client.consumer().follow([ORDERS], Position::Earliest).await?;
 //! let orders = consumer.poll(Duration::from_secs(30)).await?;
@@ -31,7 +31,7 @@
 //! cluster.shutdown().await?;
 //! # Ok(()) }
 //! ```
-#![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test fails by panicking"))]
+#![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests fail by panicking"))]
 // The only exceptions are system calls that inject faults in `chaos::real`, which is part of the command line.
 #![cfg_attr(feature = "cli", deny(unsafe_code))]
 #![cfg_attr(not(feature = "cli"), forbid(unsafe_code))]
@@ -46,7 +46,7 @@ pub use client::{
 };
 pub use types::{AckLevel, GroupName, NodeId, Position, TopicName};
 
-// Hidden modules are the broker's inside: they are public for the `chaos` crate and for tests.
+// Hidden modules are the broker's internals: they are public for the `chaos` crate and for tests.
 // In layer order, lowest first: a module uses those above it (`tests/tidy.rs` has the list).
 pub mod advice;
 #[cfg(feature = "client")]

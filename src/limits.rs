@@ -26,7 +26,7 @@ pub const RECORDS_BYTES_MAX: u32 = 16 * MIB;
 /// Minimum size of an uncompressed record: one byte each for length, attributes, two deltas, null key, null value and
 /// header count.
 pub const RECORD_BYTES_MIN: u32 = 7;
-/// Base-2 logarithm of the largest window, in bytes, that a zstd frame may ask for: the window may be as large as
+/// Base-2 logarithm of the largest window, in bytes, that a zstd frame may request: the window may be as large as
 /// `RECORDS_BYTES_MAX`.
 pub const ZSTD_WINDOW_LOG_MAX: u32 = 24;
 /// Maximum number of headers on a record that this crate builds. A decoded header takes 56 bytes of memory for as few
@@ -38,17 +38,17 @@ pub const RECORD_HEADERS_READ_MAX: u32 = 64 * KIB;
 // ---- releases
 
 /// Feature level of this release. Nodes exchange it, so that no log entry is written that replicas of an older release
-/// would refuse; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
+/// would reject; a node that reports none has level 0. Level 1 adds the setting `message.timestamp.after.max.ms`; level
 /// 2 adds work queues and the replicated commands for Kafka's clients.
 pub const FEATURE_LEVEL: u32 = 2;
 
-/// Feature level that the replicated commands for Kafka's clients need: deleting committed offsets, storing a group's
-/// members with their assignments, resuming a producer.
+/// Feature level that the replicated commands for Kafka's clients need: deleting committed offsets, storing a consumer
+/// group's members with their assignments, resuming a producer.
 pub const KAFKA_COMMANDS_SINCE: u32 = 2;
 
-// ---- topics and groups
+// ---- topics and consumer groups
 
-/// Prefix of the names of the broker's own topics and groups: clients cannot create such names.
+/// Prefix of the names of the broker's own topics and consumer groups: clients cannot create such names.
 pub const RESERVED_PREFIX: &str = "__";
 /// Default number of partitions of a new topic: a single one keeps all records in order.
 pub const PARTITIONS_DEFAULT: u32 = 1;
@@ -56,8 +56,8 @@ pub const PARTITIONS_DEFAULT: u32 = 1;
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 1_000;
 /// Maximum number of partition replicas on one node: a replica that has ever been active takes 1.2–1.4 MB of memory.
 pub const REPLICAS_PER_NODE_MAX: u32 = 4_000;
-/// Maximum number of topics, and of pairs of group and topic, that get a metric label of their own, so that a scrape
-/// stays small. Further topics share one label; of the pairs, those with the least lag are left out.
+/// Maximum number of topics, and of pairs of consumer group and topic, that get a metric label of their own, so that a
+/// scrape stays small. Further topics share one label; of the pairs, those with the least lag are left out.
 pub const NAMED_IN_METRICS_MAX: usize = 200;
 /// Upper estimate of the memory of a replica that has ever been active, in bytes.
 pub const REPLICA_BYTES: u32 = 1_400_000;
@@ -70,7 +70,7 @@ pub const REPLICATION_FACTOR_DEFAULT: u32 = 3;
 pub const REPLICATION_FACTOR_MAX: u32 = 7;
 /// Retention by age, in milliseconds: 7 days, as Kafka's users expect.
 pub const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
-/// Interval at which a leader looks for records to remove, in milliseconds.
+/// Interval at which a leader checks for records to remove, in milliseconds.
 pub const RETENTION_CHECK_MS_DEFAULT: u64 = 30_000;
 /// Default for how far a record's timestamp may be ahead of the broker's clock, in milliseconds: 1 hour, as in Kafka
 /// since KIP-937. A timestamp further ahead comes from a wrong clock, or is in another unit.
@@ -84,22 +84,22 @@ pub const CLOCK_DOUBT_MS: u64 = 3_600_000;
 /// Maximum number of idempotent producers that a partition remembers: 10,000 with five batches each are about 1 MB of
 /// checkpoint.
 pub const PRODUCERS_PER_PARTITION_MAX: u32 = 10_000;
-/// Silence after which a partition forgets a producer, in milliseconds: 1 day, longer than any client retries.
+/// Idle time after which a partition forgets a producer, in milliseconds: 1 day, longer than any client retries.
 pub const PRODUCER_EXPIRY_MS: u64 = 24 * 3_600_000;
 /// Number of producers up to which a partition expires none: some Kafka clients never recover from being forgotten.
 pub const PRODUCERS_KEPT: u32 = 1_000;
-/// Number of a producer's latest batches whose offsets a partition remembers for answering retries: as many as Kafka's
-/// clients have in flight.
+/// Number of a producer's latest batches whose offsets a partition remembers for responding to retries: as many as
+/// Kafka's clients have in flight.
 pub const PRODUCER_BATCHES_REMEMBERED: u32 = 5;
-/// Time that a group waits for a member that lost its connection, in milliseconds.
+/// Time that a consumer group waits for a member that lost its connection, in milliseconds.
 pub const SESSION_GRACE_MS_DEFAULT: u64 = 10_000;
-/// Shortest session timeout that a member may ask for, in milliseconds: a shorter one would expire before a missing
-/// answer is noticed.
+/// Shortest session timeout that a member may request, in milliseconds: a shorter one would expire before a missing
+/// response is noticed.
 pub const SESSION_GRACE_MS_MIN: u64 = 1_000;
-/// Longest session timeout that a member may ask for, in milliseconds: nobody reads a dead member's partitions until it
+/// Longest session timeout that a member may request, in milliseconds: nobody reads a dead member's partitions until it
 /// expires.
 pub const SESSION_GRACE_MS_MAX: u64 = 30 * 60_000;
-/// Time that a group without members keeps its offsets, in milliseconds: 7 days, as Kafka's users expect.
+/// Time that a consumer group without members keeps its offsets, in milliseconds: 7 days, as Kafka's users expect.
 pub const GROUP_RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
 /// Maximum number of consumer groups of one coordinator: each takes about 1 KiB of its checkpoint, and more for its
 /// offsets.
@@ -123,13 +123,13 @@ pub const QUEUE_RUNS_MAX: usize = 100_000;
 pub const QUEUE_LEASED_MAX: usize = 100_000;
 /// Maximum number of records that one request can settle or renew.
 pub const QUEUE_SETTLED_MAX: usize = 10_000;
-/// Cap on the pause between two attempts at a record, in milliseconds: 10 minutes. The pause doubles with each failure
-/// up to this cap, before jitter; a queue whose first pause is longer keeps that pause.
+/// Cap on the delay between two attempts at a record, in milliseconds: 10 minutes. The delay doubles with each failure
+/// up to this cap, before jitter; a queue whose initial backoff is longer keeps that delay.
 pub const QUEUE_PAUSE_MS_MAX: u64 = 600_000;
-/// Maximum number of a partition's dead records that wait to be copied to the dead-letter topic. At the limit the queue
-/// pauses deliveries.
+/// Maximum number of a partition's records that are waiting to be copied to the dead-letter topic. At the limit the
+/// queue pauses deliveries.
 pub const QUEUE_DYING_MAX: u64 = 1_000;
-/// Maximum number of a partition's records that wait behind an earlier record with the same key, at most 16 bytes of
+/// Maximum number of a partition's records that are blocked by an earlier record with the same key, at most 16 bytes of
 /// memory each. At the limit a queue that keeps the order of keys reads the keys of no further records.
 pub const QUEUE_PARKED_MAX: usize = 2_000_000;
 /// Size of a node's cache of decoded batches for queues, in bytes. It holds two batches of the largest size, or one
@@ -143,11 +143,11 @@ pub const QUEUE_REASON_BYTES_MAX: usize = 500;
 
 // ---- requests
 
-/// Maximum bytes of a frame's head in the native protocol. The head holds a request's fields (names and numbers), never
-/// its records.
+/// Maximum bytes of a frame's encoded message in the native protocol. The message holds a request's fields (names and
+/// numbers), never its records.
 pub const FRAME_HEAD_BYTES_MAX: u32 = MIB;
-/// Maximum bytes of an answer's head for clients of protocol version 2 and later: it may list all topics or groups of a
-/// large cluster.
+/// Maximum bytes of a response's encoded message for clients of protocol version 2 and later: it may list all topics or
+/// groups of a large cluster.
 pub const ANSWER_HEAD_BYTES_MAX: u32 = 32 * MIB;
 /// Maximum bytes of a frame's body: the batches of one request.
 pub const FRAME_BODY_BYTES_MAX: u32 = 64 * MIB;
@@ -171,8 +171,8 @@ pub const CONNECTIONS_KEPT: u32 = 100;
 /// Flow-control budget of all client connections together, in bytes. Each new connection gets an equal share as its
 /// window, from [`CONNECTION_WINDOW_BYTES_MIN`] to [`CONNECTION_WINDOW_BYTES_MAX`].
 pub const CONNECTION_WINDOWS_BYTES: u32 = 256 * MIB;
-/// Smallest flow-control window of a connection, in bytes, used when many connections are open. It still holds a whole
-/// batch.
+/// Smallest flow-control window of a connection, in bytes, used when many connections are open. It still holds a
+/// complete batch.
 pub const CONNECTION_WINDOW_BYTES_MIN: u32 = MIB;
 /// Largest flow-control window of a connection, in bytes, used when few connections are open. It can saturate a fast
 /// network between sites.
@@ -187,7 +187,7 @@ pub const POOL_SHARE: u64 = 8;
 /// they mean "never", and could overflow a clock.
 pub const PATIENCE_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
-// ---- back-pressure: bytes taken at admission and held to the answer
+// ---- back-pressure: bytes reserved at admission and held until the response
 
 /// Default size of a node's pool for produce requests in flight, in bytes.
 pub const PRODUCE_POOL_BYTES_DEFAULT: u64 = 64 * MIB as u64;
@@ -230,7 +230,7 @@ pub const CACHE_BYTES_DEFAULT: u64 = 256 * MIB as u64;
 /// Default size of the cache of the newest batches, in bytes per node: consumers at the end of their partitions are
 /// served from it. Most of these batches share their memory with the cache of log entries.
 pub const TAIL_BYTES_DEFAULT: u64 = 64 * MIB as u64;
-/// Free bytes of the data directory's file system below which produce is refused (retriable).
+/// Free bytes of the data directory's file system below which produce is rejected (retriable).
 pub const FREE_BYTES_MIN_DEFAULT: u64 = 1_024 * MIB as u64;
 
 // ---- Raft: for one site, a dead leader is replaced within about a second
@@ -262,7 +262,7 @@ pub const CERTIFIED_NAME_BYTES_MAX: usize = 40;
 /// Exclusive upper bound of node ids. The first replica ids of seeds are their node ids; all later replica ids begin
 /// here.
 pub const NODE_ID_END: u32 = 1 << 16;
-/// Maximum number of a cluster's seeds: the first voters of the controller group.
+/// Maximum number of a cluster's seeds: the first voters of the controller's Raft group.
 pub const SEEDS_MAX: usize = 7;
 /// Id of the controller's Raft group.
 pub const CONTROLLER_GROUP: u64 = 0;
@@ -271,7 +271,7 @@ pub const COORDINATORS_MAX: u64 = 16;
 /// Lowest Raft group id that is given to a partition.
 pub const PARTITION_GROUP_MIN: u64 = 1_024;
 /// Number of low bits of a producer id that are a counter. The 23 bits above them come from the cluster id, so that two
-/// clusters do not give out the same ids.
+/// clusters do not issue the same ids.
 pub const PRODUCER_COUNTER_BITS: u32 = 40;
 /// Number of producer ids that a node reserves from the controller at a time.
 pub const PRODUCER_ID_BLOCK: u64 = 1_000;
@@ -296,23 +296,26 @@ const _: () = {
     assert!(BATCH_BYTES_MAX <= RECORDS_BYTES_MAX);
     assert!(RECORDS_BYTES_MAX <= i32::MAX as u32, "lengths inside a batch are signed 32-bit numbers");
     assert!(1 << ZSTD_WINDOW_LOG_MAX <= RECORDS_BYTES_MAX);
-    assert!(BATCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a batch fits into a frame");
-    assert!(FETCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a fetch response fits into a frame");
-    assert!(FETCH_PARTITION_BYTES_MAX >= BATCH_BYTES_MAX, "a whole batch is always returned");
+    assert!(BATCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a batch must fit in a frame");
+    assert!(FETCH_BYTES_MAX <= FRAME_BODY_BYTES_MAX, "a fetch response must fit in a frame");
+    assert!(FETCH_PARTITION_BYTES_MAX >= BATCH_BYTES_MAX, "a fetch must be able to return a complete batch");
     assert!(FETCH_PARTITION_BYTES_MAX <= FETCH_BYTES_MAX);
-    assert!(PRODUCE_POOL_BYTES_DEFAULT >= FRAME_BODY_BYTES_MAX as u64, "the largest request is admitted");
+    assert!(PRODUCE_POOL_BYTES_DEFAULT >= FRAME_BODY_BYTES_MAX as u64, "the pool must fit the largest request");
     assert!(RESPONSE_POOL_BYTES_DEFAULT >= FETCH_BYTES_MAX as u64);
-    assert!(RESPONSE_POOL_BYTES_DEFAULT >= ANSWER_HEAD_BYTES_MAX as u64, "the longest list has room");
+    assert!(RESPONSE_POOL_BYTES_DEFAULT >= ANSWER_HEAD_BYTES_MAX as u64, "the pool must fit the largest response");
     assert!(CONTROL_POOL_BYTES_DEFAULT >= FRAME_HEAD_BYTES_MAX as u64);
     assert!(CONNECTION_WINDOW_BYTES_MIN >= BATCH_BYTES_MAX && CONNECTION_WINDOW_BYTES_MAX <= CONNECTION_WINDOWS_BYTES);
     assert!(REQUEST_BYTES_MIN <= BATCH_BYTES_MAX);
-    assert!(TAIL_BYTES_DEFAULT >= 4 * BATCH_BYTES_MAX as u64, "some batches are hot");
+    assert!(TAIL_BYTES_DEFAULT >= 4 * BATCH_BYTES_MAX as u64, "the tail cache must hold several batches");
     assert!(SESSION_GRACE_MS_MIN <= SESSION_GRACE_MS_DEFAULT && SESSION_GRACE_MS_DEFAULT <= SESSION_GRACE_MS_MAX);
     assert!(WAL_FILE_BYTES_DEV <= WAL_FILE_BYTES_DEFAULT);
-    assert!(WAL_FILE_BYTES_DEV >= 4 * BATCH_BYTES_MAX as u64, "a flush of some batches fits into a file");
+    assert!(WAL_FILE_BYTES_DEV >= 4 * BATCH_BYTES_MAX as u64, "a WAL file must hold a flush of several batches");
     assert!(SEGMENT_BYTES_DEFAULT >= WAL_FILE_BYTES_DEFAULT);
-    assert!(HEARTBEAT_MS_DEFAULT * 2 <= SUSPICION_MS_DEFAULT, "one lost heartbeat is no death");
-    assert!(SUSPICION_MS_DEFAULT <= ELECTION_MS_MAX_DEFAULT, "else the lease has run out long before");
+    assert!(HEARTBEAT_MS_DEFAULT * 2 <= SUSPICION_MS_DEFAULT, "one lost heartbeat must not make a node suspected");
+    assert!(
+        SUSPICION_MS_DEFAULT <= ELECTION_MS_MAX_DEFAULT,
+        "a failed leader must be suspected by the time its lease expires"
+    );
     assert!(ELECTION_MS_MIN_DEFAULT < ELECTION_MS_MAX_DEFAULT);
     assert!(REPLICATION_FACTOR_DEFAULT <= REPLICATION_FACTOR_MAX);
     assert!(CONTROLLER_GROUP + COORDINATORS_MAX < PARTITION_GROUP_MIN);

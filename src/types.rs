@@ -28,7 +28,7 @@ pub(crate) fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, rmp_s
 /// Encodes a value as MessagePack with the names of its fields, so that a reader can skip those that it does not know.
 #[cfg(feature = "node")]
 pub(crate) fn encode(value: &(impl Serialize + ?Sized)) -> bytes::Bytes {
-    rmp_serde::to_vec_named(value).expect("plain values in memory always encode").into()
+    rmp_serde::to_vec_named(value).expect("encoding a value to memory cannot fail").into()
 }
 
 /// Whether a number is zero; for `skip_serializing_if`, so that a new field changes no encoding until it is used.
@@ -109,6 +109,7 @@ mod serde_bytes_16 {
                 Ok(out)
             }
         }
+
         deserializer.deserialize_bytes(Sixteen)
     }
 }
@@ -172,7 +173,7 @@ pub enum Position {
     /// The log start: the first offset that retention left.
     #[serde(rename = "e")]
     Earliest,
-    /// The high watermark at the time of asking.
+    /// The high watermark at the time of the request.
     #[serde(rename = "l")]
     Latest,
     /// Exactly this offset.
@@ -191,11 +192,12 @@ impl FromStr for Position {
             "earliest" => Ok(Self::Earliest),
             "latest" => Ok(Self::Latest),
             _ => match text.strip_prefix('@') {
-                Some(ms) => {
-                    ms.parse().map(Self::Time).map_err(|_| format!("{ms:?} is not a time in milliseconds since 1970"))
-                }
+                Some(ms) => ms
+                    .parse()
+                    .map(Self::Time)
+                    .map_err(|_| format!("invalid timestamp {ms:?}: expected milliseconds since the Unix epoch")),
                 None => text.parse().map(Self::Offset).map_err(|_| {
-                    format!("{text:?} is not a position: use earliest, latest, an offset, or @MILLISECONDS")
+                    format!("invalid position {text:?}: expected earliest, latest, an offset, or @MILLISECONDS")
                 }),
             },
         }
@@ -213,7 +215,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// Sentinel for the `delivered` offset in a group member's assignment, which says how far the partition's records were
+/// Sentinel for the `delivered_offset` in a group member's assignment, which says how far the partition's records were
 /// delivered to earlier members. It means that this is unknown.
 pub const DELIVERED_UNKNOWN: u64 = u64::MAX;
 

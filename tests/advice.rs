@@ -1,5 +1,5 @@
-//! All texts that a user can read when something goes wrong, in one place to read and to judge:
-//! `tests/snapshots/advice__texts.snap`. `tests/tidy.rs` holds that no variant of a public error is left out.
+//! Collects the message and advice of every public error in one snapshot for review:
+//! `tests/snapshots/advice__texts.snap`.
 
 #![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
@@ -30,10 +30,11 @@ use std::{fmt, fmt::Write as _, io, time::Duration};
 #[test]
 fn texts() {
     let mut out = String::new();
+
     say(&mut out, "raft: open a log", opening_a_log());
     say(&mut out, "raft: create a log", creating_a_log());
     say(&mut out, "raft: read a log", reading_a_log());
-    say(&mut out, "raft: open a group", opening_a_group());
+    say(&mut out, "raft: open a Raft group", opening_a_group());
     say(&mut out, "raft: barrier", at_a_barrier());
     say(&mut out, "raft: change members", changing_members());
     say(&mut out, "raft: transfer", transferring());
@@ -41,13 +42,14 @@ fn texts() {
     say(
         &mut out,
         "raft: machines",
-        [machine::Damaged { what: "partition checkpoint", why: "it ends in a field".into() }],
+        [machine::Damaged { what: "partition checkpoint", why: "unexpected end of input".into() }],
     );
     say(&mut out, "raft: send", sends_of_a_network());
     say(&mut out, "raft: call", calls());
     say(&mut out, "raft: trust", trust());
     say(&mut out, "raft: identity", identities());
     say(&mut out, "raft: start a network", starting_a_network());
+
     say(&mut out, "names", names());
     say(&mut out, "batches", batches());
     say(&mut out, "records", records());
@@ -61,14 +63,16 @@ fn texts() {
     say(&mut out, "between nodes", between_nodes());
     say(&mut out, "settings", settings());
     say(&mut out, "listeners", listeners());
+
     say(&mut out, "partition: produce", produce_at_partition());
     say(&mut out, "partition: fetch", fetch_at_partition());
     say(&mut out, "partition: lead", leading());
-    say(&mut out, "partition: refusals", refusals_of_partition());
+    say(&mut out, "partition: rejections", refusals_of_partition());
     say(&mut out, "controller", at_controller());
-    say(&mut out, "controller: refusals", refusals_of_controller());
-    say(&mut out, "group: refusals", refusals_of_group());
+    say(&mut out, "controller: rejections", refusals_of_controller());
+    say(&mut out, "consumer group: rejections", refusals_of_group());
     say(&mut out, "node", at_node());
+
     say(&mut out, "client: connect", connecting());
     say(&mut out, "client: request", requests());
     say(&mut out, "client: topics", lookups());
@@ -76,18 +80,23 @@ fn texts() {
     say(&mut out, "client: produce", produce_at_client());
     say(&mut out, "client: flush", [FlushError { failures: 3, first: client::ProduceError::Closed }]);
     say(&mut out, "client: consume", consume_at_client());
-    say(&mut out, "client: administer", administering());
-    say(&mut out, "client: work", working());
+    say(&mut out, "client: admin", administering());
+    say(&mut out, "client: worker", working());
     say(&mut out, "embed: publish", publishing());
+
     insta::assert_snapshot!(out);
 }
 
 fn say<E: Advice + fmt::Display + fmt::Debug>(out: &mut String, title: &str, errors: impl IntoIterator<Item = E>) {
     writeln!(out, "== {title}").unwrap();
     for error in errors {
-        let (text, advice) = (error.to_string(), error.advice());
+        let text = error.to_string();
+        let advice = error.advice();
         assert!(!text.is_empty() && !advice.is_empty(), "{error:?}");
-        assert!(!text.ends_with('.') && !advice.ends_with('.'), "no full stop: {error:?}: {text}: {advice}");
+        assert!(
+            !text.ends_with('.') && !advice.ends_with('.'),
+            "must not end with a period: {error:?}: {text}: {advice}"
+        );
         writeln!(out, "{text}\n    {:?}: {advice}", error.reaction()).unwrap();
     }
 }
@@ -97,7 +106,7 @@ fn topic() -> TopicName {
 }
 
 fn refused() -> Refused {
-    Refused::new(Code::NotLeader, "node 2 leads")
+    Refused::new(Code::NotLeader, "node 2 is the leader")
 }
 
 fn failed() -> io::Error {
@@ -108,7 +117,7 @@ fn opening_a_log() -> Vec<log::OpenError> {
     use log::OpenError;
     vec![
         OpenError::Io(failed()),
-        OpenError::Damaged { file: "directory".into(), why: "its checksum does not match".into() },
+        OpenError::Damaged { file: "directory".into(), why: "checksum mismatch".into() },
         OpenError::Version { file: "wal/7".into(), found: 9, known: 1 },
     ]
 }
@@ -130,11 +139,12 @@ fn reading_a_log() -> Vec<log::ReadError> {
 
 fn opening_a_group() -> Vec<group::OpenError> {
     use group::OpenError;
-    let (group, replica) = (GroupId(1_024), ReplicaId(65_536));
+    let group = GroupId(1_024);
+    let replica = ReplicaId(65_536);
     vec![
         OpenError::AlreadyOpen { group, replica },
         OpenError::Log { group, source: log::CreateError::Dead { group, replica } },
-        OpenError::Start { group, why: "partition checkpoint: it ends in a field".into() },
+        OpenError::Start { group, why: "partition checkpoint: unexpected end of input".into() },
     ]
 }
 
@@ -233,7 +243,7 @@ fn identities() -> Vec<tls::IdentityError> {
         IdentityError::Pem { what: "private key", why: "no items found".into() },
         IdentityError::Key(rustls::Error::General("keys may not be consistent".into())),
         IdentityError::Own(tls::NotTrusted::Expired { whose: "node 1".into(), seconds_ago: 90 }),
-        IdentityError::Tls("no cipher suite is left".into()),
+        IdentityError::Tls("no usable cipher suite".into()),
     ]
 }
 
@@ -242,7 +252,7 @@ fn starting_a_network() -> Vec<quic::StartError> {
     vec![
         StartError::Identity(tls::IdentityError::Pem { what: "private key", why: "no items found".into() }),
         StartError::Bind { address: ([127, 0, 0, 1], 7421).into(), error: io::ErrorKind::AddrInUse.into() },
-        StartError::Mtu { mtu: 1_000, why: "QUIC needs 1200" },
+        StartError::Mtu { mtu: 1_000, why: "QUIC requires at least 1200" },
         StartError::Tls("no initial cipher suite found".into()),
         StartError::Thread(failed()),
     ]
@@ -278,7 +288,7 @@ fn records() -> Vec<RecordsError> {
     vec![
         RecordsError::Compressed { codec: Compression::Zstd, why: "unknown frame".into() },
         RecordsError::TooLarge { bytes_max: 16_777_216 },
-        RecordsError::Malformed { index: 2, position: 77, what: "the key" },
+        RecordsError::Malformed { index: 2, position: 77, what: "invalid key length" },
         RecordsError::Trailing { extra: 9 },
     ]
 }
@@ -296,7 +306,7 @@ fn certificates() -> Vec<TlsError> {
     vec![
         TlsError::Read { file: "certs/ca.pem".into(), why: "No such file or directory".into() },
         TlsError::Write { file: "certs/ca.pem".into(), why: "Permission denied".into() },
-        TlsError::Pem { file: "certs/ca.pem".into(), what: "certificate", why: "there is none in it".into() },
+        TlsError::Pem { file: "certs/ca.pem".into(), what: "certificate", why: "no items found".into() },
         TlsError::Refused { why: "keys may not be consistent".into() },
         TlsError::AuthorityExists { file: "certs/ca.pem".into() },
         TlsError::OtherAuthority { file: "certs/ca.pem".into(), cluster: "orders".into() },
@@ -309,7 +319,7 @@ fn frames() -> Vec<FrameError> {
     vec![
         FrameError::Version { found: 9 },
         FrameError::UnknownKind { found: 200 },
-        FrameError::TooLong { what: "head", len: u32::MAX, max: 1_048_576 },
+        FrameError::TooLong { what: "message", len: u32::MAX, max: 1_048_576 },
         FrameError::CutOff { found: 3, expected: 16 },
         FrameError::Head { kind: Kind::Hello, why: "invalid type".into() },
     ]
@@ -318,7 +328,7 @@ fn frames() -> Vec<FrameError> {
 fn between_nodes() -> Vec<PeerClientError> {
     vec![
         PeerClientError::Unreachable { node: NodeId(2) },
-        PeerClientError::NoAnswer { node: NodeId(2), why: "the connection broke".into() },
+        PeerClientError::NoAnswer { node: NodeId(2), why: "connection lost".into() },
     ]
 }
 
@@ -380,7 +390,7 @@ fn refusals_of_controller() -> Vec<highwater::controller::machine::Refusal> {
     vec![
         Refusal::NotBootstrapped,
         Refusal::Bootstrapped { cluster_id: 77 },
-        Refusal::BadBootstrap { why: "there are 1 to 16 coordinators of consumer groups" },
+        Refusal::BadBootstrap { why: "expected 1 to 16 consumer group coordinators" },
         Refusal::BadNode { node: NodeId(0) },
         Refusal::UnknownNode { node: NodeId(4) },
         Refusal::TopicExists { name: name() },
@@ -436,7 +446,7 @@ fn at_controller() -> Vec<ExecuteError> {
     vec![
         ExecuteError::Refused(Refused::new(
             Code::TopicExists,
-            "topic orders exists; choose another name, or alter the topic",
+            "topic orders already exists; choose another name, or alter the topic",
         )),
         ExecuteError::NotLeader { leader: Some(NodeId(2)) },
         ExecuteError::NoQuorum,
@@ -449,13 +459,13 @@ fn at_node() -> Vec<NodeError> {
         NodeError::Directory("creating /data: permission denied".into()),
         NodeError::Log(log::OpenError::Version { file: "wal/7".into(), found: 9, known: 1 }),
         NodeError::Replica(group::OpenError::Start { group: GroupId(7), why: "the disk is slow".into() }),
-        NodeError::Network(quic::StartError::Mtu { mtu: 9_000, why: "more is lost silently" }),
+        NodeError::Network(quic::StartError::Mtu { mtu: 9_000, why: "larger packets are silently dropped" }),
         NodeError::Storage(io::Error::other("writing wal/7: no space left on device")),
         NodeError::Identity("the certificate is for node 2, not for node 1".into()),
         NodeError::Listen { what: "listener 127.0.0.1:7420".into(), why: "address in use".into() },
         NodeError::OtherConfig { node: NodeId(2), sections: "[raft]" },
         NodeError::OtherCluster { stored: 1, found: 2 },
-        NodeError::Refused { why: "0 is not a node id: they are 1 to 65535".into() },
+        NodeError::Refused { why: "invalid node id 0: expected 1 to 65535".into() },
         NodeError::Threads("arbiter 0 has stopped".into()),
     ]
 }
@@ -494,7 +504,7 @@ fn requests() -> Vec<RequestError> {
 fn lookups() -> Vec<LookupError> {
     vec![
         LookupError::UnknownTopic { topic: topic() },
-        LookupError::Unreachable { topic: topic(), why: "no node answers".into() },
+        LookupError::Unreachable { topic: topic(), why: "no node responded".into() },
     ]
 }
 
@@ -521,7 +531,7 @@ fn produce_at_client() -> Vec<client::ProduceError> {
     let too_large = |maybe_appended| ProduceError::Refused {
         topic: topic(),
         partition: 3,
-        refused: Refused::new(Code::BatchTooLarge, "a batch of 2000000 bytes, the topic takes 1048576"),
+        refused: Refused::new(Code::BatchTooLarge, "batch is too large: 2000000 bytes, the limit is 1048576"),
         maybe_appended,
     };
     let offline = |maybe_appended| ProduceError::Offline {
@@ -530,12 +540,13 @@ fn produce_at_client() -> Vec<client::ProduceError> {
         refused: Refused::offline(&[NodeId(2), NodeId(3)], 3),
         maybe_appended,
     };
+
     vec![
         too_large(true),
         too_large(false),
         timed_out(true),
         timed_out(false),
-        ProduceError::OutcomeUnknown { topic: topic(), partition: 3, last: "no answer".into() },
+        ProduceError::OutcomeUnknown { topic: topic(), partition: 3, last: "no response".into() },
         offline(true),
         offline(false),
         ProduceError::Batch(BuildError::Empty),
@@ -547,7 +558,9 @@ fn administering() -> Vec<AdminError> {
     let topic = || "orders".to_owned();
     vec![
         AdminError::Lookup(LookupError::UnknownTopic { topic: self::topic() }),
-        AdminError::Request(RequestError::Refused { refused: Refused::new(Code::TopicExists, "topic orders exists") }),
+        AdminError::Request(RequestError::Refused {
+            refused: Refused::new(Code::TopicExists, "topic orders already exists"),
+        }),
         AdminError::NoLeader { topic: topic(), partition: 3, why: "node 2 is not reachable: it was shut down".into() },
         AdminError::Partition { topic: topic(), partition: 3, refused: Refused::offline(&[NodeId(2), NodeId(3)], 3) },
     ]
@@ -579,7 +592,7 @@ fn publishing() -> Vec<highwater::embed::PublishError> {
 }
 
 fn consume_at_client() -> Vec<ConsumeError> {
-    let (topic, partition) = (topic, 3);
+    let partition = 3;
     vec![
         ConsumeError::Lookup(LookupError::UnknownTopic { topic: topic() }),
         ConsumeError::UnknownPartition { topic: topic(), partition },

@@ -1,9 +1,9 @@
-//! Stored formats of the replicated machines, byte for byte: their commands and their checkpoints. A difference here is
-//! a new format: raise the machine's version, or add a field that older releases skip and remove the file.
+//! Byte-for-byte tests of the stored formats of the replicated state machines: commands and checkpoints. A difference
+//! means a new format: raise the machine's version, or add a field that older releases skip and remove the file.
 //!
 //! `HIGHWATER_GOLDEN=write` writes files that are missing.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use bytes::Bytes;
 use highwater::{
@@ -20,8 +20,9 @@ use highwater_raft::{
 };
 use std::{collections::BTreeSet, fmt::Debug};
 
-/// Commands and checkpoint of a machine are the stored ones, and all kinds of commands that it knows are among them.
-/// `later` is for fields that came without a new version, `elsewhere` are kinds that other files have.
+/// Asserts that a machine's commands and checkpoint match the golden files, and that `commands` cover every command
+/// kind. `suffix` marks a checkpoint with fields that were added without a new version; `kinds_tested_elsewhere` are
+/// covered by other golden files.
 fn check<M: Machine<Reply: Debug> + Default>(
     name: &str,
     version: u8,
@@ -34,33 +35,38 @@ fn check<M: Machine<Reply: Debug> + Default>(
         format!("{kind} {}\n", digits.collect::<String>())
     });
     golden_text(&format!("machines/{name}-commands.hex"), &lines.collect::<String>());
+
     let mut machine = M::default();
     for (n, command) in (1..).zip(commands) {
         let reply = machine.apply(At { index: n, term: 3, stamp_ms: 1_000 * n }, command, &mut Vec::new());
         let said = format!("{reply:?}");
         assert!(!said.contains("Malformed") && !said.contains("UnknownCommand"), "{name}, command {n}: {said}");
     }
+
     let is_known = |kind: &u8| {
         let command = Command { kind: *kind, body: Bytes::new() };
         let reply = M::default().apply(At { index: 1, term: 3, stamp_ms: 0 }, &command, &mut Vec::new());
         !format!("{reply:?}").contains("UnknownCommand")
     };
     let known: BTreeSet<u8> = (0..=u8::MAX).filter(is_known).collect();
-    let said = commands.iter().map(|command| command.kind).chain(elsewhere.iter().copied());
-    assert_eq!(known, said.collect(), "{name}: kinds, and those in the file");
+    let covered_kinds = commands.iter().map(|command| command.kind).chain(elsewhere.iter().copied());
+    assert_eq!(known, covered_kinds.collect(), "{name}: golden files must cover every command kind");
 
     let written = machine.checkpoint();
     golden(&format!("machines/{name}-checkpoint-v{version}{later}.hex"), &written);
     assert_eq!(written[0], version);
+
     let mut restored = M::default();
     restored.restore(&written).unwrap();
-    assert_eq!(restored.checkpoint(), written, "{name}: what is read is written the same");
-    // A map of one entry more: a field of a later release.
-    let mut later = written.to_vec();
-    assert_eq!(later[1] & 0xf0, 0x80, "a small map");
-    later[1] += 1;
-    later.extend([0xa2, b'z', b'z', 0x07]);
-    M::default().restore(&later.into()).unwrap_or_else(|e| panic!("{name}: a field that it does not know: {e}"));
+    assert_eq!(restored.checkpoint(), written, "{name}: checkpoint must round-trip");
+
+    // Add a map entry, as a later release would for a new field.
+    let mut extended = written.to_vec();
+    assert_eq!(extended[1] & 0xf0, 0x80, "checkpoint must be a MessagePack fixmap");
+    extended[1] += 1;
+    extended.extend([0xa2, b'z', b'z', 0x07]);
+    M::default().restore(&extended.into()).unwrap_or_else(|e| panic!("{name}: failed to skip an unknown field: {e}"));
+
     let mut newer = written.to_vec();
     newer[0] += 100;
     let refused = M::default().restore(&newer.into()).unwrap_err().to_string();
@@ -77,6 +83,7 @@ fn partition_machine() {
         builder.producer(producer.map(|(id, sequence)| Producer { id: ProducerId(id), epoch: 0, sequence }));
         partition::produce(builder.build().unwrap().into_bytes())
     };
+
     let commands = [
         batch(None, 2),
         batch(Some((7, 0)), 3),
@@ -85,6 +92,7 @@ fn partition_machine() {
         partition::Trim { offset: 3 }.command(),
         partition::ExpireProducers { before_ms: 3_500 }.command(),
     ];
+
     check::<partition::PartitionMachine>(
         "partition",
         partition::CHECKPOINT_VERSION,
@@ -104,7 +112,8 @@ fn partition_machine() {
         version: 0,
     };
     let step = |first, end, change| Step { first, end, change };
-    let (lease, reason) = (3 << 32 | 1, || "exit code 1".into());
+    let lease = 3 << 32 | 1;
+    let reason = || "exit code 1".into();
     let steps = vec![
         step(0, 2, Change::Lease { lease, until_ms: 10_000 }),
         step(0, 1, Change::Accept),
@@ -117,6 +126,7 @@ fn partition_machine() {
         step(7, 9, Change::Lease { lease: lease + 1, until_ms: 12_000 }),
         step(8, 9, Change::Return),
     ];
+
     let burial = Burial { producer: ProducerId(9), topic: TopicId([3; 16]), partition: 1, first: 1 };
     let commands = [
         attach(64).command(),
@@ -126,6 +136,7 @@ fn partition_machine() {
         BuryBy { queue: 64, burial }.command(),
         Detach { queue: 65, version: 0 }.command(),
     ];
+
     let elsewhere = [partition::TRIM, partition::EXPIRE_PRODUCERS, partition::RESUME];
     let version = partition::CHECKPOINT_VERSION_QUEUES;
     check::<partition::PartitionMachine>("partition-queues", version, "", &elsewhere, &commands);
@@ -149,6 +160,7 @@ fn controller_machine() {
         addresses: addresses(node),
     };
     let name = |name: &str| name.parse().unwrap();
+
     let commands = [
         C::Bootstrap(controller::Bootstrap { cluster_id: 0x1234, seeds: [1, 2, 3].map(seed).into(), coordinators: 2 }),
         C::RegisterNode(controller::RegisterNode {
@@ -182,7 +194,8 @@ fn controller_machine() {
         C::TakeProducerBlock(controller::TakeProducerBlock { node: NodeId(2) }),
     ];
     let mut commands: Vec<Command> = commands.iter().map(C::encode).collect();
-    // A damaged replica, and its way to another one.
+
+    // A damaged replica is replaced.
     let mut machine = controller::ControllerMachine::default();
     for command in &commands {
         machine.apply(At { index: 1, term: 3, stamp_ms: 0 }, command, &mut Vec::new());
@@ -190,15 +203,20 @@ fn controller_machine() {
     let faulty = machine.metadata().groups[&GroupId(1_024)].replicas[0].id;
     let faulty = C::ReplicaFaulty(controller::ReplicaFaulty { group: GroupId(1_024), replica: faulty }).encode();
     machine.apply(At { index: 1, term: 3, stamp_ms: 0 }, &faulty, &mut Vec::new());
+
     let replicas = &machine.metadata().groups[&GroupId(1_024)].replicas;
     let newest = replicas.iter().map(|replica| replica.id).max().unwrap();
     let voters: std::collections::BTreeSet<ReplicaId> = replicas.iter().map(|replica| replica.id).collect();
     commands.push(faulty);
     commands.push(C::ReplicaCaughtUp(controller::ReplicaCaughtUp { group: GroupId(1_024), replica: newest }).encode());
     commands.push(C::Swapped(controller::Swapped { group: GroupId(1_024), voters }).encode());
-    // Another directory: of two replicas one is not replaced, and is sound when the old one is back.
-    let (node, directory) = (NodeId(2), DirectoryId(22));
+
+    // A node registers with a new directory: one of its two replicas is not replaced, and is healthy again if the old
+    // directory returns.
+    let node = NodeId(2);
+    let directory = DirectoryId(22);
     commands.push(C::RegisterNode(controller::RegisterNode { node, directory, addresses: addresses(2) }).encode());
+
     check::<controller::ControllerMachine>(
         "controller",
         controller::CHECKPOINT_VERSION,
@@ -206,6 +224,7 @@ fn controller_machine() {
         &[controller::RAISE_LEVEL],
         &commands,
     );
+
     let others: Vec<_> = commands.iter().map(|command| command.kind).collect();
     let raise = [C::RaiseLevel(controller::RaiseLevel { level: 2 }).encode()];
     check::<controller::ControllerMachine>("controller-level", 2, "", &others, &raise);
@@ -214,7 +233,8 @@ fn controller_machine() {
 #[test]
 fn coordinator_machine() {
     use coordinator::Command as C;
-    let (orders, gone) = (TopicId([1; 16]), TopicId([2; 16]));
+    let orders = TopicId([1; 16]);
+    let gone = TopicId([2; 16]);
     let at = |partition| TopicPartition { topic: orders, partition };
     let group = |name: &str| name.parse().unwrap();
     let member = |name: &str| name.parse().unwrap();
@@ -240,6 +260,7 @@ fn coordinator_machine() {
         leader_epoch: 4,
         metadata: "by hand".into(),
     };
+
     let commands = [
         C::TopicsChanged(coordinator::TopicsChanged {
             version: 3,
@@ -284,6 +305,7 @@ fn coordinator_machine() {
         C::Delete(coordinator::Delete { group: group("brief") }),
         C::TopicsChanged(coordinator::TopicsChanged { version: 4, set: Vec::new(), gone: vec![gone] }),
     ];
+
     let commands = commands.iter().map(C::encode).collect::<Vec<_>>();
     check::<coordinator::CoordinatorMachine>(
         "home",
@@ -292,8 +314,9 @@ fn coordinator_machine() {
         &[coordinator::DELETE_OFFSETS, coordinator::STORE_ROSTER],
         &commands,
     );
+
     let mut machine = coordinator::CoordinatorMachine::default();
     machine.restore(&golden_bytes("machines/home-checkpoint-v2.hex").into()).unwrap();
     let idle = machine.groups().values().filter_map(|group| group.idle_since_ms());
-    assert_eq!(idle.collect::<Vec<_>>(), [0], "nobody knows since when");
+    assert_eq!(idle.collect::<Vec<_>>(), [0], "old checkpoints do not record when a consumer group became idle");
 }

@@ -1,6 +1,7 @@
-//! The layers of `src/ARCHITECTURE.md` and the purity of machines, checked over the paths that the source names.
+//! Checks the module layers of `src/ARCHITECTURE.md` and the purity of state machines, based on the paths in the
+//! source.
 
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 #[path = "tidy/source.rs"]
 mod source;
@@ -27,43 +28,45 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "broker",
-        "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer auth quota",
+        "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer auth \
+         quota",
     ),
     (
         "session",
-        "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer auth quota \
-         broker",
+        "types clock advice limits batch config metrics runtime api replica controller partition consumer_group peer auth \
+         quota broker",
     ),
-    // A gateway reaches partitions, groups and the controller only through broker and session.
+    // A gateway reaches partitions, consumer groups and the controller only through broker and session.
     ("gateway", "types clock advice limits batch config metrics tls runtime api wire auth quota broker session"),
     (
         "node",
-        "types clock advice limits batch config metrics tls runtime api wire replica controller partition consumer_group peer auth quota \
-         broker session gateway",
+        "types clock advice limits batch config metrics tls runtime api wire replica controller partition consumer_group \
+         peer auth quota broker session gateway",
     ),
     ("client", "types clock advice limits batch tls api wire"),
-    // In-process clients dial the nodes that a program holds.
+    // In-process clients connect to the nodes that are embedded in the program.
     ("embed", "types clock advice limits batch api wire client node config tls"),
-    // The CA that a client of the command line believes comes from a file.
+    // The command line loads its trusted CA from a file.
     ("cli", "types clock advice limits batch tls client chaos"),
     // Chaos tests find and start clusters as the command line does.
     ("chaos", "types clock advice limits batch config tls api wire client cli"),
 ];
-/// Parts of the command line that start nodes or make their files.
+/// Subcommands that start nodes or create their files.
 const CLI_WITH_NODE: &[&str] = &["serve", "dev", "cert", "config"];
 /// Modules that may use highwater-raft.
 const USE_RAFT: &[&str] =
     &["advice", "replica", "controller", "partition", "consumer_group", "peer", "node", "testing"];
-/// Its parts for every layer: the seams and the ids.
+/// Items of highwater-raft that every layer may use: the clock and environment abstractions, and the ids.
 const RAFT_SEAMS: &[&str] =
     &["clock", "env", "observe", "signatures_by_inner", "NodeId", "GroupId", "ReplicaId", "BootId", "DirectoryId"];
-/// Its parts for machines.
+/// Items of highwater-raft that state machines may use.
 const RAFT_FOR_MACHINES: &[&str] = &["machine", "NodeId", "GroupId", "ReplicaId", "DirectoryId", "Payload"];
-/// Modules whose machines are replicated: even the word `now` is wrong there.
+/// Modules whose state machines are replicated: even the identifier `now` is forbidden there.
 const REPLICATED: &[&str] = &["controller", "partition", "consumer_group"];
 
-/// Names that no machine uses.
-const IMPURE: &str = "SystemTime Env rand random random_u64 random_below random_bytes now_ms actix HashMap HashSet spawn sleep async tracing";
+/// Identifiers that no state machine may use.
+const IMPURE: &str = "SystemTime Env rand random random_u64 random_below random_bytes now_ms actix \
+                      HashMap HashSet spawn sleep async tracing";
 
 #[test]
 fn modules_keep_to_their_layers_and_machines_are_pure() {
@@ -85,7 +88,7 @@ fn has(list: &str, name: &str) -> bool {
     list.split_whitespace().any(|listed| listed == name)
 }
 
-/// Module of the root crate that a file belongs to, and its part of it: `cli` and `dev` for `src/cli/dev.rs`.
+/// Module of the root crate that a file belongs to, and its submodule: `cli` and `dev` for `src/cli/dev.rs`.
 fn module(file: &str) -> Option<(&str, &str)> {
     let mut names = file.strip_prefix("src/")?.trim_end_matches(".rs").split('/');
     Some((names.next()?, names.next().unwrap_or_default()))
@@ -94,7 +97,8 @@ fn module(file: &str) -> Option<(&str, &str)> {
 fn layers(file: &str, path: &[&str]) -> Option<&'static str> {
     let (own, part) = module(file).filter(|(own, _)| !has("lib main released testing", own))?;
     let layer = |module: &str| LAYERS.iter().find(|(modules, _)| has(modules, module));
-    let Some((_, below)) = layer(own) else { return Some("this module needs a line in LAYERS") };
+    let Some((_, below)) = layer(own) else { return Some("module is missing from LAYERS") };
+
     let starts_nodes = own == "cli" && CLI_WITH_NODE.contains(&part);
     let is_below = match *path {
         ["crate", "node" | "config", ..] if starts_nodes => true,
@@ -102,24 +106,24 @@ fn layers(file: &str, path: &[&str]) -> Option<&'static str> {
         ["highwater_raft", used, ..] => starts_nodes || USE_RAFT.contains(&own) || RAFT_SEAMS.contains(&used),
         _ => true,
     };
-    (!is_below).then_some("a module uses only what stands below it")
+    (!is_below).then_some("a module may only depend on lower layers")
 }
 
 fn seams(file: &str, path: &[&str]) -> Option<&'static str> {
     let within = |places: &str| places.split(' ').any(|place| file.contains(place));
     match *path {
         ["openraft" | "openraft_rt" | "openraft_rt_tokio", ..] if !within("raft/src/openraft raft/src/lib.rs") => {
-            Some("openraft is named only in raft/src/openraft")
+            Some("openraft may only be used in raft/src/openraft")
         }
         ["kafka_wire" | "kafka_wire_core", ..] if !within("src/gateway/kafka") => {
-            Some("Kafka's codec is named only in src/gateway/kafka")
+            Some("the Kafka codec may only be used in src/gateway/kafka")
         }
         [.., "Instant", "now"] if !within("src/clock.rs raft/src/env.rs /testing/ /fuzz/ chaos/") => {
-            Some("time comes from clock::now(), which a simulation moves with each look")
+            Some("use clock::now(), which the simulator advances on every call")
         }
         ["crate", "chaos", "checker" | "history", ..] => None,
         ["crate" | "highwater" | "highwater_raft", _, ..] if within("src/chaos/checker src/chaos/history") => {
-            Some("the checker judges histories alone: it knows neither the broker nor planted bugs")
+            Some("the checker may depend only on histories, not on the broker or injected bugs")
         }
         _ => None,
     }
@@ -137,7 +141,7 @@ fn purity(file: &str, path: &[&str]) -> Option<&'static str> {
         ["tokio", ..] | ["std", "fs" | "net" | "thread", ..] => false,
         _ => true,
     };
-    (!is_pure).then_some("a machine is a pure function of its inputs; time and randomness come in as arguments")
+    (!is_pure).then_some("a state machine must be a pure function of its inputs; pass time and randomness as arguments")
 }
 
 #[test]
@@ -172,6 +176,7 @@ fn the_rules_find_what_is_planted() {
     for (path, text) in bad {
         assert!(!planted(path, text).is_empty(), "{path}: {text}");
     }
+
     let good = [
         (
             "src/batch/mod.rs",
@@ -214,8 +219,13 @@ fn the_files_of_the_log_import_each_other_in_no_circle() {
         let mut used = source.paths.iter().filter(|(_, path)| path[0] == "super").filter_map(|(_, path)| path.get(1));
         used.any(|used| used == file || exports().any(|path| path[0] == file && path[1] == *used))
     };
+
     while let Some(leaf) = left.iter().position(|source| !left.iter().any(|other| imports(source, &name(other)))) {
         left.remove(leaf);
     }
-    assert_eq!(left.iter().map(name).collect::<Vec<_>>(), [""; 0], "these are in a circle, or import from one");
+    assert_eq!(
+        left.iter().map(name).collect::<Vec<_>>(),
+        [""; 0],
+        "these files are in an import cycle, or import from one"
+    );
 }

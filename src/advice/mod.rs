@@ -18,11 +18,11 @@ pub enum Reaction {
         /// How long to wait first, in milliseconds.
         after_ms: u32,
     },
-    /// The same request may succeed elsewhere: find the leader (or the group's coordinator) again, then retry.
+    /// The same request may succeed elsewhere: find the leader (or the consumer group's coordinator) again, then retry.
     Refresh,
     /// The request itself is wrong or not allowed: it will never succeed unchanged.
     Reject,
-    /// The caller must stop: going on would give wrong answers or lose data.
+    /// The caller must stop: continuing would give wrong results or lose data.
     Stop,
 }
 
@@ -47,7 +47,7 @@ pub trait Advice {
 impl Advice for NameError {
     fn advice(&self) -> String {
         match self {
-            Self::Empty { what } => format!("give the {what} a name"),
+            Self::Empty { what } => format!("specify a {what} name"),
             Self::TooLong { what, .. } => format!("choose a {what} name of at most {NAME_BYTES_MAX} bytes"),
             Self::Character { what, .. } => format!("use only letters, digits, '.', '_' and '-' in the {what} name"),
             Self::Reserved { what, .. } => format!("choose another {what} name"),

@@ -6,26 +6,26 @@
 use super::{Advice, Reaction};
 use highwater_raft::{NodeId, ReplicaId, group, log, machine, transport};
 
-/// Reaction to a transient error: retry after a short pause.
+/// Reaction to a transient error: retry after a short delay.
 const SOON: Reaction = Reaction::Retry { after_ms: 200 };
 
 fn ask_leader(hint: Option<(ReplicaId, NodeId)>) -> String {
     match hint {
-        Some((_, node)) => format!("ask node {node}: it leads"),
-        None => "wait until the group has a leader, then ask there".into(),
+        Some((_, node)) => format!("send the request to the leader, node {node}"),
+        None => "wait until the Raft group has elected a leader, then send the request to it".into(),
     }
 }
 
 fn check_reachable(node: NodeId) -> String {
-    format!("check that node {node} runs and that its peer ports are open to this node")
+    format!("check that node {node} is running and that its peer ports are reachable from this node")
 }
 
 fn try_again(node: NodeId) -> String {
-    format!("try again; if it stays so, read the log of node {node}")
+    format!("retry; if the problem persists, check the logs of node {node}")
 }
 
 fn ask_another() -> String {
-    "ask another replica of the group, and read this node's log for why this one is gone".into()
+    "use another replica of the Raft group, and check this node's logs for why this replica stopped".into()
 }
 
 impl Advice for log::OpenError {
@@ -36,16 +36,16 @@ impl Advice for log::OpenError {
     fn advice(&self) -> String {
         match self {
             Self::Io(_) => {
-                "check that all of `node.data_dir` can be read and written and that its disk has room, then \
-                            start the node again"
+                "check that everything in `node.data_dir` is readable and writable and that the disk has free space, \
+                 then restart the node"
                     .into()
             }
             Self::Damaged { .. } => {
-                "start the node with an empty `node.data_dir`, so that its replicas come back from \
-                                     other nodes, and keep the damaged one until they have"
+                "restart the node with an empty `node.data_dir` to restore its replicas from other nodes, and keep the \
+                 damaged directory until they are restored"
                     .into()
             }
-            Self::Version { .. } => "start the release that wrote `node.data_dir`, or a later one".into(),
+            Self::Version { .. } => "run the release that wrote `node.data_dir`, or a later one".into(),
         }
     }
 }
@@ -61,8 +61,8 @@ impl Advice for log::CreateError {
     fn advice(&self) -> String {
         match self {
             Self::Exists { existing, wanted, .. } => format!("remove replica {existing} before creating {wanted}"),
-            Self::Dead { .. } => "give the new replica an id that none had before".into(),
-            Self::Io(_) => "check the disk, then start the node again: it keeps all that it acknowledged".into(),
+            Self::Dead { .. } => "use a replica id that has never been used before".into(),
+            Self::Io(_) => "check the disk, then restart the node; no acknowledged data is lost".into(),
         }
     }
 }
@@ -77,9 +77,9 @@ impl Advice for log::ReadError {
 
     fn advice(&self) -> String {
         match self {
-            Self::BelowStart { start } => format!("go on at offset {start}"),
-            Self::Damaged { .. } => "read from another replica; this one is repaired from its peers".into(),
-            Self::Io(_) => "read from another replica and look at this node's disk".into(),
+            Self::BelowStart { start } => format!("resume reading at offset {start}"),
+            Self::Damaged { .. } => "read from another replica; this one will be repaired from its peers".into(),
+            Self::Io(_) => "read from another replica and check this node's disk".into(),
         }
     }
 }
@@ -95,11 +95,10 @@ impl Advice for group::OpenError {
 
     fn advice(&self) -> String {
         match self {
-            Self::AlreadyOpen { .. } => "use the replica that is open, or close it first".into(),
+            Self::AlreadyOpen { .. } => "use the open replica, or close it first".into(),
             Self::Log { source, .. } => source.advice(),
             Self::Start { .. } => {
-                "read the node's log: a damaged replica is replaced from its peers, any other can be opened again"
-                    .into()
+                "check the node's logs: a damaged replica is rebuilt from its peers; otherwise, retry opening it".into()
             }
         }
     }
@@ -116,7 +115,7 @@ impl Advice for group::BarrierError {
     fn advice(&self) -> String {
         match self {
             Self::NotLeader { hint } => ask_leader(*hint),
-            Self::NoQuorum { .. } => "try again; if it stays so, start the nodes that are down".into(),
+            Self::NoQuorum { .. } => "retry; if the problem persists, start the nodes that are down".into(),
             Self::Gone { .. } => ask_another(),
         }
     }
@@ -134,9 +133,11 @@ impl Advice for group::ChangeError {
     fn advice(&self) -> String {
         match self {
             Self::NotLeader { hint } => ask_leader(*hint),
-            Self::InProgress => "wait until the change before is done, then look at the members and ask again".into(),
-            Self::Impossible { .. } => "keep one voter at least, and add each new one as a learner first".into(),
-            Self::TimedOut { .. } => "look at the members before asking again: it may have happened".into(),
+            Self::InProgress => {
+                "wait for the pending membership change to finish, then check the members and retry".into()
+            }
+            Self::Impossible { .. } => "keep at least one voter, and add each new voter as a learner first".into(),
+            Self::TimedOut { .. } => "check the membership before retrying: the change may have been applied".into(),
             Self::Gone { .. } => ask_another(),
         }
     }
@@ -154,11 +155,11 @@ impl Advice for group::TransferError {
     fn advice(&self) -> String {
         match self {
             Self::NotLeader { hint } => ask_leader(*hint),
-            Self::NotVoter { .. } => "choose one of the group's voters".into(),
+            Self::NotVoter { .. } => "choose one of the Raft group's voters".into(),
             Self::NotReady { .. } => {
-                "wait until its node is alive and its log has caught up, or choose another voter".into()
+                "wait until the target's node is alive and its log has caught up, or choose another voter".into()
             }
-            Self::TimedOut { .. } => "wait until one is elected, and see who it is before trying again".into(),
+            Self::TimedOut { .. } => "wait for the election, and check which node is the leader before retrying".into(),
             Self::Gone { .. } => ask_another(),
         }
     }
@@ -183,7 +184,7 @@ impl Advice for machine::Damaged {
     }
 
     fn advice(&self) -> String {
-        "keep the other nodes of the group running: the replica is replaced from them".into()
+        "keep the other nodes of the Raft group running: the replica will be rebuilt from them".into()
     }
 }
 
@@ -199,12 +200,14 @@ impl Advice for transport::SendError {
 
     fn advice(&self) -> String {
         match self {
-            Self::UnknownPeer { node } => format!("check that node {node} is one of the cluster"),
+            Self::UnknownPeer { node } => format!("check that node {node} is a member of the cluster"),
             Self::NotConnected { node } => check_reachable(*node),
             Self::Full { node, .. } => {
-                format!("wait until some of it is sent; if it stays so, check node {node} and the network to it")
+                format!(
+                    "wait for the send queue to drain; if it stays full, check node {node} and the network path to it"
+                )
             }
-            Self::TooLarge { limit, .. } => format!("send at most {limit} bytes at once"),
+            Self::TooLarge { limit, .. } => format!("send at most {limit} bytes per message"),
         }
     }
 }
@@ -223,9 +226,11 @@ impl Advice for transport::rpc::CallError {
             Self::NotSent(error) => error.advice(),
             Self::Down { node, .. } => check_reachable(*node),
             Self::TimedOut { node, .. } => try_again(*node),
-            Self::Dropped { .. } => "find out who serves it now, and whether it was done, then ask again".into(),
+            Self::Dropped { .. } => {
+                "check which node now handles the request and whether it took effect, then retry".into()
+            }
             Self::NotServed { node, .. } => {
-                format!("wait until node {node} has started; if it stays so, bring all nodes to the same version")
+                format!("wait for node {node} to start; if the problem persists, run the same version on all nodes")
             }
         }
     }
@@ -235,18 +240,17 @@ impl Advice for transport::tls::NotTrusted {
     fn advice(&self) -> String {
         match self {
             Self::OtherCa { .. } => {
-                "make all nodes' certificates with one CA, and give each node its certificate".into()
+                "sign all node certificates with the same CA, and install that CA's certificate on every node".into()
             }
-            Self::Expired { whose, .. } => format!("make a new certificate for {whose} with `highwater cert node`"),
-            Self::NotYetValid { .. } => "set the clocks of both machines right".into(),
+            Self::Expired { whose, .. } => format!("issue a new certificate for {whose} with `highwater cert node`"),
+            Self::NotYetValid { .. } => "synchronize the clocks of both machines".into(),
             Self::OtherCluster { .. } => {
-                "make `cluster.name` the same on all nodes, and their certificates for that name".into()
+                "set the same `cluster.name` on all nodes, and issue their certificates for that name".into()
             }
             Self::OtherNode { .. } => {
-                "check `node.id`, the addresses that nodes tell each other, and which certificate each of them has"
-                    .into()
+                "check `node.id`, the advertised peer addresses, and which certificate is installed on each node".into()
             }
-            Self::NoNode | Self::Other { .. } => "make the node's certificate with `highwater cert node`".into(),
+            Self::NoNode | Self::Other { .. } => "issue the node's certificate with `highwater cert node`".into(),
         }
     }
 }
@@ -259,14 +263,19 @@ impl Advice for transport::tls::IdentityError {
     fn advice(&self) -> String {
         match self {
             Self::ClusterName { .. } => {
-                "choose a `cluster.name` that certificates can carry, and make them for it with `highwater cert`".into()
+                "choose a `cluster.name` that is valid in certificates, and issue them for it with `highwater cert`"
+                    .into()
             }
             Self::Pem { what, .. } => {
-                format!("name a PEM file with the {what} in [tls], or make a new one with `highwater cert`")
+                format!(
+                    "point [tls] to a PEM file that contains the {what}, or generate a new one with `highwater cert`"
+                )
             }
-            Self::Key(_) => "name the certificate and the key that were made together by `highwater cert`".into(),
+            Self::Key(_) => {
+                "configure a matching certificate and key, as generated together by `highwater cert`".into()
+            }
             Self::Own(error) => error.advice(),
-            Self::Tls(_) => "report it with the node's log".into(),
+            Self::Tls(_) => "report this as a bug and attach the node's logs".into(),
         }
     }
 }
@@ -283,13 +292,13 @@ impl Advice for transport::quic::StartError {
         match self {
             Self::Identity(error) => error.advice(),
             Self::Bind { address, .. } => format!(
-                "stop what uses UDP port {} on this machine (another node?), or choose another `node.peer_bind` or \
-                 `node.control_bind`",
+                "stop the process that uses UDP port {} on this machine (possibly another node), or change \
+                 `node.peer_bind` or `node.control_bind`",
                 address.port()
             ),
-            Self::Mtu { .. } => "choose an MTU from 1200 to 6550".into(),
-            Self::Tls(_) => "report it with the node's log".into(),
-            Self::Thread(_) => "check the limits of processes and memory for this user".into(),
+            Self::Mtu { .. } => "choose an MTU between 1200 and 6550".into(),
+            Self::Tls(_) => "report this as a bug and attach the node's logs".into(),
+            Self::Thread(_) => "check this user's process and memory limits".into(),
         }
     }
 }

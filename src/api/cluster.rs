@@ -13,18 +13,18 @@ pub struct Hello {
     /// Newest protocol version that the client speaks.
     #[serde(rename = "b", default)]
     pub version_max: u16,
-    /// Name that the client gives itself, for logs.
+    /// Self-reported name of the client, for logs.
     #[serde(rename = "n", default)]
     pub client: String,
 }
 
-/// Answer to [`Hello`].
+/// Response to [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Welcome {
     /// Protocol version that both sides use from now on.
     #[serde(rename = "v", default)]
     pub version: u16,
-    /// Id of the answering node.
+    /// Id of the responding node.
     #[serde(rename = "n", default)]
     pub node: NodeId,
     /// Id of the cluster, generated when the cluster was first started.
@@ -35,22 +35,23 @@ pub struct Welcome {
     pub batch_bytes_max: u32,
 }
 
-/// Asks for nodes, topics and leaders.
+/// Requests nodes, topics and leaders.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Metadata {
     /// Names of the topics to describe; all topics when absent.
     #[serde(rename = "t", default)]
     pub topics: Option<Vec<TopicName>>,
-    /// Longest time for which the node may delay its answer while it waits for the metadata or a leader to change, in
+    /// Longest time for which the node may delay its response while it waits for the metadata or a leader to change, in
     /// milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
-    /// Value of `news` in this node's last answer to the client; if it has changed since, the node answers at once.
+    /// Value of `change_count` in this node's last response to the client; if it has changed since, the node responds
+    /// immediately.
     #[serde(rename = "a", default)]
     pub after: u64,
 }
 
-/// Answer to [`Metadata`].
+/// Response to [`Metadata`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MetadataAnswer {
     /// Version of the metadata; rises with each change.
@@ -59,11 +60,10 @@ pub struct MetadataAnswer {
     /// Ids and client addresses of all nodes of the cluster.
     #[serde(rename = "n", default)]
     pub nodes: Vec<NodeAddress>,
-    /// Topics that were asked for and exist.
+    /// Requested topics that exist.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicMetadata>,
-    /// Counter of the changes of metadata and of leaders that this node has heard of; the client sends it back as
-    /// `after`.
+    /// Number of metadata and leader changes that this node has seen; the client sends it back as `last_change_count`.
     #[serde(rename = "c", default)]
     pub news: u64,
 }
@@ -79,15 +79,15 @@ pub struct NodeAddress {
     pub address: String,
 }
 
-/// Answer to a request that returns nothing.
+/// Response to a request that returns nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Done {}
 
-/// Asks for the state of the cluster, as the answering node sees it.
+/// Requests the state of the cluster, as the responding node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterStatus {}
 
-/// Answer to [`ClusterStatus`].
+/// Response to [`ClusterStatus`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterStatusAnswer {
     /// Name of the cluster.
@@ -175,7 +175,7 @@ pub struct NodeStatus {
     /// Address of the node's native listener, `host:port`; empty when it has none.
     #[serde(rename = "a", default)]
     pub address: String,
-    /// Whether the answering node can reach the described node.
+    /// Whether the responding node can reach the described node.
     #[serde(rename = "u", default)]
     pub alive: bool,
     /// Number of partitions that the node leads.
@@ -184,7 +184,7 @@ pub struct NodeStatus {
     /// Number of replicas of partitions that are placed on the node.
     #[serde(rename = "r", default)]
     pub replicas: u32,
-    /// Whether the node has too little free disk space to take records.
+    /// Whether the node has too little free disk space to accept records.
     #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
     pub full: bool,
 }

@@ -1,6 +1,6 @@
 //! Messages about records: produce, fetch, push subscriptions and offsets.
 //!
-//! A link is one ordered stream of frames within a connection. Credit is the number of records and bytes that a
+//! A connection carries several ordered streams of frames. Credit is the number of records and bytes that a
 //! subscriber allows the node to push to it. A leader's epoch is its Raft term.
 
 use super::Refused;
@@ -16,7 +16,7 @@ pub struct Produce {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Acknowledgement level: when the broker answers.
+    /// Acknowledgement level: when the broker responds.
     #[serde(rename = "a", default)]
     pub ack: AckLevel,
     /// Time after which the client stops waiting, in milliseconds; 0: the broker's default.
@@ -24,7 +24,7 @@ pub struct Produce {
     pub timeout_ms: u32,
 }
 
-/// Answer to [`Produce`].
+/// Response to [`Produce`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Produced {
     /// Offset of the first record; absent if the acknowledgement level is weaker than `quorum`.
@@ -53,17 +53,17 @@ pub struct Fetch {
     /// Longest wait for `bytes_min` and `records_min`, in milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms_max: u32,
-    /// Bytes that must be available for an answer before the wait is over; 0 and 1 both mean any amount.
+    /// Bytes that must be available for a response before the wait is over; 0 and 1 both mean any amount.
     #[serde(rename = "b", default)]
     pub bytes_min: u32,
-    /// Records that must be available, in addition to `bytes_min`, for an answer before the wait is over; 0 and 1 mean
+    /// Records that must be available, in addition to `bytes_min`, for a response before the wait is over; 0 and 1 mean
     /// any.
     #[serde(rename = "r", default)]
     pub records_min: u32,
-    /// Size limit of the answer, in bytes; the first batch is returned whole even if it exceeds the limit.
+    /// Size limit of the response, in bytes; the first batch is returned in full even if it exceeds the limit.
     #[serde(rename = "m", default)]
     pub bytes_max: u32,
-    /// Partitions with the offsets to begin at.
+    /// Partitions with the offsets to start at.
     #[serde(rename = "p", default)]
     pub partitions: Vec<FetchPartition>,
 }
@@ -77,26 +77,26 @@ pub struct FetchPartition {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// First offset to read. The first batch of the answer may begin at a lower offset.
+    /// First offset to read. The first batch of the response may begin at a lower offset.
     #[serde(rename = "o", default)]
     pub offset: u64,
-    /// Size limit of this partition's batches in the answer, in bytes; 0 means no limit per partition.
+    /// Size limit of this partition's batches in the response, in bytes; 0 means no limit per partition.
     #[serde(rename = "m", default)]
     pub bytes_max: u32,
-    /// Whether a follower may answer, with records up to its own high watermark.
+    /// Whether a follower may respond, with records up to its own high watermark.
     #[serde(rename = "f", default)]
     pub from_follower: bool,
 }
 
-/// Answer to [`Fetch`]; the body holds the batches of all partitions, in the order of the list.
+/// Response to [`Fetch`]; the body holds the batches of all partitions, in the order of the list.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Fetched {
-    /// Partitions that have records or a refusal.
+    /// Partitions that have records or an error.
     #[serde(rename = "p", default)]
     pub partitions: Vec<FetchedPartition>,
 }
 
-/// Records or refusal of one partition, with its log start and high watermark.
+/// Records or error of one partition, with its log start and high watermark.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FetchedPartition {
     /// Id of the topic.
@@ -105,7 +105,7 @@ pub struct FetchedPartition {
     /// Number of the partition.
     #[serde(rename = "p", default)]
     pub partition: u32,
-    /// Reason why the partition could not be read; the answer then has no records of it.
+    /// Reason why the partition could not be read; the response then has no records of it.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
     /// Log start: the first offset that the partition still retains.
@@ -119,7 +119,7 @@ pub struct FetchedPartition {
     pub bytes: u32,
 }
 
-/// Asks to resolve positions (earliest, latest, a time or an offset) to offsets. Each partition's leader first confirms
+/// Resolves positions (earliest, latest, a time or an offset) to offsets. Each partition's leader first confirms
 /// that it still leads.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListOffsets {
@@ -142,15 +142,15 @@ pub struct OffsetQuery {
     pub at: Position,
 }
 
-/// Answer to [`ListOffsets`], in the order of its partitions.
+/// Response to [`ListOffsets`], in the order of its partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListedOffsets {
-    /// An answer for each partition.
+    /// One result per partition.
     #[serde(rename = "p", default)]
     pub partitions: Vec<OffsetAnswer>,
 }
 
-/// Offset at the position that an [`OffsetQuery`] asks for.
+/// Result of an [`OffsetQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct OffsetAnswer {
     /// Reason why the position could not be resolved.
@@ -165,14 +165,14 @@ pub struct OffsetAnswer {
     pub leader_epoch: u64,
 }
 
-/// Asks for a new id for an idempotent producer.
+/// Requests a new id for an idempotent producer.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct InitProducer {}
 
-/// Answer to [`InitProducer`].
+/// Response to [`InitProducer`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ProducerReady {
-    /// Producer id that no cluster has given out before.
+    /// Producer id that no cluster has issued before.
     #[serde(rename = "i", default)]
     pub producer: ProducerId,
     /// Epoch of the producer, from 0.
@@ -180,11 +180,11 @@ pub struct ProducerReady {
     pub epoch: i16,
 }
 
-/// Starts a push subscription on this link, to partitions that the answering node leads. The node sends [`Delivery`]
-/// messages within the granted credit; a refused partition gets a delivery with `refused` set.
+/// Starts a push subscription on this stream, to partitions that the responding node leads. The node sends [`Delivery`]
+/// messages within the granted credit; a rejected partition gets a delivery with `error` set.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Subscribe {
-    /// Partitions with the offsets to begin at.
+    /// Partitions with the offsets to start at.
     #[serde(rename = "p", default)]
     pub partitions: Vec<FetchPartition>,
     /// Initial credit in records.
@@ -198,7 +198,7 @@ pub struct Subscribe {
 /// Records for a subscription; the body holds their batches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// Partition that the records come from, with its log start and high watermark, or with a refusal. A refused
+    /// Partition that the records come from, with its log start and high watermark, or with an error. A rejected
     /// partition is no longer part of the subscription.
     #[serde(rename = "p")]
     pub partition: FetchedPartition,
@@ -208,7 +208,7 @@ pub struct Delivery {
     pub records: u32,
 }
 
-/// Adds credit to the link's subscription.
+/// Adds credit to the stream's subscription.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Grant {
     /// Added credit in records.
@@ -219,7 +219,7 @@ pub struct Grant {
     pub bytes: u32,
 }
 
-/// Ends the link's subscription, or removes partitions from it.
+/// Ends the stream's subscription, or removes partitions from it.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Unsubscribe {
     /// Partitions to remove, as topic id and partition number; an empty list ends the whole subscription.

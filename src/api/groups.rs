@@ -7,18 +7,18 @@ use super::Refused;
 use crate::types::{Generation, GroupName, MemberId, NodeId, Position, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
-/// Asks for the coordinator of a group.
+/// Requests the coordinator of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FindGroup {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
 }
 
-/// Answer to [`FindGroup`].
+/// Response to [`FindGroup`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GroupFound {
-    /// Node that leads the coordinator; absent while the coordinator elects a leader, in which case the client asks
+    /// Node that leads the coordinator; absent while the coordinator elects a leader, in which case the client tries
     /// again.
     #[serde(rename = "n", default)]
     pub node: Option<NodeId>,
@@ -27,11 +27,11 @@ pub struct GroupFound {
     pub address: String,
 }
 
-/// Way in which a group shares out its work. Work queues are settings of topics and have no members: a join with kind
-/// `Lease` is refused.
+/// How a group distributes its work. Work queues are settings of topics and have no members: a join with kind
+/// `Lease` is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum GroupKind {
-    /// Partitions are shared out among members, which commit offsets.
+    /// Partitions are distributed among members, which commit offsets.
     #[default]
     #[serde(rename = "o")]
     Offset,
@@ -40,10 +40,10 @@ pub enum GroupKind {
     Lease,
 }
 
-/// Joins a group, which is created when it does not exist.
+/// Joins a consumer group, which is created when it does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Member id that the client had in the group before; when absent, the coordinator assigns a new one.
@@ -56,7 +56,7 @@ pub struct Join {
     /// selects the node's default (`[groups] session_grace_ms`).
     #[serde(rename = "w", default)]
     pub session_ms: u32,
-    /// Way in which the group shares out its work; fixed when the group is created.
+    /// How the group distributes its work; fixed when the group is created.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
     /// Position at which partitions without a committed offset start; fixed when the group is created.
@@ -64,7 +64,7 @@ pub struct Join {
     pub start: Option<Position>,
 }
 
-/// Answer to [`Join`].
+/// Response to [`Join`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     /// Member id that the client uses in its later requests.
@@ -81,11 +81,11 @@ pub struct Joined {
     pub start: Position,
 }
 
-/// Keeps a member's session alive, and reports the partitions that it consumes. The answer waits until the assignment
-/// is newer than `generation`, or `wait_ms` passed.
+/// Keeps a member's session alive, and reports the partitions that it consumes. The response is delayed until the
+/// assignment is newer than `generation`, or `wait_ms` passed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Id of the member.
@@ -97,7 +97,7 @@ pub struct Heartbeat {
     /// Partitions that the member consumes now, each with the offset up to which its records were delivered.
     #[serde(rename = "o", default)]
     pub owned: Vec<OwnedPartition>,
-    /// Longest time for which the coordinator may delay its answer, in milliseconds; capped at half the session
+    /// Longest time for which the coordinator may delay its response, in milliseconds; capped at half the session
     /// timeout.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
@@ -118,9 +118,9 @@ pub struct OwnedPartition {
     pub delivered: u64,
 }
 
-/// Answer to [`Heartbeat`]: the member's assignment. The member stops consuming partitions that are not in the list
+/// Response to [`Heartbeat`]: the member's assignment. The member stops consuming partitions that are not in the list
 /// *before* it omits them from a heartbeat; only then are they assigned to others. Partitions that it keeps are
-/// consumed without a pause.
+/// consumed without interruption.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct HeartbeatAnswer {
     /// Generation of this assignment.
@@ -146,15 +146,15 @@ pub struct AssignedPartition {
     /// Committed offset; absent when there is none, in which case the group's start position applies.
     #[serde(rename = "o", default)]
     pub committed: Option<u64>,
-    /// Offset after the last record that earlier members were given: records below it are delivered again, and count as
-    /// redelivered. It is [`DELIVERED_UNKNOWN`](crate::types::DELIVERED_UNKNOWN) after a member whose session expired:
-    /// any record below the present high watermark may have been delivered then.
+    /// Offset after the last record that was delivered to earlier members: records below it are delivered again, and
+    /// count as redelivered. It is [`DELIVERED_UNKNOWN`](crate::types::DELIVERED_UNKNOWN) after a member whose session
+    /// expired: any record below the present high watermark may have been delivered then.
     #[serde(rename = "d", default)]
     pub delivered: u64,
-    /// Number of times that the records from `committed` to `delivered` were given to members before.
+    /// Number of times that the records from `committed` to `delivered_offset` have been delivered before.
     #[serde(rename = "x", default)]
     pub attempts: u32,
-    /// Generation in which the member was given the partition. If this generation is the same as in the previous
+    /// Generation in which the partition was assigned to the member. If this generation is the same as in the previous
     /// assignment, no other member has had the partition, and the member keeps its position. Otherwise the member
     /// restarts at `committed`.
     #[serde(rename = "e", default)]
@@ -164,7 +164,7 @@ pub struct AssignedPartition {
 /// Removes a member from its group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leave {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Id of the member.
@@ -175,7 +175,7 @@ pub struct Leave {
 /// Commits offsets: all records below them were consumed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Commit {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Id of the member; absent for a commit by a non-member, which is accepted only while the group has no members.
@@ -184,8 +184,8 @@ pub struct Commit {
     /// Newest generation that the member knows.
     #[serde(rename = "e", default)]
     pub generation: Generation,
-    /// Sequence number of the commit, counted by the member from 1. A commit that arrives after a later one is refused,
-    /// so that a late retry moves no offset back. 0 turns this check off.
+    /// Sequence number of the commit, counted by the member from 1. A commit that arrives after a later one is
+    /// rejected, so that a late retry moves no offset back. 0 turns this check off.
     #[serde(rename = "n", default)]
     pub n: u64,
     /// Offsets to commit.
@@ -213,20 +213,20 @@ pub struct CommitOffset {
     pub metadata: String,
 }
 
-/// Answer to [`Commit`]: the offsets that were refused; all others are committed.
+/// Response to [`Commit`]: the offsets that were rejected; all others are committed.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Committed {
-    /// Refusals, each with the index of the refused offset in the request's list.
+    /// Errors, each with the index of the rejected offset in the request's list.
     #[serde(rename = "x", default)]
     pub refused: Vec<(u32, Refused)>,
 }
 
 /// Sets the start offsets of partitions without a committed offset. A member sends this request once it has resolved
-/// the group's start position to offsets, and delivers nothing of these partitions before the answer: later members
+/// the group's start position to offsets, and delivers nothing of these partitions before the response: later members
 /// start at the same offsets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Id of the member.
@@ -240,7 +240,7 @@ pub struct Start {
     pub offsets: Vec<StartOffset>,
 }
 
-/// Answer to [`Start`]: the offsets that are committed now. Partitions that the member does not own are left out.
+/// Response to [`Start`]: the offsets that are committed now. Partitions that the member does not own are left out.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Started {
     /// Offset at which each partition starts.
@@ -262,29 +262,29 @@ pub struct StartOffset {
     pub offset: u64,
 }
 
-/// Asks for the groups whose coordinators are led by the answering node.
+/// Requests the consumer groups whose coordinators are led by the responding node.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ListGroups {}
 
-/// Answer to [`ListGroups`].
+/// Response to [`ListGroups`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GroupList {
-    /// Summaries of the groups that the answering node coordinates.
+    /// Summaries of the groups that the responding node coordinates.
     #[serde(rename = "g", default)]
     pub groups: Vec<GroupSummary>,
-    /// Numbers (from 1) of the coordinators that have a replica on the answering node but no reachable leader; their
+    /// Numbers (from 1) of the coordinators that have a replica on the responding node but no reachable leader; their
     /// groups are missing from `groups`.
     #[serde(rename = "m", default)]
     pub missing: Vec<u64>,
 }
 
-/// Summary of a group.
+/// Summary of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSummary {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
-    /// Way in which the group shares out its work.
+    /// How the group distributes its work.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
     /// Current number of members of the group.
@@ -295,18 +295,18 @@ pub struct GroupSummary {
     pub generation: Generation,
 }
 
-/// Asks for the description of a group.
+/// Requests the description of a consumer group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeGroup {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
 }
 
-/// Answer to [`DescribeGroup`].
+/// Response to [`DescribeGroup`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupDescription {
-    /// Way in which the group shares out its work.
+    /// How the group distributes its work.
     #[serde(rename = "k", default)]
     pub kind: GroupKind,
     /// Position at which the group starts in partitions without a committed offset.
@@ -323,7 +323,7 @@ pub struct GroupDescription {
     pub partitions: Vec<GroupPartition>,
 }
 
-/// Offset and member of a group in one partition. Clients compute the lag with the high watermark from
+/// Offset and member of a consumer group in one partition. Clients compute the lag with the high watermark from
 /// [`ListOffsets`](super::ListOffsets).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupPartition {
@@ -344,10 +344,10 @@ pub struct GroupPartition {
     pub member: Option<MemberId>,
 }
 
-/// Moves the committed offsets of a group without members. The client resolves positions to offsets first.
+/// Moves the committed offsets of a consumer group without members. The client resolves positions to offsets first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResetGroup {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Offsets that replace the committed ones.
@@ -355,19 +355,19 @@ pub struct ResetGroup {
     pub offsets: Vec<CommitOffset>,
 }
 
-/// Deletes a group without members.
+/// Deletes a consumer group without members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteGroup {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
 }
 
-/// Deletes committed offsets of a group without members: in these partitions the group starts as if it had never read
-/// them.
+/// Deletes committed offsets of a consumer group without members: in these partitions the group starts as if it had
+/// never read them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteOffsets {
-    /// Name of the group.
+    /// Name of the consumer group.
     #[serde(rename = "g")]
     pub group: GroupName,
     /// Partitions whose offsets are deleted, as topic id and partition number.

@@ -2,7 +2,7 @@
 //!
 //! A queue is a setting of a topic, and is named like a consumer group. A lease gives a record to one worker for a
 //! limited time; the worker's verdict reports how processing went. A record is settled once it has left the queue:
-//! accepted, expired, purged, or dead (given up and copied to the dead-letter topic).
+//! accepted, expired, purged, or dead (copied to the dead-letter topic).
 
 use super::Refused;
 use crate::{
@@ -11,11 +11,11 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Name of the record header that holds an expiry time, in milliseconds since 1970: from then on, queues give the
+/// Name of the record header that holds an expiry time, in milliseconds since 1970: from then on, queues deliver the
 /// record to no worker.
 pub const EXPIRY_HEADER: &str = "expires-at-ms";
 
-/// Asks to lease records of a queue, from partitions that the receiving node leads.
+/// Leases records of a queue, from partitions that the receiving node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// Name of the queue, which is also the name of its group of workers.
@@ -24,7 +24,7 @@ pub struct Acquire {
     /// Partitions that records may come from, in the order in which they are tried.
     #[serde(rename = "p", default)]
     pub partitions: Vec<(TopicId, u32)>,
-    /// Maximum number of records, over all partitions; 0 only asks whether any are available.
+    /// Maximum number of records, over all partitions; 0 only checks whether any are available.
     #[serde(rename = "r", default)]
     pub records_max: u32,
     /// Limit on the records' total uncompressed size, in bytes; a single record may exceed it. 0 selects the node's
@@ -36,16 +36,16 @@ pub struct Acquire {
     pub wait_ms: u32,
 }
 
-/// Answer to [`Acquire`]; the body holds batches with the records of all partitions, in the order of the list. A batch
-/// may hold other records beside the leased ones.
+/// Response to [`Acquire`]; the body holds batches with the records of all partitions, in the order of the list. A
+/// batch may hold other records beside the leased ones.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Acquired {
-    /// Partitions that have records, a refusal, or a notice that records are available.
+    /// Partitions that have records, an error, or a notice that records are available.
     #[serde(rename = "p", default)]
     pub partitions: Vec<AcquiredPartition>,
 }
 
-/// Leased records, or the refusal, of one partition in an [`Acquired`].
+/// Leased records, or the error, of one partition in an [`Acquired`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AcquiredPartition {
     /// The topic's id.
@@ -137,16 +137,16 @@ pub enum Verdict {
         #[serde(rename = "r", default)]
         reason: String,
     },
-    /// The record was not worked on: it goes to another worker, and the attempt does not count.
+    /// The record was not processed: it goes to another worker, and the attempt does not count.
     #[serde(rename = "b")]
     Return,
-    /// The record's time to live is over.
+    /// The record's time to live has expired.
     #[serde(rename = "t")]
     Expire,
 }
 
 impl Verdict {
-    /// Truncates the reason of a `Release` or `Reject` to the most bytes that a queue stores.
+    /// Truncates the reason of a `Release` or `Reject` to the maximum length that a queue stores.
     pub fn brief(mut self) -> Self {
         if let Self::Release { reason, .. } | Self::Reject { reason } = &mut self {
             let mut end = reason.len().min(limits::QUEUE_REASON_BYTES_MAX);
@@ -168,13 +168,13 @@ pub enum Standing {
     /// The record was already settled: a repeated verdict has no further effect.
     #[serde(rename = "b")]
     Before,
-    /// The lease is over: another worker has the record, or will have it.
+    /// The lease has expired: another worker has the record, or will have it.
     #[default]
     #[serde(rename = "l", other)]
     Lost,
 }
 
-/// Answer to [`Settle`] and [`Renew`], with the partitions in the order of the request.
+/// Response to [`Settle`] and [`Renew`], with the partitions in the order of the request.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Settled {
     /// Results by partition.
@@ -185,7 +185,7 @@ pub struct Settled {
 /// Results for one partition in a [`Settled`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SettledPartition {
-    /// Refusal that applies to all verdicts or renewals for this partition.
+    /// Error that applies to all verdicts or renewals for this partition.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Refused>,
     /// Result of each verdict or renewal, in the order of the request.
@@ -218,7 +218,7 @@ pub struct RenewPartition {
     pub leases: Vec<Lease>,
 }
 
-/// Asks for the state of a work queue in partitions that the receiving node leads.
+/// Requests the state of a work queue in partitions that the receiving node leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DescribeQueue {
     /// Name of the queue, which is also the name of its group of workers.
@@ -250,13 +250,13 @@ pub struct PurgeQueue {
     /// Offset ranges of the records to remove, each `first .. end`.
     #[serde(rename = "r", default)]
     pub records: Vec<(u64, u64)>,
-    /// Whether to leave in the queue those records that it has already given up on, which are on their way to the
-    /// dead-letter topic.
+    /// Whether to leave pending dead letters in the queue: records that are waiting to be copied to the dead-letter
+    /// topic.
     #[serde(rename = "c", default)]
     pub cancel: bool,
 }
 
-/// Answer to [`PurgeQueue`].
+/// Response to [`PurgeQueue`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Purged {
     /// Number of records that the request removed from the queue.
@@ -264,7 +264,7 @@ pub struct Purged {
     pub records: u64,
 }
 
-/// Answer to [`DescribeQueue`].
+/// Response to [`DescribeQueue`].
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct QueueDescription {
     /// State of the queue in each partition, in the order of the request.
@@ -293,7 +293,7 @@ pub struct QueuePartition {
     /// Number of unsettled records that failed and will be delivered again.
     #[serde(rename = "w", default)]
     pub failed: u64,
-    /// Number of unsettled records that the queue has given up on and that are not in the dead-letter topic yet.
+    /// Number of pending dead letters: unsettled records that are waiting to be copied to the dead-letter topic.
     #[serde(rename = "y", default)]
     pub dying: u64,
     /// Highest number of failed attempts among the unsettled records.
@@ -314,8 +314,7 @@ pub struct QueuePartition {
     /// Keys whose oldest record has failed and blocks their later records; absent if there are none.
     #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Blocked>,
-    /// Reason why records that were given up have not reached the dead-letter topic yet; empty if nothing holds them
-    /// up.
+    /// Reason why dead-lettering is blocked; empty if it is not.
     #[serde(rename = "z", default)]
     pub stuck: String,
     /// State of the record that the request named.
@@ -333,7 +332,7 @@ pub struct Blocked {
     /// Number of record keys that are blocked.
     #[serde(rename = "k", default)]
     pub keys: u64,
-    /// Number of records that wait behind the failed ones.
+    /// Number of records that are blocked by the failed ones.
     #[serde(rename = "r", default)]
     pub records: u64,
     /// Offset of the failed record that blocks the most later records.
@@ -382,7 +381,7 @@ pub enum Stage {
     /// The record failed, and will be delivered again.
     #[serde(rename = "w")]
     Failed,
-    /// The queue has given up on the record, which is on its way to the dead-letter topic.
+    /// The record is a pending dead letter: it is waiting to be copied to the dead-letter topic.
     #[serde(rename = "y")]
     Dying,
     /// The record has left the queue: accepted, copied to the dead-letter topic, expired or purged.

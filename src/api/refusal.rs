@@ -1,9 +1,9 @@
-//! Refusals of requests: an error code for programs, and a message for people.
+//! Error responses: a machine-readable code and a human-readable message.
 
 use crate::{limits::RESERVED_PREFIX, types::NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Error code of a refusal. A code's number is never reused for another reason.
+/// Error code of a rejected request. A code's number is never reused for another reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "u16", into = "u16")]
 #[repr(u16)]
@@ -35,23 +35,23 @@ pub enum Code {
     OutOfOrderSequence = 12,
     /// The producer has a newer epoch than the request.
     ProducerFenced = 13,
-    /// The partition has forgotten the idempotent producer, which must ask for a new producer id.
+    /// The partition has forgotten the idempotent producer, which must request a new producer id.
     UnknownProducer = 14,
     /// Too many bytes of requests are in flight: try again later.
     Overloaded = 15,
     /// Too few replicas are reachable to commit a write.
     NoQuorum = 16,
-    /// The request's time ran out before an answer; the outcome is unknown.
+    /// The request timed out; the outcome is unknown.
     TimedOut = 17,
     /// The consumer group or work queue does not exist.
     UnknownGroup = 18,
-    /// The group does not have this member: join again.
+    /// The consumer group does not have this member: join again.
     UnknownMember = 19,
     /// The member's generation is not the newest: join or heartbeat again.
     StaleGeneration = 20,
     /// The request needs a consumer group without members, and this group has some.
     GroupNotEmpty = 21,
-    /// This release does not support the request; the refusal's message names what is unsupported.
+    /// This release does not support the request; the error's message names what is unsupported.
     Unsupported = 22,
     /// A setting is invalid or cannot be served, as with more replicas than nodes.
     BadSetting = 23,
@@ -61,11 +61,11 @@ pub enum Code {
     Offline = 25,
     /// The node's free disk space is below the configured minimum.
     DiskFull = 26,
-    /// The broker hit a bug, or a replica failed; the refusal's message has the details.
+    /// The broker hit a bug, or a replica failed; the error's message has the details.
     Internal = 27,
-    /// The client lacks the right for this request.
+    /// The client lacks the permission for this request.
     Denied = 28,
-    /// This node is not the group's coordinator.
+    /// This node is not the consumer group's coordinator.
     NotCoordinator = 29,
     /// The leader lost its leadership before the batches were committed: they may or may not end up in the log.
     OutcomeUnknown = 30,
@@ -78,7 +78,7 @@ impl From<Code> for u16 {
 }
 
 impl From<u16> for Code {
-    /// Finds the code with this number. A number from a later release gives [`Code::Internal`]; the refusal's message
+    /// Finds the code with this number. A number from a later release gives [`Code::Internal`]; the error's message
     /// explains it.
     fn from(n: u16) -> Self {
         Self::ALL.iter().copied().find(|code| *code as u16 == n).unwrap_or(Self::Internal)
@@ -174,16 +174,16 @@ impl Code {
     }
 }
 
-/// Refusal of a whole request ([`Message::Refused`](super::Message::Refused)) or of a part of it.
+/// Error response to an entire request ([`Message::Refused`](super::Message::Refused)) or to a part of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
-    /// Reason of the refusal.
+    /// The error code.
     #[serde(rename = "c")]
     pub code: Code,
     /// Human-readable explanation, with advice on what to do.
     #[serde(rename = "m", default)]
     pub message: String,
-    /// Leader to ask instead, where it is known.
+    /// Leader to send the request to instead, where it is known.
     #[serde(rename = "l", default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<NodeId>,
     /// Leader epoch (Raft term) of the node in `leader`; 0 where it is unknown.
@@ -192,26 +192,26 @@ pub struct Refused {
 }
 
 impl Refused {
-    /// Makes a refusal that names no leader.
+    /// Creates an error without a leader hint.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), leader: None, leader_epoch: 0 }
     }
 
-    /// Builds the refusal of a name that begins with [`RESERVED_PREFIX`]; `what` is the kind of name, `topic` or
+    /// Builds the error for a name that starts with [`RESERVED_PREFIX`]; `what` is the kind of name, `topic` or
     /// `group`.
     pub fn reserved(what: &str, name: &str) -> Self {
         let said = format!(
-            "names that begin with {RESERVED_PREFIX} are the broker's own: call the {what} something else than {name}"
+            "{what} name {name} is reserved (the prefix {RESERVED_PREFIX} is for the broker's use): choose another name"
         );
         Self::new(Code::BadName, said)
     }
 
-    /// Builds the refusal for an offline partition that has `copies` replicas, of which those on the `damaged` nodes
+    /// Builds the error for an offline partition that has this many `replicas`, of which those on the `damaged` nodes
     /// are damaged or lost.
     pub fn offline(damaged: &[NodeId], copies: usize) -> Self {
         let nodes = damaged.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ");
         let said = format!(
-            "the partition is offline, {} of its {copies} replicas are damaged or lost ({nodes})",
+            "the partition is offline: {} of its {copies} replicas are damaged or lost ({nodes})",
             damaged.len()
         );
         Self::new(Code::Offline, said)

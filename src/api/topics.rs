@@ -26,7 +26,7 @@ pub struct TopicMetadata {
 /// Description of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PartitionMetadata {
-    /// Node that leads the partition, as far as the answering node knows.
+    /// Node that leads the partition, as far as the responding node knows.
     #[serde(rename = "l", default)]
     pub leader: Option<NodeId>,
     /// Epoch (Raft term) of the leader.
@@ -49,7 +49,7 @@ pub struct CreateTopic {
     /// Name of the topic.
     #[serde(rename = "n")]
     pub name: TopicName,
-    /// Random id for the topic, chosen by the client so that it can repeat a request whose answer got lost; chosen by
+    /// Random id for the topic, chosen by the client so that it can retry a request whose response was lost; chosen by
     /// the node when absent.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub id: Option<TopicId>,
@@ -64,7 +64,7 @@ pub struct CreateTopic {
     pub settings: Vec<(String, String)>,
 }
 
-/// Answer to [`CreateTopic`]: the topic exists.
+/// Response to [`CreateTopic`]: the topic exists.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TopicCreated {
     /// Id of the topic.
@@ -84,8 +84,8 @@ pub struct DeleteTopic {
     /// Name of the topic.
     #[serde(rename = "n")]
     pub name: TopicName,
-    /// Id that the topic must have: a late or repeated request spares a topic that was created under the same name
-    /// meanwhile.
+    /// Id that the topic must have: a late or repeated request does not delete a topic that was created under the same
+    /// name meanwhile.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub id: Option<TopicId>,
 }
@@ -104,7 +104,7 @@ pub struct AlterTopic {
     pub partitions: u32,
 }
 
-/// Asks a partition's leader to hand over leadership.
+/// Transfers a partition's leadership; sent to its current leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferLeader {
     /// Id of the topic.

@@ -1,12 +1,12 @@
-//! Authentication and admission of clients. A listener requires certificates of the cluster's CA, or admits anybody if
-//! its config says so explicitly or only this machine can reach it.
+//! Authentication and admission of clients. A listener requires certificates signed by the cluster CA, or allows
+//! anonymous clients if its config says so explicitly or it is bound to loopback.
 //!
 //! **Invariants**
-//! - No listener is open to the network by accident: [`admission`] is asked before it is bound, whoever made the
-//!   config.
-//! - Each request of each protocol is judged by one table, [`Right::needed_for`]; a request without a row does not
-//!   compile.
-//! - Each administrative request leaves a line in the log that says who sent it ([`Caller`]).
+//! - No listener is open to the network by accident: [`admission_policy`] is checked before it is bound, wherever the
+//!   config came from.
+//! - Each request of each protocol is authorized by one table, [`Permission::required_for`]; a request without a row
+//!   does not compile.
+//! - Each administrative request is logged with its sender ([`Caller`]).
 //!
 //! Not supported: SASL, principals with ACLs per topic and group, tokens.
 
@@ -22,15 +22,15 @@ use std::net::SocketAddr;
 pub enum Admission {
     /// Any client that can reach the listener.
     Anybody,
-    /// Clients with a certificate of the cluster's CA.
+    /// Clients with a certificate signed by the cluster CA.
     Certificate,
 }
 
-/// Error of a listener that would admit anybody from the network although its config does not say so.
+/// Error for a listener that would allow anonymous clients from the network although its config does not say so.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdmissionError {
     /// The listener is not on loopback, requires no certificates, and is not explicitly anonymous.
-    #[error("a listener on {bind} would let in anybody who reaches it")]
+    #[error("listener on {bind} would accept unauthenticated connections from the network")]
     OpenToNetwork {
         /// The listener's address.
         bind: SocketAddr,
@@ -41,8 +41,8 @@ impl Advice for AdmissionError {
     fn advice(&self) -> String {
         match self {
             Self::OpenToNetwork { bind } => format!(
-                "make certificates for clients with `highwater cert client` and ask for them by client_certificates = true, \
-                 bind 127.0.0.1:{}, or let everybody in by anonymous = true",
+                "issue client certificates with `highwater cert client` and set client_certificates = true, \
+                 bind to 127.0.0.1:{}, or set anonymous = true to allow unauthenticated access",
                 bind.port()
             ),
         }
@@ -70,6 +70,7 @@ mod tests {
             client_certificates,
             ..Listener::new(ListenerKind::Native, (ip, 7420).into())
         };
+
         assert_eq!(admission(&listener([127, 0, 0, 1], false, false)), Ok(Admission::Anybody));
         assert_eq!(admission(&listener([127, 0, 0, 1], false, true)), Ok(Admission::Certificate));
         assert_eq!(admission(&listener([0, 0, 0, 0], true, false)), Ok(Admission::Anybody));

@@ -1,4 +1,4 @@
-//! A client's identity, and the authorisation of its requests.
+//! A client's identity, and the authorization of its requests.
 
 use crate::{
     api::{Code, Kind, Message, Refused},
@@ -7,22 +7,22 @@ use crate::{
 };
 use std::net::SocketAddr;
 
-/// A right that a request needs.
+/// A permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// To see the cluster, its topics, offsets and groups.
+    /// To see the cluster, its topics, offsets and consumer groups.
     Describe,
-    /// To consume records, alone, in a group or from a work queue.
+    /// To consume records, alone, in a consumer group or from a work queue.
     Read,
     /// To produce records.
     Write,
-    /// To change shared state: topics, the offsets of whole groups, leaderships.
+    /// To change shared state: topics, the offsets of entire consumer groups, leaderships.
     Manage,
 }
 
 impl Right {
-    /// Returns the right that a request of this kind needs; `None` for the handshake, and for answers, which are
-    /// refused as requests.
+    /// Returns the permission that a request of this kind requires; `None` for the handshake, and for responses, which
+    /// are rejected as requests.
     pub const fn needed_for(kind: Kind) -> Option<Self> {
         use Kind as K;
         match kind {
@@ -46,7 +46,7 @@ impl Right {
 pub struct Caller {
     /// The client's address, or a note that the client runs in this process.
     pub address: String,
-    /// The name that the client gives itself.
+    /// The client's self-reported name.
     pub client: String,
     /// The name in the client's certificate, if it presented one.
     pub certificate: Option<String>,
@@ -57,7 +57,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Returns the caller for a client in this process, which has all rights.
+    /// Returns the caller for a client in this process, which has all permissions.
     pub fn in_process() -> Self {
         Self { address: "this process".into(), client: String::new(), certificate: None, listener: None, manages: true }
     }
@@ -67,8 +67,8 @@ impl Caller {
         Self { address: String::new(), listener: Some(listener), manages, ..Self::in_process() }
     }
 
-    /// Whether the client has a right. Admitted clients have all but [`Right::Manage`], which depends on their
-    /// listener.
+    /// Whether the client has a permission. Admitted clients have all but [`Permission::Manage`], which depends on
+    /// their listener.
     pub fn has(&self, right: Right) -> bool {
         right != Right::Manage || self.manages
     }
@@ -78,18 +78,18 @@ impl Caller {
         if Right::needed_for(kind).is_none_or(|right| self.has(right)) {
             return Ok(());
         }
-        let said = "this listener takes no administrative requests (manage = false in its config): \
-                    use a listener that does, such as the one for administrators";
+
+        let said = "administrative requests are disabled on this listener (manage = false in its config): \
+                    use a listener that allows them, such as the admin listener";
         Err(Refused::new(Code::Denied, said))
     }
 
     /// Logs an administrative request with its sender.
     pub fn log(&self, request: &Message) {
-        let what = describe(request);
         let certificate = self.certificate.as_deref().unwrap_or("none");
         let listener = self.listener.map(tracing::field::display);
         tracing::info!(
-            what,
+            operation = describe(request),
             address = self.address,
             client = self.client,
             certificate,
@@ -98,16 +98,22 @@ impl Caller {
         );
     }
 
-    /// Logs the refusal of an administrative request.
+    /// Logs the rejection of an administrative request.
     pub fn log_refusal(&self, kind: Kind, refused: &Refused) {
-        let why = &refused.message;
-        tracing::info!(?kind, address = self.address, client = self.client, why, "administrative request refused");
+        tracing::info!(
+            ?kind,
+            address = self.address,
+            client = self.client,
+            reason = refused.message,
+            "administrative request rejected"
+        );
     }
 }
 
-/// Checks that the caller is authorised to make this request.
+/// Checks that the caller is authorized to make this request.
 pub fn allow(caller: &Caller, request: &Message) -> Result<(), Refused> {
     caller.may(request.kind())?;
+
     // A work queue creates its dead-letter topic.
     let dead_letter = |name: &str, value: Option<&str>| {
         name.strip_prefix(QUEUE_SETTING).and(value)?.parse::<QueueSpec>().ok()?.dead_letter
@@ -124,6 +130,7 @@ pub fn allow(caller: &Caller, request: &Message) -> Result<(), Refused> {
         }
         _ => return Ok(()),
     };
+
     let reserved = created.iter().find(|topic| topic.as_str().starts_with(RESERVED_PREFIX));
     reserved.map_or(Ok(()), |topic| Err(Refused::reserved("topic", topic.as_str())))
 }
@@ -133,17 +140,17 @@ fn describe(request: &Message) -> String {
         Message::CreateTopic(it) => format!("create topic {}", it.name),
         Message::AlterTopic(it) => format!("alter topic {}", it.name),
         Message::DeleteTopic(it) => format!("delete topic {}", it.name),
-        Message::ResetGroup(it) => format!("reset group {}", it.group),
-        Message::DeleteGroup(it) => format!("delete group {}", it.group),
+        Message::ResetGroup(it) => format!("reset offsets of consumer group {}", it.group),
+        Message::DeleteGroup(it) => format!("delete consumer group {}", it.group),
         Message::PurgeQueue(it) => {
             format!("purge records of queue {} in partition {} of topic {}", it.group, it.partition, it.topic)
         }
         Message::DeleteRecords(it) => {
-            format!("delete records below {} of partition {} of topic {}", it.offset, it.partition, it.topic)
+            format!("delete records before offset {} in partition {} of topic {}", it.offset, it.partition, it.topic)
         }
-        Message::DeleteOffsets(it) => format!("delete offsets of group {}", it.group),
+        Message::DeleteOffsets(it) => format!("delete offsets of consumer group {}", it.group),
         Message::TransferLeader(it) => {
-            format!("lead partition {} of topic {} on node {}", it.partition, it.topic, it.to)
+            format!("transfer leadership of partition {} of topic {} to node {}", it.partition, it.topic, it.to)
         }
         other => format!("{:?}", other.kind()),
     }

@@ -45,6 +45,7 @@ impl Builder {
         if headers.len() > limits::RECORD_HEADERS_MAX as usize {
             return Err(BuildError::Headers { count: headers.len(), count_max: limits::RECORD_HEADERS_MAX });
         }
+
         let base_timestamp = if self.count == 0 { timestamp } else { self.base_timestamp };
         let body = self.body_len(timestamp.wrapping_sub(base_timestamp), key, value, headers);
         let bytes = self.records.len() as u64 + body as u64 + varint::len(signed(body)) as u64;
@@ -55,6 +56,7 @@ impl Builder {
         if self.compression == Compression::None && uncompressed > u64::from(limits::BATCH_BYTES_MAX) {
             return Err(BuildError::TooLarge { bytes: uncompressed, bytes_max: limits::BATCH_BYTES_MAX });
         }
+
         self.base_timestamp = base_timestamp;
         self.max_timestamp = if self.count == 0 { timestamp } else { self.max_timestamp.max(timestamp) };
 
@@ -70,6 +72,7 @@ impl Builder {
             put_field(out, Some(header.name.as_bytes()));
             put_field(out, header.value.as_deref());
         }
+
         self.count += 1;
         debug_assert_eq!(out.len() as u64, bytes);
         Ok(())
@@ -115,6 +118,7 @@ impl Builder {
         if self.count == 0 {
             return Err(BuildError::Empty);
         }
+
         let compressed = compression::compress(self.compression, &self.records);
         let codec = if compressed.is_some() { self.compression } else { Compression::None };
         let records = compressed.as_deref().unwrap_or(&self.records);
@@ -122,8 +126,9 @@ impl Builder {
         if len > limits::BATCH_BYTES_MAX as usize {
             return Err(BuildError::TooLarge { bytes: len as u64, bytes_max: limits::BATCH_BYTES_MAX });
         }
-        let field = |n: usize| i32::try_from(n).expect("a batch is below its limit");
-        let count = i32::try_from(self.count).expect("each record has bytes, and they are limited");
+
+        let field = |n: usize| i32::try_from(n).expect("batch size is within the limit");
+        let count = i32::try_from(self.count).expect("record count is bounded by the size limit");
         let mut header = Header {
             base_offset: 0,
             batch_length: field(len - LENGTH_BASE),
@@ -139,6 +144,7 @@ impl Builder {
             base_sequence: self.producer.map_or(-1, |p| p.sequence.cast_signed()),
             records_count: count,
         };
+
         let crc = crc32c::crc32c(&header.to_bytes()[CHECKED_FROM..]);
         header.crc = crc32c::crc32c_append(crc, records);
         let mut bytes = Vec::with_capacity(len);
@@ -159,7 +165,7 @@ impl Builder {
 }
 
 fn signed(len: usize) -> i64 {
-    i64::try_from(len).expect("lengths fit into 63 bits")
+    i64::try_from(len).expect("length fits in an i64")
 }
 
 fn field_len(field: Option<&[u8]>) -> usize {

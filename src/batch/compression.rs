@@ -1,4 +1,5 @@
-//! Compression codecs of a batch. A decompression bomb is refused at the size limit, before memory is allocated for it.
+//! Compression codecs of a batch. A decompression bomb is rejected at the size limit, before memory is allocated for
+//! it.
 
 use super::RecordsError;
 use crate::limits;
@@ -78,7 +79,7 @@ impl Codec {
         match self {
             Self::Native(codec) => decompress(codec, records),
             Self::Gzip => {
-                read_all(flate2::read::MultiGzDecoder::new(records.as_ref()), |_| corrupt("the gzip stream is damaged"))
+                read_all(flate2::read::MultiGzDecoder::new(records.as_ref()), |_| corrupt("corrupt gzip stream"))
             }
             Self::Snappy => snappy(records),
         }
@@ -101,7 +102,7 @@ impl FromStr for Compression {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|codec| codec.name() == text);
-        found.ok_or_else(|| format!("`{text}` is no compression; choose none, lz4 or zstd"))
+        found.ok_or_else(|| format!("invalid compression codec `{text}`; use none, lz4 or zstd"))
     }
 }
 
@@ -131,7 +132,7 @@ pub(super) fn decompress(codec: Compression, records: &Bytes) -> Result<Bytes, R
             RecordsError::Compressed { codec, why: source.to_string() }
         }),
         Compression::Zstd => match zstd_stream(records) {
-            // Retries in one shot, which needs no window buffer: the highest levels ask for larger windows than
+            // Retries in one shot, which needs no window buffer: the highest levels require larger windows than
             // streaming allows.
             Err(error @ RecordsError::Compressed { .. }) => {
                 let whole = zstd::bulk::decompress(records, limits::RECORDS_BYTES_MAX as usize);
@@ -160,31 +161,35 @@ const SNAPPY_LARGER_MAX: usize = 32;
 fn snappy(records: &[u8]) -> Result<Bytes, RecordsError> {
     let mut out = Vec::new();
     let mut add = |block: &[u8]| {
-        let len = snap::raw::decompress_len(block).map_err(|_| corrupt("a snappy block is damaged"))?;
+        let len = snap::raw::decompress_len(block).map_err(|_| corrupt("corrupt snappy block"))?;
         if len / SNAPPY_LARGER_MAX > block.len() {
-            return Err(corrupt("a snappy block claims more than it can hold"));
+            return Err(corrupt("snappy block declares an impossible length"));
         }
+
         let begin = out.len();
         if begin + len > limits::RECORDS_BYTES_MAX as usize {
             return Err(RecordsError::TooLarge { bytes_max: limits::RECORDS_BYTES_MAX });
         }
+
         out.resize(begin + len, 0);
         let done = snap::raw::Decoder::new().decompress(block, &mut out[begin..]);
-        done.map(drop).map_err(|_| corrupt("a snappy block is damaged"))
+        done.map(drop).map_err(|_| corrupt("corrupt snappy block"))
     };
+
     match records.strip_prefix(SNAPPY_BLOCKS) {
         None => add(records)?,
         Some(rest) => {
-            let mut rest = rest.get(8..).ok_or_else(|| corrupt("snappy ends in its header"))?;
+            let mut rest = rest.get(8..).ok_or_else(|| corrupt("truncated snappy header"))?;
             while !rest.is_empty() {
-                let (len, behind) = rest.split_first_chunk().ok_or_else(|| corrupt("snappy ends in a length"))?;
+                let (len, behind) = rest.split_first_chunk().ok_or_else(|| corrupt("truncated snappy block length"))?;
                 let len = u32::from_be_bytes(*len) as usize;
-                let (block, behind) = behind.split_at_checked(len).ok_or_else(|| corrupt("snappy ends in a block"))?;
+                let (block, behind) = behind.split_at_checked(len).ok_or_else(|| corrupt("truncated snappy block"))?;
                 add(block)?;
                 rest = behind;
             }
         }
     }
+
     Ok(out.into())
 }
 

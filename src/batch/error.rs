@@ -4,32 +4,32 @@ use super::Compression;
 use crate::advice::{Advice, Reaction};
 use thiserror::Error;
 
-/// Why bytes are not one whole, intact record batch.
+/// Error for bytes that are not exactly one intact record batch.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum BatchError {
     /// The bytes end before the batch does.
-    #[error("the record batch ends after {actual} bytes, {needed} were announced")]
+    #[error("record batch is truncated: expected {needed} bytes, got {actual}")]
     Truncated {
         /// Number of bytes needed: the size of a header, or the batch's size according to its length field.
         needed: u64,
         /// Number of bytes in the input.
         actual: u64,
     },
-    /// The input goes on after the end of the batch.
-    #[error("{extra} bytes follow the record batch")]
+    /// The input continues after the end of the batch.
+    #[error("{extra} trailing bytes after the record batch")]
     Trailing {
         /// Number of bytes after the end of the batch.
         extra: u64,
     },
     /// The header's length field is negative, or too small for a header.
-    #[error("the record batch announces a length of {length}")]
+    #[error("invalid record batch length {length}")]
     Length {
-        /// The length field's value: the number of bytes said to follow the field.
+        /// The length field's value: the declared number of bytes after the field.
         length: i32,
     },
     /// The batch exceeds the size limit.
-    #[error("the record batch has {bytes} bytes, at most {bytes_max} are accepted")]
+    #[error("record batch is too large: {bytes} bytes, the limit is {bytes_max}")]
     TooLarge {
         /// Size of the batch, in bytes.
         bytes: u64,
@@ -37,13 +37,13 @@ pub enum BatchError {
         bytes_max: u32,
     },
     /// The batch has an unsupported message format.
-    #[error("the record batch has format (magic) {actual}, only 2 is served")]
+    #[error("unsupported record batch format (magic) {actual}: expected 2")]
     Magic {
         /// The batch's format version (magic byte).
         actual: i8,
     },
     /// The checksum does not match: the batch was damaged in transit.
-    #[error("the record batch has checksum {actual:08x}, its header says {expected:08x}")]
+    #[error("record batch checksum mismatch: expected {expected:08x}, computed {actual:08x}")]
     Checksum {
         /// CRC-32C in the header.
         expected: u32,
@@ -51,7 +51,7 @@ pub enum BatchError {
         actual: u32,
     },
     /// The header's record count does not match its last offset delta, or is below one.
-    #[error("the record batch counts {count} records but its last offset delta is {last_offset_delta}")]
+    #[error("invalid record count {count} for a batch with last offset delta {last_offset_delta}")]
     Count {
         /// Number of records according to the header.
         count: i32,
@@ -59,7 +59,7 @@ pub enum BatchError {
         last_offset_delta: i32,
     },
     /// The header claims more records than the batch's bytes can hold.
-    #[error("the record batch counts {count} records, its bytes hold {most} at most")]
+    #[error("record batch declares {count} records, but its size allows at most {most}")]
     Records {
         /// Number of records according to the header.
         count: u32,
@@ -67,23 +67,19 @@ pub enum BatchError {
         most: u32,
     },
     /// The batch is compressed with an unsupported codec.
-    #[error(
-        "the record batch is compressed with codec {id}, served are none (0), gzip (1), snappy (2), lz4 (3) and zstd (4)"
-    )]
+    #[error("unsupported compression codec {id}: expected none (0), gzip (1), snappy (2), lz4 (3) or zstd (4)")]
     Codec {
         /// The codec id: the lowest three bits of the batch's attributes.
         id: u8,
     },
     /// The batch has attribute bits that only the broker may set.
-    #[error("the record batch has attributes {attributes:#06x}, which no producer may set")]
+    #[error("record batch attributes {attributes:#06x} include flags that producers must not set")]
     Attributes {
-        /// The header's whole attributes field.
+        /// The header's entire attributes field.
         attributes: u16,
     },
     /// Producer id, epoch and sequence are neither all valid nor all absent (−1).
-    #[error(
-        "the record batch has producer id {id}, epoch {epoch} and sequence {sequence}: either all or none are given"
-    )]
+    #[error("invalid producer id {id}, epoch {epoch} and sequence {sequence} in record batch: set all or none")]
     Producer {
         /// Producer id.
         id: i64,
@@ -110,30 +106,30 @@ impl Advice for BatchError {
             | Self::Length { .. }
             | Self::Count { .. }
             | Self::Records { .. } => {
-                "report this to the makers of the client: it encodes record batches wrongly".into()
+                "report this to the client library's maintainers: it encodes record batches incorrectly".into()
             }
             Self::TooLarge { bytes_max, .. } => {
                 format!("send smaller records or set the producer's batch size to at most {bytes_max} bytes")
             }
             Self::Magic { .. } => "use a client that writes record batches of format 2 (Kafka 0.11 or later)".into(),
             Self::Checksum { .. } => {
-                "send the batch again; if it happens often, check the sender's memory and network".into()
+                "resend the batch; if this happens often, check the sender's memory and network".into()
             }
-            Self::Codec { .. } => "set the producer's compression to one of these".into(),
+            Self::Codec { .. } => "set the producer's compression to a supported codec".into(),
             Self::Attributes { .. } => {
-                "turn transactions off in the producer; control batches are the broker's own".into()
+                "disable transactions in the producer; only the broker may write control batches".into()
             }
-            Self::Producer { .. } => "let the client library number its batches, or turn idempotence off".into(),
+            Self::Producer { .. } => "let the client library assign sequence numbers, or disable idempotence".into(),
         }
     }
 }
 
-/// Why the records of an intact batch cannot be read.
+/// Error from reading the records of an intact batch.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum RecordsError {
     /// Decompression failed.
-    #[error("the records do not decompress as {codec}: {why}")]
+    #[error("failed to decompress records with {codec}: {why}")]
     Compressed {
         /// The batch's codec.
         codec: Compression,
@@ -141,7 +137,7 @@ pub enum RecordsError {
         why: String,
     },
     /// The records decompress to more bytes than the limit allows.
-    #[error("the records decompress to more than {bytes_max} bytes")]
+    #[error("decompressed records exceed the limit of {bytes_max} bytes")]
     TooLarge {
         /// Limit on the decompressed size, in bytes.
         bytes_max: u32,
@@ -157,7 +153,7 @@ pub enum RecordsError {
         what: &'static str,
     },
     /// Extra bytes follow the last record.
-    #[error("{extra} bytes follow the last record")]
+    #[error("{extra} trailing bytes after the last record")]
     Trailing {
         /// The number of extra bytes.
         extra: u64,
@@ -168,24 +164,26 @@ impl Advice for RecordsError {
     fn advice(&self) -> String {
         match self {
             Self::Compressed { .. } | Self::Malformed { .. } | Self::Trailing { .. } => {
-                "find out which producer wrote the batch: it encodes records wrongly; to go on, seek behind it".into()
+                "find the producer that wrote the batch: it encodes records incorrectly; to continue, seek past this \
+                 batch"
+                    .into()
             }
             Self::TooLarge { bytes_max } => {
-                format!("let the producer put fewer records into a batch: at most {bytes_max} bytes before compression")
+                format!("reduce the producer's batch size to at most {bytes_max} bytes before compression")
             }
         }
     }
 }
 
-/// Why a batch cannot be built from the given records.
+/// Error from building a batch.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum BuildError {
     /// The batch is empty; it needs at least one record.
-    #[error("a batch without records cannot be built")]
+    #[error("cannot build a batch without records")]
     Empty,
     /// The batch, after any compression, exceeds the size limit.
-    #[error("the batch would have {bytes} bytes, at most {bytes_max} are accepted")]
+    #[error("batch would be too large: {bytes} bytes, the limit is {bytes_max}")]
     TooLarge {
         /// Size of the batch, in bytes.
         bytes: u64,
@@ -193,7 +191,7 @@ pub enum BuildError {
         bytes_max: u32,
     },
     /// The records are above the limit before compression.
-    #[error("the records of the batch have {bytes} bytes before compression, at most {bytes_max} are accepted")]
+    #[error("batch is too large before compression: {bytes} bytes of records, the limit is {bytes_max}")]
     RecordsTooLarge {
         /// Size of the records before compression, in bytes.
         bytes: u64,
@@ -201,7 +199,7 @@ pub enum BuildError {
         bytes_max: u32,
     },
     /// Too many headers on one record.
-    #[error("the record has {count} headers, at most {count_max} are accepted")]
+    #[error("record has too many headers: {count}, the limit is {count_max}")]
     Headers {
         /// The record's number of headers.
         count: usize,
@@ -216,11 +214,11 @@ impl Advice for BuildError {
             Self::Empty => "add a record first".into(),
             Self::TooLarge { bytes_max, .. } | Self::RecordsTooLarge { bytes_max, .. } => {
                 format!(
-                    "split the value, or store it elsewhere and send a reference; a batch has at most {bytes_max} bytes"
+                    "split the value, or store it elsewhere and send a reference; the batch limit is {bytes_max} bytes"
                 )
             }
             Self::Headers { count_max, .. } => {
-                format!("put the facts into the value, or use at most {count_max} headers")
+                format!("move the data into the record's value, or use at most {count_max} headers")
             }
         }
     }

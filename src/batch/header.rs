@@ -72,6 +72,7 @@ impl Header {
         let Some((head, _)) = bytes.split_first_chunk::<HEADER_LEN>() else {
             return Err(BatchError::Truncated { needed: HEADER_LEN as u64, actual: bytes.len() as u64 });
         };
+
         let mut rest = head.as_slice();
         let header = Self {
             base_offset: i64::from_be_bytes(take(&mut rest)),
@@ -88,6 +89,7 @@ impl Header {
             base_sequence: i32::from_be_bytes(take(&mut rest)),
             records_count: i32::from_be_bytes(take(&mut rest)),
         };
+
         debug_assert!(rest.is_empty());
         Ok(header)
     }
@@ -113,7 +115,7 @@ impl Header {
         out
     }
 
-    /// Bytes of the whole batch, as its length field says.
+    /// Returns the size of the entire batch in bytes, according to its length field.
     pub fn bytes_len(&self) -> Result<usize, BatchError> {
         let length =
             usize::try_from(self.batch_length).map_err(|_| BatchError::Length { length: self.batch_length })?;
@@ -166,13 +168,13 @@ impl Header {
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
-    let (front, behind) = rest.split_first_chunk().expect("the fields of a header have its length");
+    let (front, behind) = rest.split_first_chunk().expect("header fields add up to HEADER_LEN");
     *rest = behind;
     *front
 }
 
 fn put<const N: usize>(rest: &mut &mut [u8], field: [u8; N]) {
-    let (front, behind) = std::mem::take(rest).split_first_chunk_mut().expect("the fields of a header have its length");
+    let (front, behind) = std::mem::take(rest).split_first_chunk_mut().expect("header fields add up to HEADER_LEN");
     *front = field;
     *rest = behind;
 }

@@ -2,11 +2,11 @@
 //!
 //! A batch is one [`Bytes`] from the producer's socket to the consumer's: checked once at admission
 //! ([`Batch::parse`]: header and checksum, no decompression), never encoded again. Offset and leader epoch lie in
-//! front of the checksum, so that [`place`] sets them for each reader and shares the rest.
+//! front of the checksum, so that [`patch_offset_and_epoch`] sets them for each reader and shares the rest.
 //!
 //! **Invariants**
-//! - A [`Batch`] is whole and intact: magic 2, its length, CRC-32C, `1 ≤ count == last_offset_delta + 1`, no more
-//!   records than its bytes can hold, at most [`limits::BATCH_BYTES_MAX`] bytes, a codec that is served.
+//! - A [`Batch`] is complete and intact: magic 2, its length, CRC-32C, `1 ≤ count == last_offset_delta + 1`, no more
+//!   records than its bytes can hold, at most [`limits::BATCH_BYTES_MAX`] bytes, a supported codec.
 //! - Reading records never yields more than [`limits::RECORDS_BYTES_MAX`] bytes and never panics, whatever a producer
 //!   sent.
 //!
@@ -33,7 +33,7 @@ use crate::limits;
 use bytes::{BufMut, Bytes, BytesMut};
 use header::CHECKED_FROM;
 
-/// A whole, intact batch. Clones share the bytes.
+/// A complete, intact batch. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch {
     header: Header,
@@ -49,15 +49,20 @@ impl Batch {
         if count < 1 || header.last_offset_delta.checked_add(1) != Some(count) {
             return Err(BatchError::Count { count, last_offset_delta: header.last_offset_delta });
         }
+
         let held = match header.codec()? {
-            compression::Codec::NONE => batch.bytes_len() - u32::try_from(HEADER_LEN).expect("some bytes"),
+            compression::Codec::NONE => {
+                batch.bytes_len() - u32::try_from(HEADER_LEN).expect("HEADER_LEN fits in a u32")
+            }
             _ => limits::RECORDS_BYTES_MAX,
         };
         // Offsets are assigned from the header's count, so it must not exceed what the bytes can hold.
-        let (count, most) = (batch.count(), held / limits::RECORD_BYTES_MIN);
+        let count = batch.count();
+        let most = held / limits::RECORD_BYTES_MIN;
         if count > most {
             return Err(BatchError::Records { count, most });
         }
+
         let actual = crc32c::crc32c(&batch.bytes[CHECKED_FROM..]);
         if actual != header.crc {
             return Err(BatchError::Checksum { expected: header.crc, actual });
@@ -82,7 +87,10 @@ impl Batch {
         if header.foreign_attributes() != 0 {
             return Err(BatchError::Attributes { attributes: header.attributes });
         }
-        let (id, epoch, sequence) = (header.producer_id, header.producer_epoch, header.base_sequence);
+
+        let id = header.producer_id;
+        let epoch = header.producer_epoch;
+        let sequence = header.base_sequence;
         if header.producer().is_none() && (id, epoch, sequence) != (-1, -1, -1) {
             return Err(BatchError::Producer { id, epoch, sequence });
         }
@@ -94,12 +102,12 @@ impl Batch {
         &self.header
     }
 
-    /// The whole batch.
+    /// The encoded batch, including its header.
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// The whole batch.
+    /// Returns the encoded batch, including its header.
     pub fn into_bytes(self) -> Bytes {
         self.bytes
     }
@@ -111,7 +119,7 @@ impl Batch {
 
     /// Size in bytes.
     pub fn bytes_len(&self) -> u32 {
-        u32::try_from(self.bytes.len()).expect("a batch is below its limit")
+        u32::try_from(self.bytes.len()).expect("batch size is within the limit")
     }
 
     /// Returns the batch's producer; `None` without idempotence.
@@ -217,9 +225,10 @@ fn pieces(mut rest: Bytes) -> impl Iterator<Item = Result<Bytes, BatchError>> {
 /// # Panics
 /// When `batch` is shorter than a header, or offset or epoch are beyond Kafka's signed types: programming errors.
 pub fn place(batch: &Bytes, base_offset: u64, leader_epoch: u32) -> (Bytes, Bytes) {
-    assert!(batch.len() >= HEADER_LEN, "only whole batches are placed");
+    assert!(batch.len() >= HEADER_LEN, "batch is shorter than its header");
     let offset = i64::try_from(base_offset).expect("offsets stay below 2^63");
     let epoch = i32::try_from(leader_epoch).expect("epochs stay below 2^31");
+
     let mut prefix = BytesMut::with_capacity(PREFIX_LEN);
     prefix.put_i64(offset);
     prefix.put_slice(&batch[8..12]);

@@ -17,6 +17,7 @@ pub fn murmur2(bytes: &[u8]) -> u32 {
     // Kafka's own code hashes the length as an i32: a key never comes near 2^32.
     let mut hash = SEED ^ u32::try_from(bytes.len()).unwrap_or(u32::MAX);
     let (words, tail) = bytes.as_chunks::<4>();
+
     for word in words {
         let mut k = u32::from_le_bytes(*word).wrapping_mul(M);
         k ^= k >> 24;
@@ -28,6 +29,7 @@ pub fn murmur2(bytes: &[u8]) -> u32 {
         }
         hash = hash.wrapping_mul(M);
     }
+
     hash ^= hash >> 13;
     hash = hash.wrapping_mul(M);
     hash ^ (hash >> 15)

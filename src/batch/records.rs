@@ -57,12 +57,14 @@ impl Records {
                 self.records.insert(codec.decompress(&self.batch.bytes().slice(HEADER_LEN..))?).clone()
             }
         };
+
         if self.next == self.batch.count() {
             return match records.len() - self.position {
                 0 => Ok(None),
                 extra => Err(RecordsError::Trailing { extra: extra as u64 }),
             };
         }
+
         let mut cursor = Cursor { bytes: &records, position: self.position, end: records.len(), index: self.next };
         let record = cursor.record(&self.batch)?;
         self.position = cursor.position;
@@ -75,12 +77,15 @@ impl Records {
 pub(super) fn newest(batch: &Batch) -> Result<i64, RecordsError> {
     let codec = batch.header().codec().unwrap_or(Codec::NONE);
     let records = codec.decompress(&batch.bytes().slice(HEADER_LEN..))?;
-    let (mut position, mut newest) = (0, i64::MIN);
+
+    let mut position = 0;
+    let mut newest = i64::MIN;
     for index in 0..batch.count() {
         let mut cursor = Cursor { bytes: &records, position, end: records.len(), index };
         newest = newest.max(cursor.pass(batch)?);
         position = cursor.position;
     }
+
     match records.len() - position {
         0 => Ok(newest),
         extra => Err(RecordsError::Trailing { extra: extra as u64 }),
@@ -111,8 +116,8 @@ struct Cursor<'a> {
 impl Cursor<'_> {
     fn record(&mut self, batch: &Batch) -> Result<Record, RecordsError> {
         let timestamp = self.begin(batch)?;
-        let key = self.field("the key")?;
-        let value = self.field("the value")?;
+        let key = self.field("invalid key length")?;
+        let value = self.field("invalid value length")?;
         let headers = self.headers()?;
         self.end()?;
         let offset = batch.header().base_offset.max(0).unsigned_abs() + u64::from(self.index);
@@ -122,23 +127,23 @@ impl Cursor<'_> {
     fn end(&self) -> Result<(), RecordsError> {
         match self.position == self.end {
             true => Ok(()),
-            false => Err(self.malformed("the record is longer than its fields")),
+            false => Err(self.malformed("trailing bytes after the record's fields")),
         }
     }
 
     /// Reads the fields before the key and returns the timestamp.
     fn begin(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
         let header = batch.header();
-        let len =
-            self.length("the record's length")?.ok_or_else(|| self.malformed("the record's length is negative"))?;
+        let len = self.length("invalid record length")?.ok_or_else(|| self.malformed("negative record length"))?;
         self.end = self.position + len;
 
-        self.slice(1, "the record ends before its attributes")?;
-        let timestamp_delta = self.i64("the timestamp")?;
-        let offset_delta = self.i32("the offset")?;
+        self.slice(1, "missing attributes")?;
+        let timestamp_delta = self.i64("invalid timestamp delta")?;
+        let offset_delta = self.i32("invalid offset delta")?;
         if u32::try_from(offset_delta) != Ok(self.index) {
-            return Err(self.malformed("the offset delta is not the record's position"));
+            return Err(self.malformed("offset delta does not match the record's index"));
         }
+
         Ok(match header.is_log_append_time() {
             true => header.max_timestamp,
             false => header.base_timestamp.wrapping_add(timestamp_delta),
@@ -148,18 +153,18 @@ impl Cursor<'_> {
     fn headers(&mut self) -> Result<Vec<RecordHeader>, RecordsError> {
         let mut headers = Vec::new();
         for _ in 0..self.header_count()? {
-            let name = self.field("a header's name")?.ok_or_else(|| self.malformed("a header has no name"))?;
+            let name = self.field("invalid header name length")?.ok_or_else(|| self.malformed("null header name"))?;
             // Kafka's clients may write any bytes as a name; invalid UTF-8 is replaced on reading, as Java's client
             // does.
             let name = String::from_utf8_lossy(&name).into_owned();
-            headers.push(RecordHeader { name, value: self.field("a header's value")? });
+            headers.push(RecordHeader { name, value: self.field("invalid header value length")? });
         }
         Ok(headers)
     }
 
     fn header_count(&mut self) -> Result<u32, RecordsError> {
-        let count = self.i32("the number of headers")?;
-        let count = u32::try_from(count).map_err(|_| self.malformed("the number of headers is negative"))?;
+        let count = self.i32("invalid header count")?;
+        let count = u32::try_from(count).map_err(|_| self.malformed("negative header count"))?;
         if count > limits::RECORD_HEADERS_READ_MAX {
             return Err(self.malformed("too many headers"));
         }
@@ -169,13 +174,13 @@ impl Cursor<'_> {
     /// Skips a record without copying, and returns its timestamp.
     fn pass(&mut self, batch: &Batch) -> Result<i64, RecordsError> {
         let timestamp = self.begin(batch)?;
-        self.pass_field("the key")?;
-        self.pass_field("the value")?;
+        self.pass_field("invalid key length")?;
+        self.pass_field("invalid value length")?;
         for _ in 0..self.header_count()? {
-            if !self.pass_field("a header's name")? {
-                return Err(self.malformed("a header has no name"));
+            if !self.pass_field("invalid header name length")? {
+                return Err(self.malformed("null header name"));
             }
-            self.pass_field("a header's value")?;
+            self.pass_field("invalid header value length")?;
         }
         self.end()?;
         Ok(timestamp)

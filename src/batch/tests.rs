@@ -70,12 +70,12 @@ fn writes_the_same_bytes_as_kafka_clients() {
 fn every_damage_is_noticed() {
     let golden = golden!("plain");
     for at in 0..golden.len() {
-        assert!(Batch::parse(golden.slice(..at)).is_err(), "cut at {at}");
+        assert!(Batch::parse(golden.slice(..at)).is_err(), "truncated at {at}");
         let mut bytes = golden.to_vec();
         bytes[at] ^= 0x10;
         // Base offset and leader epoch are set when served, so they lie outside the checksum.
         let outside = at < 8 || (12..16).contains(&at);
-        assert_eq!(Batch::parse(bytes.into()).is_ok(), outside, "flipped in byte {at}");
+        assert_eq!(Batch::parse(bytes.into()).is_ok(), outside, "bit flipped in byte {at}");
     }
 }
 
@@ -91,6 +91,7 @@ fn refusals_say_what_is_wrong() {
         bytes[17..21].copy_from_slice(&crc.to_be_bytes());
         Batch::parse(bytes.into()).and_then(|batch| batch.check_produced()).unwrap_err().to_string()
     };
+
     let said = [
         damaged(|h| h.magic = 1),
         damaged(|h| h.batch_length = -5),
@@ -107,19 +108,19 @@ fn refusals_say_what_is_wrong() {
         damaged(|h| h.producer_id = 5),
     ];
     insta::assert_snapshot!(said.join("\n"), @r"
-    the record batch has format (magic) 1, only 2 is served
-    the record batch announces a length of -5
-    the record batch announces a length of 48
-    the record batch has 2147483659 bytes, at most 1048576 are accepted
-    the record batch ends after 442 bytes, 443 were announced
-    1 bytes follow the record batch
-    the record batch counts 0 records but its last offset delta is 3
-    the record batch counts -2147483648 records but its last offset delta is 3
-    the record batch counts 4 records but its last offset delta is 2147483647
-    the record batch counts 2147483647 records, its bytes hold 54 at most
-    the record batch is compressed with codec 5, served are none (0), gzip (1), snappy (2), lz4 (3) and zstd (4)
-    the record batch has attributes 0x0020, which no producer may set
-    the record batch has producer id 5, epoch -1 and sequence -1: either all or none are given
+    unsupported record batch format (magic) 1: expected 2
+    invalid record batch length -5
+    invalid record batch length 48
+    record batch is too large: 2147483659 bytes, the limit is 1048576
+    record batch is truncated: expected 443 bytes, got 442
+    1 trailing bytes after the record batch
+    invalid record count 0 for a batch with last offset delta 3
+    invalid record count -2147483648 for a batch with last offset delta 3
+    invalid record count 4 for a batch with last offset delta 2147483647
+    record batch declares 2147483647 records, but its size allows at most 54
+    unsupported compression codec 5: expected none (0), gzip (1), snappy (2), lz4 (3) or zstd (4)
+    record batch attributes 0x0020 include flags that producers must not set
+    invalid producer id 5, epoch -1 and sequence -1 in record batch: set all or none
     ");
 }
 
@@ -137,10 +138,10 @@ fn a_bomb_is_refused() {
 
 #[test]
 fn a_window_larger_than_the_records_takes_no_memory() {
-    // A frame header that asks for a window of 2^27 bytes, and one raw empty last block.
+    // A frame header that requests a window of 2^27 bytes, and one raw empty last block.
     let frame = [0x28, 0xb5, 0x2f, 0xfd, 0, (27 - 10) << 3, 1, 0, 0];
     let read = compression::decompress(Compression::Zstd, &Bytes::copy_from_slice(&frame));
-    assert_eq!(read, Ok(Bytes::new()), "in one piece, where the window is what was read");
+    assert_eq!(read, Ok(Bytes::new()), "one-shot decompression needs no window buffer");
 }
 
 #[test]
@@ -172,6 +173,7 @@ fn the_builder_keeps_the_limits() {
     let mut plain = Builder::new(Compression::None);
     assert!(matches!(plain.push(0, None, Some(&big), &[]), Err(BuildError::TooLarge { .. })));
     assert!(plain.is_empty());
+
     let mut packed = Builder::new(Compression::Zstd);
     for _ in 0..15 {
         packed.push(0, None, Some(&big), &[]).unwrap();
@@ -180,6 +182,7 @@ fn the_builder_keeps_the_limits() {
     let batch = packed.build().unwrap();
     assert!(batch.bytes_len() < 10_000, "{}", batch.bytes_len());
     assert_eq!(batch.records().count(), 15);
+
     let many = vec![RecordHeader { name: String::new(), value: None }; limits::RECORD_HEADERS_MAX as usize + 1];
     assert!(matches!(Builder::default().push(0, None, None, &many), Err(BuildError::Headers { .. })));
     assert_eq!(Builder::default().build().unwrap_err(), BuildError::Empty);
@@ -208,6 +211,7 @@ proptest! {
             builder.push(*timestamp, key.as_deref(), value.as_deref(), headers).unwrap();
             prop_assert!(!headers.is_empty() || builder.bytes_len() <= bound);
         }
+
         let batch = builder.build().unwrap();
         prop_assert_eq!(&Batch::parse(batch.bytes().clone()).unwrap(), &batch);
         prop_assert_eq!(batch.header().max_timestamp, records.iter().map(|r| r.0).max().unwrap());
@@ -228,11 +232,13 @@ proptest! {
         }
         records.extend_from_slice(&junk);
         let records = compression::compress(codec, &records).unwrap_or(records);
+
         let golden = golden!("plain");
         let mut header = Header::read(&golden).unwrap();
         header.attributes = u16::from(codec.id());
         (header.records_count, header.last_offset_delta) = (count, count - 1);
         header.batch_length = i32::try_from(HEADER_LEN - 12 + records.len()).unwrap();
+
         let bytes = [&header.to_bytes()[..], &records].concat();
         let batch = Batch::trusted(bytes.into()).unwrap();
         prop_assert!(batch.records().count() <= 5);

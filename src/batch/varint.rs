@@ -1,6 +1,6 @@
 //! Kafka's variable-length integers: zigzag, seven bits per byte, lowest first.
 
-/// Why bytes are not a varint.
+/// Error from decoding a varint.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Malformed {
     /// The input ends inside the varint.

@@ -3,8 +3,8 @@
 use crate::{config::Config, limits};
 use std::{fs, path::Path};
 
-/// Returns the most replicas that this node may host: the configured number, or else as many as fit into the cgroup's
-/// or machine's memory.
+/// Returns the maximum number of replicas that this node may host: the configured number, or else as many as fit into
+/// the cgroup's or machine's memory.
 pub fn replicas_max(config: &Config) -> u32 {
     match config.topics.replicas_max {
         0 => by_memory(config, memory_bytes(Path::new("/"))),
@@ -13,20 +13,22 @@ pub fn replicas_max(config: &Config) -> u32 {
 }
 
 fn by_memory(config: &Config, memory: Option<u64>) -> u32 {
-    let (log, pools) = (&config.log, &config.pools);
+    let log = &config.log;
+    let pools = &config.pools;
     let taken = [log.cache_bytes, log.tail_bytes, pools.produce_bytes, pools.response_bytes, pools.control_bytes];
     let left = memory.map(|memory| memory.saturating_sub(taken.iter().sum()) / u64::from(limits::REPLICA_BYTES));
     let replicas = left.map_or(limits::REPLICAS_PER_NODE_MAX, |left| u32::try_from(left).unwrap_or(u32::MAX));
     replicas.clamp(limits::REPLICAS_PER_NODE_MIN, limits::REPLICAS_PER_NODE_MAX)
 }
 
-/// Returns the least of the machine's memory and the limits of this process's control group (version 2) and its
+/// Returns the minimum of the machine's memory and the limits of this process's control group (version 2) and its
 /// parents.
 fn memory_bytes(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     let own = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default());
     let limit = |group: &Path| fs::read_to_string(root.join("sys/fs/cgroup").join(group).join("memory.max"));
     let limits = own.ancestors().filter_map(|group| limit(group).ok()?.trim().parse().ok());
+
     let machine = fs::read_to_string(root.join("proc/meminfo")).ok().and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
@@ -60,6 +62,7 @@ mod tests {
             }
             memory_bytes(root.path())
         };
+
         let unit = ("proc/self/cgroup", "0::/system.slice/highwater.service\n");
         let own = |limit| ("sys/fs/cgroup/system.slice/highwater.service/memory.max", limit);
         assert_eq!(memory(&[unit, own("max\n")]), Some(8_192));

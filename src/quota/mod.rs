@@ -1,13 +1,13 @@
-//! Memory quotas: three pools of bytes, to which a request is admitted before its bytes are kept.
+//! Memory quotas: three pools of bytes, to which a request is admitted before its bytes are buffered.
 //!
 //! **Invariants**
-//! - Overload of produce or of answers never blocks control requests (all requests but produce): they have a pool of
+//! - Overload of produce or of responses never blocks control requests (all requests but produce): they have a pool of
 //!   their own.
-//! - A native request holds only the bytes that have arrived, not all it announces, so slow connections hold little. A
-//!   request of Kafka's protocol holds at most one batch more.
-//! - Once half of a pool is taken no connection has more than its share of it ([`Pools::of_connection`]).
+//! - A native request holds only the bytes that have arrived, not all that it declares, so slow connections hold
+//!   little. A request of Kafka's protocol holds at most one batch more.
+//! - Once half of a pool is taken no connection has more than its share of it ([`Pools::for_connection`]).
 //!
-//! Not supported: rates per principal and per topic, and throttle times for them in answers.
+//! Not supported: rates per principal and per topic, and throttle times for them in responses.
 
 mod memory;
 
@@ -22,8 +22,8 @@ use crate::{
 
 /// Factor by which a decoded list of names is larger than its bytes on the wire.
 const DECODED_LARGER: u64 = 4;
-/// Size in bytes of the longest request that `DECODED_LARGER` applies to. Longer requests count at their wire size, so
-/// that even the longest fits into the smallest pool.
+/// Size in bytes of the longest request that `DECODED_SIZE_FACTOR` applies to. Longer requests count at their wire
+/// size, so that even the longest fits into the smallest pool.
 const DECODED_LARGER_MAX: u32 = limits::FRAME_HEAD_BYTES_MAX / 8;
 
 /// The memory pools of one node. Clones share the same pools.
@@ -31,7 +31,7 @@ const DECODED_LARGER_MAX: u32 = limits::FRAME_HEAD_BYTES_MAX / 8;
 pub struct Pools {
     /// Pool for batches on their way into the log.
     pub produce: BytePool,
-    /// Pool for answers on their way to clients.
+    /// Pool for responses on their way to clients.
     pub response: BytePool,
     /// Pool for all requests other than produce.
     pub control: BytePool,
@@ -64,13 +64,13 @@ impl Pools {
         }
     }
 
-    /// Reserves memory for the next `bytes` bytes of a request whose total size is `whole`, before they are buffered.
-    /// The caller holds the returned permit until the request is answered.
+    /// Reserves memory for the next `bytes` bytes of a request whose total size is `total_bytes`, before they are
+    /// buffered. The caller holds the returned permit until the response is sent.
     pub fn admit(&self, kind: Kind, bytes: usize, whole: usize) -> Result<BytePermit, Refused> {
         let bytes = bytes as u64;
         match kind {
             Kind::Produce => self.produce.take(bytes),
-            // Names and numbers take more room once they are decoded.
+            // Names and numbers take more memory once they are decoded.
             _ if whole <= DECODED_LARGER_MAX as usize => self.control.take(DECODED_LARGER * bytes),
             _ => self.control.take(bytes),
         }
@@ -78,7 +78,7 @@ impl Pools {
     }
 }
 
-/// Converts a full pool to an `Overloaded` refusal.
+/// Converts a full pool to an `Overloaded` error.
 pub fn overloaded(full: &PoolFull) -> Refused {
     Refused::new(Code::Overloaded, format!("{full}; {}", full.advice()))
 }

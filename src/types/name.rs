@@ -1,4 +1,5 @@
-//! Names of topics, groups and members. They are validated when parsed or decoded, and constant names at compile time.
+//! Names of topics, consumer groups and members. They are validated when parsed or decoded, and constant names at
+//! compile time.
 
 use serde::{Deserialize, Serialize};
 use std::{
@@ -12,17 +13,17 @@ use std::{
 /// Longest name of a topic, group, member or client, in bytes (Kafka's limit for topics).
 pub const NAME_BYTES_MAX: usize = 249;
 
-/// Why a text is not a valid name.
+/// Error for an invalid name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The name is empty.
-    #[error("a {what} name needs at least one character")]
+    #[error("{what} name must not be empty")]
     Empty {
         /// Kind of the name: `topic`, `group` or `member`.
         what: &'static str,
     },
     /// The name is longer than [`NAME_BYTES_MAX`].
-    #[error("the {what} name has {len} bytes, at most {NAME_BYTES_MAX} are allowed")]
+    #[error("{what} name is too long: {len} bytes, the limit is {NAME_BYTES_MAX}")]
     TooLong {
         /// Kind of the name: `topic`, `group` or `member`.
         what: &'static str,
@@ -30,7 +31,7 @@ pub enum NameError {
         len: usize,
     },
     /// The name has a character outside `A-Z a-z 0-9 . _ -`.
-    #[error("{found:?} is not allowed in a {what} name; use letters, digits, '.', '_' and '-'")]
+    #[error("invalid character {found:?} in {what} name; use letters, digits, '.', '_' and '-'")]
     Character {
         /// Kind of the name: `topic`, `group` or `member`.
         what: &'static str,
@@ -38,11 +39,11 @@ pub enum NameError {
         found: char,
     },
     /// The name is `.` or `..`.
-    #[error("{name:?} cannot be a {what} name")]
+    #[error("{name:?} is not a valid {what} name")]
     Reserved {
         /// Kind of the name: `topic`, `group` or `member`.
         what: &'static str,
-        /// Refused name.
+        /// The rejected name.
         name: String,
     },
 }
@@ -134,7 +135,7 @@ macro_rules! name {
             /// # Panics
             /// When the text is not a valid name. In a `const` that is a compile error.
             pub const fn from_static(name: &'static str) -> Self {
-                assert!(is_name(name), "a name has 1 to 249 letters, digits, '.', '_' and '-', and is neither . nor ..");
+                assert!(is_name(name), "invalid name: expected 1 to 249 letters, digits, '.', '_' or '-', not . or ..");
                 Self(Text::Constant(name))
             }
 

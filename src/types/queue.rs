@@ -1,5 +1,5 @@
-//! Settings of work queues: a queue leases the records of a topic one by one to the workers of a group. A record is
-//! *settled* once it has left the queue, and *dead* once the queue has given it up for the dead-letter topic.
+//! Settings of work queues: a queue leases the records of a topic one by one to the workers of a consumer group. A
+//! record is *settled* once it has left the queue, and *dead* once the queue has given it up for the dead-letter topic.
 
 use super::{GroupName, NameError, Position, TopicName};
 use serde::{Deserialize, Serialize};
@@ -15,28 +15,28 @@ pub const QUEUE_ATTEMPTS_MAX: u32 = 1_000;
 pub const QUEUE_LEASE_MS_MIN: u64 = 1_000;
 /// Longest lease, in milliseconds: the loss of a worker is noticed within half a day.
 pub const QUEUE_LEASE_MS_MAX: u64 = 12 * 3_600_000;
-/// Upper limit of a queue's `backoff` (the pause after a record's first failure), in milliseconds.
+/// Upper limit of a queue's `backoff` (the delay after a record's first failure), in milliseconds.
 pub const QUEUE_BACKOFF_MS_MAX: u64 = 3_600_000;
 
-/// Mode of a queue: which of its records may be with workers at the same time.
+/// Mode of a queue: which of its records may be leased to workers at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub enum QueueMode {
-    /// Any records may be with workers at the same time; no order is kept.
+    /// Any records may be leased at the same time; no order is kept.
     #[default]
     #[serde(rename = "a")]
     Any,
-    /// At most one record of each key is with a worker. A key's records keep their order, even across retries and
+    /// At most one record of each key is leased at a time. A key's records keep their order, even across retries and
     /// leader changes.
     #[serde(rename = "k")]
     Keyed,
-    /// At most one record of each partition is with a worker, in the partition's order.
+    /// At most one record of each partition is leased at a time, in the partition's order.
     #[serde(rename = "e")]
     Exclusive,
     /// Like [`Exclusive`](Self::Exclusive), but all records of a partition go to the same client. Other clients stand
     /// by until that client disconnects, is silent for the lease duration, or leaves a record waiting for that long.
     #[serde(rename = "f")]
     Failover,
-    /// No records go to workers: each is moved to another topic at the time that its header [`SCHEDULE_HEADER`] says.
+    /// No records go to workers: each is moved to another topic at the time in its [`SCHEDULE_HEADER`] header.
     #[serde(rename = "s")]
     Schedule,
 }
@@ -68,7 +68,7 @@ impl FromStr for QueueMode {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|mode| mode.name() == text);
-        found.ok_or_else(|| format!("{text:?} is no mode of a queue: use any, keyed, exclusive or failover"))
+        found.ok_or_else(|| format!("invalid queue mode {text:?}: expected any, keyed, exclusive or failover"))
     }
 }
 
@@ -79,17 +79,17 @@ pub struct QueueSpec {
     /// Id of the queue, assigned by the controller (0 until then). A queue that is removed and created again gets a new
     /// id.
     pub id: u64,
-    /// The mode, which decides which records may be with workers at the same time.
+    /// The mode, which decides which records may be leased to workers at the same time.
     pub mode: QueueMode,
     /// Number of failed attempts after which a record is dead.
     pub attempts_max: u32,
-    /// Pause after the first failure of a record, in milliseconds; it doubles with each further one.
+    /// Delay after the first failure of a record, in milliseconds; it doubles with each further one.
     pub backoff_ms: u64,
     /// Lease duration, in milliseconds: a record whose worker is silent for this long goes to another worker.
     pub lease_ms: u64,
     /// Age at which a record that is not settled expires, in milliseconds; absent: never.
     pub ttl_ms: Option<u64>,
-    /// Position at which the queue begins; never [`Position::Time`].
+    /// Position at which the queue starts; never [`Position::Time`].
     pub start: Position,
     /// Dead-letter topic; `TOPIC.GROUP.dead` when absent.
     pub dead_letter: Option<TopicName>,
@@ -129,36 +129,45 @@ impl Default for QueueSpec {
 impl FromStr for QueueSpec {
     type Err = String;
 
+    /// Parses the settings. The error is a noun phrase that describes what was expected.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut spec = Self::default();
         for word in text.split(|c: char| c.is_whitespace() || c == ',').filter(|word| !word.is_empty()) {
-            let (name, value) = word.split_once('=').ok_or_else(|| format!("NAME=VALUE in place of {word:?}"))?;
+            let (name, value) = word.split_once('=').ok_or_else(|| format!("NAME=VALUE, not {word:?}"))?;
             let within = |number: Option<u64>, least: u64, most: u64, what: &str| {
                 let good = number.filter(|number| (least..=most).contains(number));
                 good.ok_or_else(|| format!("{name} {what}, not {value:?}"))
             };
+
             match name {
                 "id" => spec.id = within(value.parse().ok(), 0, u64::MAX, "as a number")?,
-                "mode" => spec.mode = value.parse()?,
+                "mode" => {
+                    spec.mode =
+                        value.parse().map_err(|_| format!("mode any, keyed, exclusive or failover, not {value:?}"))?;
+                }
                 "attempts" => {
                     let most = QUEUE_ATTEMPTS_MAX.into();
-                    let said = format!("from 1 to {QUEUE_ATTEMPTS_MAX}");
+                    let said = format!("between 1 and {QUEUE_ATTEMPTS_MAX}");
                     let attempts = within(value.parse().ok(), 1, most, &said)?;
                     spec.attempts_max = u32::try_from(attempts).unwrap_or(QUEUE_ATTEMPTS_MAX);
                 }
-                "backoff" => spec.backoff_ms = within(ms(value), 0, QUEUE_BACKOFF_MS_MAX, "up to 1h")?,
+                "backoff" => spec.backoff_ms = within(ms(value), 0, QUEUE_BACKOFF_MS_MAX, "of at most 1h")?,
                 "lease" => {
-                    spec.lease_ms = within(ms(value), QUEUE_LEASE_MS_MIN, QUEUE_LEASE_MS_MAX, "from 1s to 12h")?;
+                    spec.lease_ms = within(ms(value), QUEUE_LEASE_MS_MIN, QUEUE_LEASE_MS_MAX, "between 1s and 12h")?;
                 }
-                "ttl" => spec.ttl_ms = Some(within(ms(value), 1_000, u64::MAX, "of a second at least")?),
-                "start" => match value.parse()? {
-                    Position::Time(_) => return Err("start as earliest, latest or an offset".into()),
-                    start => spec.start = start,
+                "ttl" => spec.ttl_ms = Some(within(ms(value), 1_000, u64::MAX, "of at least 1s")?),
+                "start" => match value.parse() {
+                    Ok(Position::Time(_)) | Err(_) => {
+                        return Err(format!("start at earliest, latest or an offset, not {value:?}"));
+                    }
+                    Ok(start) => spec.start = start,
                 },
                 "dead" => {
-                    spec.dead_letter = Some(value.parse().map_err(|error: NameError| error.to_string())?);
+                    let topic = value.parse::<TopicName>();
+                    spec.dead_letter =
+                        Some(topic.map_err(|error| format!("a valid dead-letter topic name ({error})"))?);
                 }
-                _ => return Err(format!("mode, attempts, backoff, lease, ttl, start and dead, not {name:?}")),
+                _ => return Err(format!("the keys mode, attempts, backoff, lease, ttl, start or dead, not {name:?}")),
             }
         }
         Ok(spec)
@@ -168,7 +177,8 @@ impl FromStr for QueueSpec {
 impl fmt::Display for QueueSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { id, mode, attempts_max, backoff_ms, lease_ms, ttl_ms, start, dead_letter } = self;
-        let (backoff, lease) = (length(*backoff_ms), length(*lease_ms));
+        let backoff = length(*backoff_ms);
+        let lease = length(*lease_ms);
         write!(f, "mode={mode} attempts={attempts_max} backoff={backoff} lease={lease} start={start}")?;
         if let Some(ttl) = ttl_ms {
             write!(f, " ttl={}", length(*ttl))?;
@@ -212,6 +222,7 @@ mod tests {
             assert_eq!(said(text).as_deref(), Ok(meant), "{text}");
             assert_eq!(said(meant).as_deref(), Ok(meant));
         }
+
         for text in
             ["attempts=0", "attempts=65536", "lease=10ms", "lease=1y", "start=@5", "x=1", "five", "dead=a/b", "mode=x"]
         {

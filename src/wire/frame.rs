@@ -1,5 +1,4 @@
-//! Frames of the native protocol. A frame has a fixed-size header, a head (the encoded message) and a body (raw record
-//! batches).
+//! Frames of the native protocol. A frame has a fixed-size header, an encoded message and a body (raw record batches).
 
 use super::{Kind, Message};
 use crate::{advice::Advice, limits};
@@ -10,19 +9,19 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 pub const VERSION: u8 = 1;
 /// Bytes of the fixed header.
 pub const HEADER_LEN: usize = 16;
-/// Size limit of a request's head, in bytes: it bounds what a decoder allocates for names and lists.
+/// Size limit of a request's encoded message, in bytes: it bounds what a decoder allocates for names and lists.
 pub const HEAD_BYTES_MAX: u32 = limits::FRAME_HEAD_BYTES_MAX;
-/// Size limit of a body, in bytes: the batches of one fetch answer or of one produce.
+/// Size limit of a body, in bytes: the batches of one fetch response or of one produce request.
 pub const BODY_BYTES_MAX: u32 = limits::FRAME_BODY_BYTES_MAX;
 
 /// The fixed-size header at the start of each frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The kind of message in the head.
+    /// The kind of the frame's message.
     pub kind: Kind,
-    /// The correlation id, chosen by the requester and repeated in the answer.
+    /// The correlation id, chosen by the requester and repeated in the response.
     pub correlation: u32,
-    /// Length of the head, in bytes.
+    /// Length of the encoded message, in bytes.
     pub head_len: u32,
     /// Length of the body, in bytes.
     pub body_len: u32,
@@ -31,9 +30,9 @@ pub struct Header {
 /// A decoded frame: its message and its raw body.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame {
-    /// The correlation id, chosen by the requester and repeated in the answer.
+    /// The correlation id, chosen by the requester and repeated in the response.
     pub correlation: u32,
-    /// The decoded head.
+    /// The decoded message.
     pub message: Message,
     /// Record batches. An outgoing body may have several parts, so that they need not be concatenated; a decoded body
     /// has at most one.
@@ -44,7 +43,7 @@ pub struct Frame {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The header has an unsupported version.
-    #[error("frame version {found}, this side speaks {VERSION}")]
+    #[error("unsupported frame version {found}: expected {VERSION}")]
     Version {
         /// The version received.
         found: u8,
@@ -55,28 +54,28 @@ pub enum FrameError {
         /// The kind received.
         found: u8,
     },
-    /// The head or the body is longer than its limit.
-    #[error("{what} of {len} bytes, at most {max} are allowed")]
+    /// The message or the body is longer than its limit.
+    #[error("frame {what} is too large: {len} bytes, the limit is {max}")]
     TooLong {
-        /// The part that is too long: head or body.
+        /// The part that is too long: `message` or `body`.
         what: &'static str,
-        /// The length that the header announces, in bytes.
+        /// The length that the header declares, in bytes.
         len: u32,
         /// The limit on that part's length, in bytes.
         max: u32,
     },
-    /// The frame ends before its header is complete, or before the length that the header announces.
-    #[error("frame cut off: {found} of {expected} bytes")]
+    /// The frame ends before its header is complete, or before the length that the header declares.
+    #[error("frame is truncated: got {found} of {expected} bytes")]
     CutOff {
         /// Bytes received.
         found: usize,
         /// Bytes expected.
         expected: usize,
     },
-    /// The head does not decode as a message of its kind.
-    #[error("head of {kind:?} does not decode: {why}")]
+    /// The message does not decode as the kind in the header.
+    #[error("failed to decode {kind:?} message: {why}")]
     Head {
-        /// The message kind that the header announces.
+        /// The message kind that the header declares.
         kind: Kind,
         /// The decoder's error message.
         why: String,
@@ -87,37 +86,40 @@ impl Advice for FrameError {
     fn advice(&self) -> String {
         match self {
             Self::Version { .. } | Self::UnknownKind { .. } => {
-                "bring client and node to versions that are at most one apart".into()
+                "upgrade the client or the node so that they are at most one version apart".into()
             }
-            Self::TooLong { max, .. } => format!("send or ask for less at a time: at most {max} bytes"),
+            Self::TooLong { max, .. } => format!("send or request at most {max} bytes at a time"),
             Self::CutOff { .. } | Self::Head { .. } => {
-                "report this to the makers of the other side: it encodes wrongly".into()
+                "report this to the maintainers of the peer's software: it encodes frames incorrectly".into()
             }
         }
     }
 }
 
 impl Header {
-    /// Reads a request's header, refusing lengths over the limits before any buffer is allocated.
+    /// Reads a request's header, rejecting lengths over the limits before any buffer is allocated.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         Self::decode_up_to(HEAD_BYTES_MAX, bytes)
     }
 
-    /// Reads a header, refusing a head longer than `head_bytes_max`.
+    /// Reads a header, rejecting a message longer than `message_bytes_max`.
     pub fn decode_up_to(head_bytes_max: u32, mut bytes: &[u8]) -> Result<Self, FrameError> {
         if bytes.len() < HEADER_LEN {
             return Err(FrameError::CutOff { found: bytes.len(), expected: HEADER_LEN });
         }
+
         let version = bytes.get_u8();
         if version != VERSION {
             return Err(FrameError::Version { found: version });
         }
+
         let kind = bytes.get_u8();
         let kind = Kind::from_u8(kind).ok_or(FrameError::UnknownKind { found: kind })?;
         let _flags = bytes.get_u16();
         let header = Self { kind, correlation: bytes.get_u32(), head_len: bytes.get_u32(), body_len: bytes.get_u32() };
+
         if header.head_len > head_bytes_max {
-            return Err(FrameError::TooLong { what: "head", len: header.head_len, max: head_bytes_max });
+            return Err(FrameError::TooLong { what: "message", len: header.head_len, max: head_bytes_max });
         }
         if header.body_len > BODY_BYTES_MAX {
             return Err(FrameError::TooLong { what: "body", len: header.body_len, max: BODY_BYTES_MAX });
@@ -125,7 +127,7 @@ impl Header {
         Ok(header)
     }
 
-    /// Returns the length of head and body together, in bytes.
+    /// Returns the length of message and body together, in bytes.
     pub fn rest_len(&self) -> usize {
         self.head_len as usize + self.body_len as usize
     }
@@ -143,14 +145,16 @@ impl Frame {
         self
     }
 
-    /// Encodes header and head into one buffer; the parts of the body are sent after it.
+    /// Encodes header and message into one buffer; the parts of the body are sent after it.
     pub fn encode_head(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
         out.put_bytes(0, HEADER_LEN);
         self.message.encode(&mut out);
-        let head_len = u32::try_from(out.len() - HEADER_LEN).expect("heads are far below 4 GiB");
+
+        let head_len = u32::try_from(out.len() - HEADER_LEN).expect("encoded message is smaller than 4 GiB");
         let body_len = u32::try_from(self.body.iter().map(Bytes::len).sum::<usize>())
             .expect("bodies are bounded by BODY_BYTES_MAX");
+
         let mut header = &mut out[..HEADER_LEN];
         header.put_u8(VERSION);
         header.put_u8(self.message.kind() as u8);
@@ -161,11 +165,12 @@ impl Frame {
         out.freeze()
     }
 
-    /// Decodes what follows a header: `rest` holds exactly head and body.
+    /// Decodes what follows a header: `payload` holds exactly the message and the body.
     pub fn decode(header: Header, rest: Bytes) -> Result<Self, FrameError> {
         if rest.len() != header.rest_len() {
             return Err(FrameError::CutOff { found: rest.len(), expected: header.rest_len() });
         }
+
         let head = rest.slice(..header.head_len as usize);
         let body = rest.slice(header.head_len as usize..);
         let message = Message::decode(header.kind, &head).map_err(|why| FrameError::Head { kind: header.kind, why })?;

@@ -1,4 +1,4 @@
-//! The transport interface between a client and a gateway: a connection opens links, and a link carries frames both
+//! The transport interface between a client and a gateway: a connection opens streams, and a stream carries frames both
 //! ways, in order. It is implemented by QUIC (`wire::quic`) and by in-memory channels (in-process clients, simulation).
 
 use super::{Done, Frame, Header};
@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use std::{ops::Range, time::Duration};
 use tokio::sync::mpsc;
 
-/// Error of a link whose peer is gone, or whose connection broke. The text gives the reason, as far as it is known.
+/// Error for a stream that was closed, or whose connection was lost. The text gives the reason, if known.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("connection closed: {0}")]
 pub struct LinkClosed(pub String);
@@ -18,55 +18,55 @@ impl Advice for LinkClosed {
     }
 
     fn advice(&self) -> String {
-        "dial again, or dial another node".into()
+        "reconnect, or connect to another node".into()
     }
 }
 
-/// A connection between a client and a node, which carries many links.
+/// A connection between a client and a node, which carries many streams.
 pub trait Connection: Send + Sync + 'static {
-    /// Opens a link (client side).
+    /// Opens a stream (client side).
     fn open(&self) -> BoxFuture<'_, Result<Link, LinkClosed>>;
-    /// Waits for a link that the other side opened (broker side).
+    /// Waits for a stream that the peer opened (broker side).
     fn accept(&self) -> BoxFuture<'_, Result<Link, LinkClosed>>;
-    /// Closes the connection, and sends `reason` to the other side.
+    /// Closes the connection, and sends `reason` to the peer.
     fn close(&self, reason: &str);
 }
 
 /// An ordered, bidirectional stream of frames within a connection.
 pub struct Link {
-    /// Sender of frames to the other side.
+    /// Sender of frames to the peer.
     pub sender: Box<dyn LinkSender>,
-    /// Receiver of the other side's frames.
+    /// Receiver of the peer's frames.
     pub receiver: Box<dyn LinkReceiver>,
 }
 
 /// The time after which a peer that reads nothing more is disconnected, however much it read before.
 pub(super) const WRITE_STALL_MAX: Duration = Duration::from_secs(60);
 
-/// The sending half of a link.
+/// The sending half of a stream.
 pub trait LinkSender: Send + 'static {
     /// Sends all frames in one write. Returns once they are handed to the transport, which bounds what it buffers;
-    /// fails if the other side reads nothing for a minute.
+    /// fails if the peer reads nothing for a minute.
     fn send(&mut self, frames: Vec<Frame>) -> BoxFuture<'_, Result<(), LinkClosed>>;
 }
 
-/// The receiving half of a link.
+/// The receiving half of a stream.
 pub trait LinkReceiver: Send + 'static {
     /// Waits for the next frame. A frame that does not decode closes the connection.
     fn receive(&mut self) -> BoxFuture<'_, Result<Frame, LinkClosed>>;
     /// Whether part of the next frame has arrived, however long the rest takes. Always false on transports that deliver
-    /// whole frames.
+    /// complete frames.
     fn is_arriving(&self) -> bool {
         false
     }
     /// Installs an admission check. It is called for each frame, in order, before the frame's first bytes are buffered,
-    /// and again each time the buffer must grow. A refused frame is discarded as it comes in, and `receive` returns
-    /// [`Done`] without a body in its place; the caller must track which frames were refused.
+    /// and again each time the buffer must grow. A rejected frame is discarded as it comes in, and `receive` returns
+    /// [`Done`] without a body in its place; the caller must track which frames were rejected.
     fn set_gate(&mut self, gate: Gate);
 }
 
 /// Admission check for a range of a frame's bytes that is about to be buffered; a range from 0 starts a new frame.
-/// Memory is allocated as bytes arrive, never for the whole length that a header announces.
+/// Memory is allocated as bytes arrive, never for the full length that a header declares.
 pub type Gate = Box<dyn FnMut(&Header, Range<usize>) -> bool + Send>;
 
 /// Either end of an in-memory connection.
@@ -76,7 +76,7 @@ pub struct MemoryConnection {
     closed: std::sync::Arc<tokio::sync::watch::Sender<Option<String>>>,
 }
 
-/// Maximum frames queued in one direction of an in-memory link.
+/// Maximum frames queued in one direction of an in-memory stream.
 const FRAMES_WAITING_MAX: usize = 64;
 
 /// Creates an in-memory connection and returns both of its ends.
@@ -94,7 +94,7 @@ pub fn memory_connection() -> (MemoryConnection, MemoryConnection) {
 
 impl MemoryConnection {
     fn why(&self) -> LinkClosed {
-        LinkClosed(self.closed.borrow().clone().unwrap_or_else(|| "the other side is gone".into()))
+        LinkClosed(self.closed.borrow().clone().unwrap_or_else(|| "peer disconnected".into()))
     }
 }
 
@@ -103,7 +103,7 @@ type Closed = tokio::sync::watch::Receiver<Option<String>>;
 async fn closed(watch: &mut Closed) -> LinkClosed {
     match watch.wait_for(Option::is_some).await {
         Ok(reason) => LinkClosed(reason.clone().unwrap_or_default()),
-        Err(_) => LinkClosed("the other side is gone".into()),
+        Err(_) => LinkClosed("peer disconnected".into()),
     }
 }
 
@@ -113,12 +113,14 @@ impl Connection for MemoryConnection {
             if self.closed.borrow().is_some() {
                 return Err(self.why());
             }
+
             let (a_out, b_in) = mpsc::channel(FRAMES_WAITING_MAX);
             let (b_out, a_in) = mpsc::channel(FRAMES_WAITING_MAX);
             let link = |frames, from| Link {
                 sender: Box::new(MemorySender { frames, closed: self.closed.subscribe() }),
                 receiver: Box::new(MemoryReceiver { frames: from, closed: self.closed.subscribe(), gate: None }),
             };
+
             self.opened.send(link(b_out, b_in)).await.map_err(|_| self.why())?;
             Ok(link(a_out, a_in))
         })
@@ -149,12 +151,12 @@ impl Connection for MemoryConnection {
 
 impl Drop for MemoryConnection {
     fn drop(&mut self) {
-        self.close("the other side is gone");
+        self.close("peer disconnected");
     }
 }
 
 pub(super) fn took_nothing(stall: Duration) -> LinkClosed {
-    LinkClosed(format!("the other side took nothing for {} s", stall.as_secs()))
+    LinkClosed(format!("write timed out: peer read nothing for {} s", stall.as_secs()))
 }
 
 struct MemorySender {
@@ -169,7 +171,7 @@ impl LinkSender for MemorySender {
                 tokio::select! {
                     biased;
                     why = closed(&mut self.closed) => return Err(why),
-                    sent = self.frames.send(frame) => sent.map_err(|_| LinkClosed("the link was closed".into()))?,
+                    sent = self.frames.send(frame) => sent.map_err(|_| LinkClosed("stream closed".into()))?,
                     () = tokio::time::sleep(WRITE_STALL_MAX) => return Err(took_nothing(WRITE_STALL_MAX)),
                 }
             }
@@ -203,7 +205,7 @@ impl LinkReceiver for MemoryReceiver {
                 biased;
                 frame = self.frames.recv() => frame.ok_or_else(|| {
                     let reason = self.closed.borrow().clone();
-                    LinkClosed(reason.unwrap_or_else(|| "the link was closed".into()))
+                    LinkClosed(reason.unwrap_or_else(|| "stream closed".into()))
                 }),
                 why = closed(&mut self.closed) => Err(why),
             };

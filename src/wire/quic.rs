@@ -1,12 +1,13 @@
-//! Links over QUIC. A link is an ordered stream of frames, carried by one bidirectional QUIC stream. Used by both
-//! client and gateway. A frame has a fixed-size header, a head (the encoded message) and a body (record batches).
+//! Frame streams over QUIC, each carried by one bidirectional QUIC stream. Used by both client and gateway. A frame has
+//! a fixed-size header, an encoded message and a body (record batches).
 //!
 //! Invariants:
 //! - no buffer is larger than its frame, or than twice what has arrived, whatever a header claims;
-//! - limits and admission are checked before the first byte is kept;
-//! - `receive` may be dropped at any await: what has arrived stays in the link;
-//! - a malformed or truncated frame closes the connection, and the other side is told the reason;
-//! - a send that is cancelled in the middle of a frame resets its link; the connection's other links go on;
+//! - limits and admission are checked before the first byte is buffered;
+//! - `receive` may be dropped at any await: what has arrived stays in the stream;
+//! - a malformed or truncated frame closes the connection, and the reason is sent to the peer;
+//! - a send that is cancelled in the middle of a frame resets its stream; the connection's other streams are
+//!   unaffected;
 //! - small pieces are copied into contiguous buffers for sending, large ones are sent without a copy.
 //!
 //! Not here: certificates (`tls`), and the admission of clients (`gateway`).
@@ -37,12 +38,12 @@ pub const IDLE_MAX: Duration = Duration::from_secs(10);
 pub const KEEP_ALIVE: Duration = Duration::from_secs(3);
 /// The time after which a partly received frame is abandoned if no more of it arrives.
 pub const FRAME_STALL_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of links that one connection may have open at a time.
+/// Maximum number of streams that one connection may have open at a time.
 pub const LINKS_MAX: u32 = 256;
 
-/// The receive window of one link: the most bytes that may be in flight to a receiver that does not read.
+/// The receive window of one stream: the maximum bytes that may be in flight to a receiver that does not read.
 const LINK_WINDOW: u32 = 2 << 20;
-/// The receive window for all links of a connection together, in bytes.
+/// The receive window for all streams of a connection together, in bytes.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Size in bytes below which buffers are copied together before they are written.
 const PIECE_BYTES_MIN: usize = 16 << 10;
@@ -60,7 +61,7 @@ pub const LOOPBACK_MTU: u16 = 6500;
 /// The initial congestion window on loopback, in bytes. With quinn's default of 12,000 B and a large MTU, nothing is
 /// sent at all.
 const LOOPBACK_WINDOW: u64 = 1 << 20;
-/// Packets that may be received before an ACK is due. Most ACKs then travel with an answer and need no packet of their
+/// Packets that may be received before an ACK is due. Most ACKs then travel with a response and need no packet of their
 /// own.
 const PACKETS_PER_ACK: u32 = 8;
 /// The longest time for which a QUIC ACK may be delayed.
@@ -90,6 +91,7 @@ impl Way {
 fn transport(way: Way) -> TransportConfig {
     let mut acknowledge = AckFrequencyConfig::default();
     acknowledge.ack_eliciting_threshold(VarInt::from_u32(PACKETS_PER_ACK)).max_ack_delay(Some(ACK_DELAY));
+
     let mut transport = TransportConfig::default();
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(LINKS_MAX))
@@ -100,6 +102,7 @@ fn transport(way: Way) -> TransportConfig {
         .send_window(u64::from(CONNECTION_WINDOW))
         .ack_frequency_config(Some(acknowledge))
         .max_idle_timeout(Some(VarInt::from_u32(10_000).into()));
+
     const { assert!(IDLE_MAX.as_millis() == 10_000 && KEEP_ALIVE.as_millis() * 3 < IDLE_MAX.as_millis()) };
     if way == Way::Loopback {
         let mut cubic = CubicConfig::default();
@@ -135,7 +138,7 @@ pub fn server_config(mut tls: rustls::ServerConfig, way: Way) -> Result<quinn::S
 
 /// Configures an endpoint to accept packets as large as those sent over loopback.
 pub fn take_large_packets(config: &mut EndpointConfig) {
-    config.max_udp_payload_size(LOOPBACK_MTU).expect("between QUIC's bounds");
+    config.max_udp_payload_size(LOOPBACK_MTU).expect("LOOPBACK_MTU is a valid QUIC payload size");
 }
 
 /// Binds a UDP socket with buffers for a burst of large frames. Also returns the receive buffer size that the system
@@ -150,7 +153,7 @@ pub fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
     Ok((socket, granted))
 }
 
-/// Dials `address`, whose certificate must name `name`. The caller sets the deadline.
+/// Connects to `address`, whose certificate must be valid for `name`. The caller sets the deadline.
 pub async fn connect(
     endpoint: &quinn::Endpoint,
     config: quinn::ClientConfig,
@@ -158,9 +161,9 @@ pub async fn connect(
     name: &str,
 ) -> Result<QuicConnection, LinkClosed> {
     let connecting = endpoint.connect_with(config, address, name);
-    let connecting = connecting.map_err(|e| LinkClosed(format!("cannot dial {address}: {e}")))?;
+    let connecting = connecting.map_err(|e| LinkClosed(format!("failed to start connecting to {address}: {e}")))?;
     let connection =
-        connecting.await.map_err(|e| LinkClosed(format!("cannot connect to {address}: {}", closed_by(e).0)))?;
+        connecting.await.map_err(|e| LinkClosed(format!("failed to connect to {address}: {}", closed_by(e).0)))?;
     Ok(QuicConnection { connection, head_bytes_max: limits::ANSWER_HEAD_BYTES_MAX })
 }
 
@@ -168,8 +171,8 @@ pub async fn connect(
 #[derive(Clone)]
 pub struct QuicConnection {
     connection: quinn::Connection,
-    /// Size limit of a received frame's head, in bytes. A client's limit is higher than a node's, as answers may be
-    /// longer than requests.
+    /// Size limit of a received frame's message, in bytes. A client's limit is higher than a node's, as responses may
+    /// be longer than requests.
     head_bytes_max: u32,
 }
 
@@ -184,7 +187,7 @@ impl QuicConnection {
         &self.connection
     }
 
-    /// Returns the address of the other side.
+    /// Returns the address of the peer.
     pub fn remote_address(&self) -> SocketAddr {
         self.connection.remote_address()
     }
@@ -235,7 +238,7 @@ impl Connection for QuicConnection {
 }
 
 /// The error message for a client that presented no certificate to a listener with `client_certificates`.
-pub const NEEDS_CERTIFICATE: &str = "the node lets in only who shows a certificate of the cluster's CA";
+pub const NEEDS_CERTIFICATE: &str = "client certificate required (signed by the cluster CA)";
 /// Number of the TLS alert `certificate_required` (RFC 8446), which QUIC carries as in RFC 9001, section 4.8.
 const CERTIFICATE_REQUIRED: u8 = 116;
 
@@ -255,9 +258,9 @@ fn closed_by(error: ConnectionError) -> LinkClosed {
             }
         }
         ConnectionError::ApplicationClosed(close) => String::from_utf8_lossy(&close.reason).into_owned(),
-        ConnectionError::LocallyClosed => "closed by this side".into(),
-        ConnectionError::TimedOut => format!("nothing came from the other side for {} s", IDLE_MAX.as_secs()),
-        ConnectionError::Reset => "the other side restarted".into(),
+        ConnectionError::LocallyClosed => "closed locally".into(),
+        ConnectionError::TimedOut => format!("idle timeout: nothing received from peer for {} s", IDLE_MAX.as_secs()),
+        ConnectionError::Reset => "reset by peer, which has restarted".into(),
         other => other.to_string(),
     })
 }
@@ -267,7 +270,7 @@ struct QuicSender {
     stream: quinn::SendStream,
     /// Whether a write is in progress, or was abandoned midway.
     writes: bool,
-    /// Longest time for which the other side may read nothing.
+    /// Longest time for which the peer may read nothing.
     stall: Duration,
 }
 
@@ -283,7 +286,7 @@ impl QuicSender {
             };
             let written = written.map_err(|error| match error {
                 WriteError::ConnectionLost(error) => closed_by(error),
-                WriteError::Stopped(_) => LinkClosed("the other side closed the link".into()),
+                WriteError::Stopped(_) => LinkClosed("stream closed by peer".into()),
                 other => LinkClosed(other.to_string()),
             })?;
             left = &mut left[written.chunks..];
@@ -306,7 +309,7 @@ impl LinkSender for QuicSender {
 impl Drop for QuicSender {
     fn drop(&mut self) {
         if self.writes {
-            // Dropping alone would finish the stream, and the other side would close the whole connection over the
+            // Dropping alone would finish the stream, and the peer would close the whole connection over the
             // truncated frame.
             let _ = self.stream.reset(CLOSED);
         }
@@ -332,6 +335,7 @@ fn pieces(frames: Vec<Frame>) -> Vec<Bytes> {
             }
         }
     }
+
     if !small.is_empty() {
         pieces.push(small.freeze());
     }
@@ -349,7 +353,7 @@ struct QuicReceiver {
     header_len: usize,
     /// The current frame's header, once complete, and whether the frame was admitted.
     coming: Option<(Header, bool)>,
-    /// The bytes of the current frame kept so far.
+    /// The bytes of the current frame buffered so far.
     buffer: Vec<u8>,
     /// The number of the current frame's bytes that were discarded.
     skipped: usize,
@@ -381,6 +385,7 @@ impl QuicReceiver {
                 *self.coming.insert((header, admitted))
             }
         };
+
         while self.buffer.len() + self.skipped < header.rest_len() {
             self.more().await?;
             let take = self.chunk.len().min(header.rest_len() - self.buffer.len() - self.skipped);
@@ -395,6 +400,7 @@ impl QuicReceiver {
                 self.chunk.advance(take);
             }
         }
+
         (self.coming, self.header_len, self.skipped) = (None, 0, 0);
         if !admitted {
             return Ok(Frame::new(header.correlation, Done {}));
@@ -403,10 +409,11 @@ impl QuicReceiver {
         Frame::decode(header, rest).map_err(|e| self.malformed(&e))
     }
 
-    /// Moves `take` bytes into a buffer that grows to the frame's length at most, and never far ahead of the bytes
-    /// received. Returns false, with nothing moved, if the admission check refuses a larger buffer.
+    /// Moves `count` bytes into a buffer that grows to the frame's length at most, and never far ahead of the bytes
+    /// received. Returns false, with nothing moved, if the admission check rejects a larger buffer.
     fn keep(&mut self, take: usize, header: &Header) -> bool {
-        let (len, want) = (self.buffer.len(), header.rest_len());
+        let len = self.buffer.len();
+        let want = header.rest_len();
         let admitted = self.buffer.capacity().max(want.min(FIRST_BUFFER));
         if self.buffer.capacity() < len + take {
             let capacity = (2 * len).max(FIRST_BUFFER).max(len + take).min(want);
@@ -415,6 +422,7 @@ impl QuicReceiver {
             }
             self.buffer.reserve_exact(capacity - len);
         }
+
         self.buffer.extend_from_slice(&self.chunk.split_to(take));
         true
     }
@@ -424,10 +432,12 @@ impl QuicReceiver {
         if !self.chunk.is_empty() {
             return Ok(());
         }
+
         let begun = self.header_len > 0;
         let read = self.stream.read_chunk(CHUNK_BYTES, true);
         let read = if begun { timeout_at(self.heard + self.stall, read).await } else { Ok(read.await) };
         let Ok(read) = read else { return Err(self.stalled()) };
+
         match read {
             Ok(Some(chunk)) => {
                 self.heard = clock::now();
@@ -448,14 +458,15 @@ impl QuicReceiver {
 
     fn ended(&self) -> LinkClosed {
         match self.progress() {
-            (0, _) => LinkClosed("the link was closed".into()),
+            (0, _) => LinkClosed("stream closed".into()),
             (found, expected) => self.malformed(&FrameError::CutOff { found, expected }),
         }
     }
 
     fn stalled(&self) -> LinkClosed {
         let (found, expected) = self.progress();
-        self.close(format!("{found} of {expected} bytes of a frame, then nothing for {} s", self.stall.as_secs()))
+        let seconds = self.stall.as_secs();
+        self.close(format!("read timed out: no data for {seconds} s after {found} of {expected} bytes of a frame"))
     }
 
     fn malformed(&self, error: &FrameError) -> LinkClosed {
@@ -497,12 +508,14 @@ mod tests {
         let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
+
         let server = rustls::ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![made.cert.der().clone()], key)
             .unwrap();
+
         let mut roots = rustls::RootCertStore::empty();
         roots.add(made.cert.der().clone()).unwrap();
         let client = rustls::ClientConfig::builder_with_provider(provider)
@@ -510,6 +523,7 @@ mod tests {
             .unwrap()
             .with_root_certificates(roots)
             .with_no_client_auth();
+
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let listener = quinn::Endpoint::server(server_config(server, Way::Network).unwrap(), any).unwrap();
         let dialler = quinn::Endpoint::client(any).unwrap();
@@ -534,6 +548,7 @@ mod tests {
                 Frame::new(n, Produced::default()).with_body(parts)
             })
             .collect();
+
         let sent = frames.clone();
         let (_, got) = tokio::join!(async { here.sender.send(sent).await.unwrap() }, async {
             let mut there = pair.server.accept().await.unwrap();
@@ -544,6 +559,7 @@ mod tests {
             there.sender.send(vec![Frame::new(99, Done {})]).await.unwrap();
             got
         });
+
         for (sent, got) in frames.iter().zip(&got) {
             assert_eq!((sent.correlation, &sent.message, sent.body()), (got.correlation, &got.message, got.body()));
         }
@@ -558,10 +574,11 @@ mod tests {
         here.sender.send(vec![Frame::new(1, Hello::default())]).await.unwrap();
         let mut there = pair.server.accept().await.unwrap();
         there.receiver.receive().await.unwrap();
+
         let (sent, got) = tokio::join!(there.sender.send(vec![Frame::new(2, long())]), here.receiver.receive());
         assert_eq!((sent, got.unwrap().message), (Ok(()), long().into()));
         let (_, refused) = tokio::join!(here.sender.send(vec![Frame::new(3, long())]), there.receiver.receive());
-        assert!(refused.unwrap_err().0.contains("at most 1048576 are allowed"));
+        assert!(refused.unwrap_err().0.contains("the limit is 1048576"));
     }
 
     #[tokio::test]
@@ -572,8 +589,10 @@ mod tests {
         let bytes: Vec<u8> = pieces(vec![frame.clone()]).concat();
         send.write_all(&bytes[..20]).await.unwrap();
         let mut there = pair.server.accept().await.unwrap();
+
         let early = tokio::time::timeout(Duration::from_millis(50), there.receiver.receive()).await;
-        assert!(early.is_err(), "half a frame is no frame");
+        assert!(early.is_err(), "a partial frame must not be returned");
+
         send.write_all(&bytes[20..]).await.unwrap();
         assert_eq!(there.receiver.receive().await.unwrap(), frame);
     }
@@ -585,19 +604,22 @@ mod tests {
         let frame = Frame::new(5, Produced::default()).with_body(vec![Bytes::from(vec![3; 1000])]);
         let bytes: Vec<u8> = pieces(vec![frame.clone()]).concat();
         send.write_all(&bytes[..20]).await.unwrap();
+
         let (_, stream) = pair.server.connection.accept_bi().await.unwrap();
         let mut there = pair.server.receiver(stream);
         there.stall = Duration::from_secs(3600);
         let dropped = tokio::time::timeout(Duration::from_millis(50), there.receive()).await;
-        assert!(dropped.is_err(), "half a frame is no frame");
+        assert!(dropped.is_err(), "a partial frame must not be returned");
+
         send.write_all(&bytes[20..40]).await.unwrap();
         while there.progress().0 < 40 {
             let _ = tokio::time::timeout(Duration::from_millis(1), there.receive()).await;
         }
+
         there.stall = Duration::ZERO;
-        let reason = format!("40 of {} bytes of a frame, then nothing for 0 s", bytes.len());
+        let reason = format!("read timed out: no data for 0 s after 40 of {} bytes of a frame", bytes.len());
         let given_up = tokio::time::timeout(Duration::from_secs(30), there.receive()).await;
-        assert_eq!(given_up.expect("nobody waits for the rest").unwrap_err().0, reason);
+        assert_eq!(given_up.expect("receive should fail once the frame stalls").unwrap_err().0, reason);
         assert_eq!(pair.client.closed().await.0, reason);
     }
 
@@ -613,9 +635,11 @@ mod tests {
         let (_, stream) = pair.server.connection.accept_bi().await.unwrap();
         let mut there = pair.server.receiver(stream);
         assert_eq!(there.receive().await.unwrap(), frame);
+
         there.heard -= FRAME_STALL_MAX;
         let waits = tokio::time::timeout(Duration::from_millis(50), there.receive()).await;
         assert!(waits.is_err(), "{waits:?}");
+
         send.write_all(&bytes[bytes.len() - 1..]).await.unwrap();
         assert_eq!(there.receive().await.unwrap(), frame);
     }
@@ -626,11 +650,14 @@ mod tests {
         let mut here = pair.client.open().await.unwrap();
         let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 8 << 20])]);
         let dropped = tokio::time::timeout(Duration::from_millis(100), here.sender.send(vec![large])).await;
-        assert!(dropped.is_err(), "the window is full");
+        assert!(dropped.is_err(), "send should block on the full flow-control window");
         drop(here);
+
         let mut half = pair.server.accept().await.unwrap();
         half.receiver.receive().await.unwrap_err();
-        let (mut here, small) = (pair.client.open().await.unwrap(), Frame::new(2, Done {}));
+
+        let mut here = pair.client.open().await.unwrap();
+        let small = Frame::new(2, Done {});
         here.sender.send(vec![small.clone()]).await.unwrap();
         let mut there = pair.server.accept().await.unwrap();
         assert_eq!(there.receiver.receive().await.unwrap(), small);
@@ -643,7 +670,7 @@ mod tests {
         let mut here = pair.client.sender(stream);
         here.stall = Duration::ZERO;
         let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 16 << 20])]);
-        let reason = "the other side took nothing for 0 s";
+        let reason = "write timed out: peer read nothing for 0 s";
         assert_eq!(here.send(vec![large]).await, Err(LinkClosed(reason.into())));
         pair.server.closed().await;
     }
@@ -655,6 +682,7 @@ mod tests {
         let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 1 << 20])]);
         let small = Frame::new(2, Produced::default()).with_body(vec![Bytes::from(vec![2; 10])]);
         let sent = vec![large, small.clone()];
+
         tokio::join!(async { here.sender.send(sent).await.unwrap() }, async {
             let mut there = pair.server.accept().await.unwrap();
             there.receiver.set_gate(Box::new(|header, _| header.body_len < 1000));
@@ -670,6 +698,7 @@ mod tests {
         let large = Frame::new(1, Produced::default()).with_body(vec![Bytes::from(vec![1; 1 << 20])]);
         let small = Frame::new(2, Produced::default()).with_body(vec![Bytes::from(vec![2; 10])]);
         let sent = vec![large, small.clone()];
+
         tokio::join!(async { here.sender.send(sent).await.unwrap() }, async {
             let mut there = pair.server.accept().await.unwrap();
             let asked = Arc::new(parking_lot::Mutex::new(Vec::new()));
@@ -680,10 +709,14 @@ mod tests {
             }));
             assert_eq!(there.receiver.receive().await.unwrap(), Frame::new(1, Done {}));
             assert_eq!(there.receiver.receive().await.unwrap(), small);
+
             let asked = asked.lock();
             let (of_large, of_small) = asked.split_at(asked.len() - 1);
             assert_eq!((of_large[0].clone(), of_small[0].start), (0..FIRST_BUFFER, 0));
-            assert!(of_large.windows(2).all(|two| two[0].end == two[1].start), "each byte once: {of_large:?}");
+            assert!(
+                of_large.windows(2).all(|two| two[0].end == two[1].start),
+                "each byte must be checked exactly once: {of_large:?}"
+            );
         });
     }
 
@@ -705,21 +738,23 @@ mod tests {
             bytes
         };
         let table: [(Vec<u8>, &str); 6] = [
-            (vec![7; 64], "frame version 7, this side speaks 1"),
+            (vec![7; 64], "unsupported frame version 7: expected 1"),
             (vec![1, 250, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], "unknown frame kind 250"),
-            (long(8), "head of 2147483648 bytes, at most 1048576 are allowed"),
-            (long(12), "body of 2147483648 bytes, at most 67108864 are allowed"),
+            (long(8), "frame message is too large: 2147483648 bytes, the limit is 1048576"),
+            (long(12), "frame body is too large: 2147483648 bytes, the limit is 67108864"),
             (
                 vec![1, Kind::Hello as u8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0xc1],
-                "head of Hello does not decode",
+                "failed to decode Hello message",
             ),
-            (vec![1, Kind::Hello as u8, 0, 0, 0], "frame cut off: 5 of 16 bytes"),
+            (vec![1, Kind::Hello as u8, 0, 0, 0], "frame is truncated: got 5 of 16 bytes"),
         ];
+
         for (bytes, reason) in table {
             let pair = pair().await;
             let (mut send, _receive) = pair.client.connection.open_bi().await.unwrap();
             send.write_all(&bytes).await.unwrap();
             send.finish().unwrap();
+
             let mut there = pair.server.accept().await.unwrap();
             let error = there.receiver.receive().await.unwrap_err();
             assert!(error.0.starts_with(reason), "{}", error.0);

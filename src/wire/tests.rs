@@ -61,6 +61,7 @@ pub(crate) fn samples() -> Vec<Message> {
     };
     let status =
         NodeStatus { node: NodeId(1), address: "host:7420".into(), alive: true, leaders: 4, replicas: 12, full: false };
+
     vec![
         refused().into(),
         Hello { version_min: 1, version_max: 2, client: "test".into() }.into(),
@@ -281,7 +282,7 @@ fn frames_are_what_they_were() {
     assert_eq!(VERSION, 1);
 }
 
-/// Error codes must stay stable: their numbers are sent in refusals, and their names are labels of metrics.
+/// Error codes must stay stable: their numbers are sent in error responses, and their names are labels of metrics.
 #[test]
 fn codes_are_what_they_were() {
     let lines = Code::ALL.iter().map(|code| format!("{} {}\n", *code as u16, code.name()));
@@ -295,7 +296,7 @@ fn codes_are_what_they_were() {
 fn an_unknown_field_is_skipped() {
     for message in samples() {
         let mut head = encode(message.clone()).split_off(HEADER_LEN);
-        assert_eq!(head[0] & 0xf0, 0x80, "heads are maps of fewer than 15 fields");
+        assert_eq!(head[0] & 0xf0, 0x80, "messages must be maps of fewer than 15 fields");
         head[0] += 1;
         // "zz": [1, {"a": nil}], which no version knows.
         head.extend([0xa2, b'z', b'z', 0x92, 0x01, 0x81, 0xa1, b'a', 0xc0]);
@@ -312,15 +313,16 @@ fn a_frame_cut_anywhere_is_refused() {
         for len in 0..whole.len() {
             let said = decode(&whole[..len]).unwrap_err().to_string();
             let missing = match len.checked_sub(HEADER_LEN) {
-                None => format!("frame cut off: {len} of {HEADER_LEN} bytes"),
-                Some(found) => format!("frame cut off: {found} of {expected} bytes"),
+                None => format!("frame is truncated: got {len} of {HEADER_LEN} bytes"),
+                Some(found) => format!("frame is truncated: got {found} of {expected} bytes"),
             };
-            assert_eq!(said, missing, "{kind:?} cut to {len} bytes");
+            assert_eq!(said, missing, "{kind:?} truncated to {len} bytes");
         }
-        // A truncated head whose header has the matching length: the map ends too early.
+
+        // A truncated message whose header has the matching length: the map ends too early.
         for len in 0..whole.len() - HEADER_LEN {
             let said = Message::decode(kind, &whole[HEADER_LEN..HEADER_LEN + len]).unwrap_err();
-            assert_eq!(said, format!("it ends after {len} bytes, with more announced"), "{kind:?}");
+            assert_eq!(said, format!("unexpected end of message after {len} bytes"), "{kind:?}");
         }
     }
 }
@@ -341,7 +343,7 @@ fn any_byte_changed_is_another_frame_or_refused_but_never_a_panic() {
 
 #[test]
 fn a_list_is_not_believed_its_length() {
-    // {"p": array of 2^32-1 elements}: the announced length must not be allocated.
+    // {"p": array of 2^32-1 elements}: the declared length must not be allocated.
     let mut head = vec![0x81, 0xa1, b'p', 0xdd, 0xff, 0xff, 0xff, 0xff];
     head.extend([0xc0; 4]);
     for kind in [Kind::Fetch, Kind::Fetched, Kind::ListOffsets, Kind::Unsubscribe] {

@@ -1,10 +1,10 @@
-//! Source files as the paths that their code names; comments, strings and tests are left out.
+//! Extracts the paths that source files refer to, ignoring comments, strings and tests.
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use std::{fs, path::Path};
 
 pub(crate) struct Source {
-    /// Path from the top of the repository, with `/`.
+    /// Path from the repository root, with `/`.
     pub(crate) file: String,
     /// Each path with its line, `a::{b, c}` as `a::b` and `a::c`. A lone name is a path too.
     pub(crate) paths: Vec<(usize, Vec<String>)>,
@@ -22,7 +22,9 @@ impl Source {
     fn collect(&mut self, tokens: TokenStream, prefix: &[String]) {
         let tokens: Vec<_> = tokens.into_iter().collect();
         let is = |token: &TokenTree, mark| matches!(token, TokenTree::Punct(it) if it.as_char() == mark);
-        let (mut path, mut is_test) = (prefix.to_vec(), false);
+        let mut path = prefix.to_vec();
+        let mut is_test = false;
+
         for (at, token) in tokens.iter().enumerate() {
             let goes_on = matches!(&tokens[at + 1..], [a, b, next, ..] if is(a, ':') && is(b, ':')
                 && !matches!(next, TokenTree::Punct(_)));
@@ -34,7 +36,7 @@ impl Source {
                     is_test = attribute == "cfg(test)" || attribute.starts_with("cfg(all(test");
                 }
                 TokenTree::Group(group) => self.collect(group.stream(), &std::mem::replace(&mut path, prefix.to_vec())),
-                // A new name of an import, `as Raw`, is no path.
+                // An import alias (`as Raw`) is not a path.
                 TokenTree::Ident(_)
                     if !prefix.is_empty() && at > 0 && matches!(tokens[at - 1], TokenTree::Ident(_)) => {}
                 TokenTree::Ident(name) if name != "use" => {
@@ -49,7 +51,7 @@ impl Source {
     }
 }
 
-/// Reads all Rust files below a folder of the repository.
+/// Reads all Rust files below a directory of the repository.
 pub(crate) fn sources(folder: &str) -> Vec<Source> {
     let mut found = Vec::new();
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap().map(Result::unwrap) {

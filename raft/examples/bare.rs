@@ -4,20 +4,20 @@
 //! cargo run --release -p highwater-raft --example bare -- [--nodes 3] [--groups 1] [--inflight 1,64,1000]
 //!     [--size 1024,16384,262144] [--secs 5] [--warm 2]
 //! ```
-//! Starts `nodes` processes of itself on loopback (QUIC with certificates made for the run; data in a folder below
-//! `TMPDIR` that is removed at the end), leads every group on the first and runs a closed loop there: `inflight`
-//! requests of `size` bytes in all, each made again when it is acknowledged. Requests are put into entries as the
-//! broker does it: at most one proposal per group is not yet handed to the log's writer, and all that waits joins the
-//! next. A request is acknowledged in `Committed`: on disk on a majority, and applied.
+//! Starts `nodes` processes of itself on loopback (QUIC with certificates generated for the run; data in a directory
+//! under `TMPDIR` that is removed at the end). The first process leads every Raft group and runs a closed loop: a total
+//! of `inflight` requests of `size` bytes, each sent again when it is acknowledged. Requests are batched into entries
+//! as in the broker: at most one proposal per Raft group is not yet handed to the log's writer, and all queued requests
+//! join the next. A request is acknowledged in `Committed`: on disk on a majority, and applied.
 //!
-//! A JSON line per load, with the keys that the comparison with other brokers prints. `raw_p50_us` and `raw_p99_us` are
-//! of one write and one `fdatasync` of a frame of that size over a zero-filled file on the same disk, taken right
-//! before. `entries_per_s` and `flushes_per_s` (of the leader's disk) tell how requests were gathered.
+//! Prints one JSON line per workload, with the same keys as the comparison with other brokers. `raw_p50_us` and
+//! `raw_p99_us` time one write and one `fdatasync` of a frame of that size over a zero-filled file on the same disk,
+//! measured right before. `entries_per_s` and `flushes_per_s` (of the leader's disk) show how requests were batched.
 //!
 //! The first process is node 1. The others print `DATA CONTROL` (their addresses), read one line `NODE DATA CONTROL …`
-//! of all, print `open`, and end with their standard input.
+//! that lists all nodes, print `open`, and exit when their standard input closes.
 
-#![allow(clippy::print_stdout, reason = "its output is its purpose")]
+#![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use bytes::Bytes;
 use highwater_raft::{
@@ -55,7 +55,7 @@ type Fallible<T = ()> = Result<T, Box<dyn Error>>;
 const CLUSTER: &str = "bare";
 /// Payload bytes of one entry, unless one request is larger.
 const ENTRY_BYTES: usize = 1 << 20;
-/// Bytes and number of the raw probe's writes.
+/// File size and number of writes of the disk probe.
 const RAW_FILE: u64 = 64 << 20;
 const RAW_WRITES: usize = 1000;
 
@@ -76,7 +76,7 @@ struct Arguments {
     size: Vec<usize>,
     secs: Duration,
     warm: Duration,
-    /// This process is node `node` in that folder, started by another.
+    /// The working directory, if node 1 started this process as the follower `node`.
     follower: Option<String>,
     node: u32,
 }
@@ -93,9 +93,10 @@ impl Arguments {
             follower: None,
             node: 1,
         };
+
         let numbers = |list: &str| list.split(',').map(str::parse).collect::<Result<Vec<usize>, _>>();
         while let Some(key) = words.next() {
-            let value = words.next().ok_or_else(|| format!("{key} needs a value"))?;
+            let value = words.next().ok_or_else(|| format!("missing value for {key}"))?;
             match key.as_str() {
                 "--nodes" => all.nodes = value.parse()?,
                 "--groups" => all.groups = value.parse()?,
@@ -105,9 +106,12 @@ impl Arguments {
                 "--warm" => all.warm = Duration::from_secs_f64(value.parse()?),
                 "--follower" => all.follower = Some(value),
                 "--node" => all.node = value.parse()?,
-                _ => return Err(format!("unknown argument {key}; see the head of examples/bare.rs").into()),
+                _ => {
+                    return Err(format!("unknown argument {key}; see the usage in examples/bare.rs").into());
+                }
             }
         }
+
         Ok(all)
     }
 }
@@ -134,12 +138,15 @@ impl Node {
             cert_pem: read(format!("{node}.pem"))?,
             key_pem: read(format!("{node}.key"))?,
         };
+
         let disk = Arc::new(RealDisk::new(folder.join(node.to_string()))?);
         let directory = Directory::open(disk, Options::default(), env.clone()).await?;
+
         let any = "127.0.0.1:0".parse()?;
         let network = QuicNetwork::start(quic::Options::new(identity, boot, any, any), env.clone()).await?;
         let host =
             RaftHost::start(HostOptions::new(NodeId(node), boot), directory.clone(), network.clone(), env.clone())?;
+
         Ok(Node { env, directory, network, host })
     }
 
@@ -148,7 +155,7 @@ impl Node {
         format!("{data} {control}")
     }
 
-    /// Takes the line that names all nodes.
+    /// Sets the peers from the line that lists all nodes.
     fn meet(&self, line: &str) -> Fallible {
         let words: Vec<&str> = line.split_whitespace().collect();
         let peer = |peer: &[&str]| match peer {
@@ -156,7 +163,7 @@ impl Node {
                 let node = NodeId(node.parse()?);
                 Ok(Peer { node, address: (*data).into(), control_address: (*control).into() })
             }
-            _ => Err(format!("not a list of nodes: {line}").into()),
+            _ => Err(format!("invalid node list: {line}").into()),
         };
         self.host.set_peers(words.chunks(3).map(peer).collect::<Fallible<_>>()?);
         Ok(())
@@ -170,8 +177,11 @@ impl Node {
     ) -> Fallible<(Group, mpsc::UnboundedReceiver<Event>)> {
         let (sender, events) = mpsc::unbounded_channel();
         let owner = Arc::new(Mailbox(sender));
-        let (group, replica) = (GroupId(1024 + number), ReplicaId(u64::from(node)));
+
+        let group = GroupId(1024 + number);
+        let replica = ReplicaId(u64::from(node));
         let voters = (1..=arguments.nodes).map(|n| (ReplicaId(u64::from(n)), NodeId(n))).collect();
+
         self.host.found(group, replica, &voters).await?;
         let group = self.host.open(group, replica, owner).await?;
         Ok((group, events))
@@ -186,7 +196,7 @@ impl Owner for Mailbox {
     }
 }
 
-/// The machine: it counts commands.
+/// A state machine that counts commands.
 #[derive(Default)]
 struct Tally {
     offset: u64,
@@ -199,7 +209,7 @@ impl Tally {
             let offset = self.offset;
             if !entry.payload.is_empty() {
                 let (head, commands) = machine::decode(&entry.payload)?;
-                assert_eq!(head.term, entry.term, "a proposal is for one term only");
+                assert_eq!(head.term, entry.term, "entry committed in a different term than it was proposed in");
                 self.offset += u64::try_from(commands.len())?;
             }
             stamps.push(Stamp { index: entry.index, offset, offset_end: self.offset, ..Stamp::default() });
@@ -216,13 +226,15 @@ impl Tally {
     }
 }
 
-/// A node that does not measure.
+/// Runs a follower node until its standard input closes.
 async fn follow(arguments: &Arguments, folder: &Path) -> Fallible {
     let node = Node::start(folder, arguments.node).await?;
     println!("{}", node.addresses());
+
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
     node.meet(&line)?;
+
     for number in 0..arguments.groups {
         let (_, mut events) = node.open(arguments, arguments.node, number).await?;
         node.env.spawn_local(async move {
@@ -230,7 +242,7 @@ async fn follow(arguments: &Arguments, folder: &Path) -> Fallible {
             while let Some(event) = events.recv().await {
                 match event {
                     Event::Committed { entries, checkpoint_after, done } => {
-                        let stamps = tally.apply(&entries).expect("the leader proposes what decodes");
+                        let stamps = tally.apply(&entries).expect("the leader proposes only valid entries");
                         let _ = done.send(tally.answer(stamps, checkpoint_after));
                     }
                     Event::Checkpoint { reply } => drop(reply.send(tally.state())),
@@ -239,7 +251,9 @@ async fn follow(arguments: &Arguments, folder: &Path) -> Fallible {
             }
         });
     }
+
     println!("open");
+
     let (sender, mut ended) = mpsc::unbounded_channel::<()>();
     node.env.spawn_thread("stdin", move || {
         Box::pin(async move {
@@ -248,6 +262,7 @@ async fn follow(arguments: &Arguments, folder: &Path) -> Fallible {
         })
     })?;
     let _ = ended.recv().await;
+
     node.host.shutdown().await;
     Ok(())
 }
@@ -269,20 +284,20 @@ impl Follower {
             .stdout(Stdio::piped())
             .spawn()?;
         let stdin = process.stdin.take();
-        let stdout = BufReader::new(process.stdout.take().ok_or("no pipe")?);
+        let stdout = BufReader::new(process.stdout.take().ok_or("follower stdout is not piped")?);
         Ok(Follower { process, stdin, stdout })
     }
 
     fn read_line(&mut self) -> Fallible<String> {
         let mut line = String::new();
         if self.stdout.read_line(&mut line)? == 0 {
-            return Err("a follower has ended".into());
+            return Err("follower exited unexpectedly".into());
         }
         Ok(line.trim().into())
     }
 }
 
-/// Ends the follower's process, also when the measurement fails.
+/// Stops the follower's process, also when the measurement fails.
 impl Drop for Follower {
     fn drop(&mut self) {
         drop(self.stdin.take());
@@ -290,7 +305,7 @@ impl Drop for Follower {
     }
 }
 
-/// A CA and a certificate per node, in `folder`.
+/// Writes a CA certificate, and a certificate and key per node, into `directory`.
 fn make_certificates(folder: &Path, nodes: u32) -> Fallible {
     use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType};
     let key = || KeyPair::generate_for(&rcgen::PKCS_ED25519);
@@ -299,6 +314,7 @@ fn make_certificates(folder: &Path, nodes: u32) -> Fallible {
     let ca_key = key()?;
     std::fs::write(folder.join("ca.pem"), params.self_signed(&ca_key)?.pem())?;
     let ca = Issuer::new(params, ca_key);
+
     for node in 1..=nodes {
         let key = key()?;
         let mut params = CertificateParams::new(vec![dns_name(CLUSTER, NodeId(node))])?;
@@ -316,18 +332,21 @@ async fn measure(arguments: &Arguments) -> Fallible {
     let folder = tempfile::Builder::new().prefix("highwater-bare-").tempdir()?;
     make_certificates(folder.path(), arguments.nodes)?;
     let node = Node::start(folder.path(), 1).await?;
+
     let mut followers = (2..=arguments.nodes)
         .map(|node| Follower::start(arguments, folder.path(), node))
         .collect::<Fallible<Vec<_>>>()?;
+
     let mut all = format!("1 {}", node.addresses());
     for (number, follower) in (2..).zip(&mut followers) {
         all += &format!(" {number} {}", follower.read_line()?);
     }
     node.meet(&all)?;
     for follower in &mut followers {
-        writeln!(follower.stdin.as_mut().ok_or("no pipe")?, "{all}")?;
+        writeln!(follower.stdin.as_mut().ok_or("follower stdin is not piped")?, "{all}")?;
         follower.read_line()?;
     }
+
     let mut leaders = Vec::new();
     for number in 0..arguments.groups {
         let (group, events) = node.open(arguments, 1, number).await?;
@@ -339,6 +358,7 @@ async fn measure(arguments: &Arguments) -> Fallible {
         role.wait_for(|role| role.ready).await?;
         leaders.push(orders);
     }
+
     let raw = Raw::new(&node.env, RealDisk::new(folder.path().join("raw"))?)?;
     for &size in &arguments.size {
         for &inflight in &arguments.inflight {
@@ -346,6 +366,7 @@ async fn measure(arguments: &Arguments) -> Fallible {
             load(arguments, &leaders, &node.directory, inflight, size, &raw).await?;
         }
     }
+
     drop(followers);
     node.host.shutdown().await;
     node.network.shutdown().await;
@@ -353,7 +374,7 @@ async fn measure(arguments: &Arguments) -> Fallible {
     Ok(())
 }
 
-/// A thread that may wait for the disk.
+/// Handle of a thread that measures the disk's write latency.
 struct Raw(mpsc::UnboundedSender<(usize, oneshot::Sender<io::Result<Vec<u64>>>)>);
 
 impl Raw {
@@ -376,7 +397,7 @@ impl Raw {
     }
 }
 
-/// Microseconds of writes with `fdatasync`, ascending.
+/// Returns the sorted latencies of writes with `fdatasync`, in microseconds.
 async fn probe(disk: &RealDisk, size: usize) -> io::Result<Vec<u64>> {
     let file = disk.open("raw", true).await?;
     if file.len().await? < RAW_FILE {
@@ -387,6 +408,7 @@ async fn probe(disk: &RealDisk, size: usize) -> io::Result<Vec<u64>> {
         file.sync().await?;
         disk.sync_directory("").await?;
     }
+
     let frame = size.next_multiple_of(4096);
     let bytes = Bytes::from(vec![0x5a; frame]);
     let mut micros = Vec::new();
@@ -396,11 +418,12 @@ async fn probe(disk: &RealDisk, size: usize) -> io::Result<Vec<u64>> {
         file.sync().await?;
         micros.push(u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX));
     }
+
     micros.sort_unstable();
     Ok(micros)
 }
 
-/// A quantile of ascending numbers.
+/// Returns a quantile, given as numerator and denominator, of sorted values.
 fn at(sorted: &[u64], quantile: (usize, usize)) -> u64 {
     sorted.get(sorted.len().saturating_sub(1) * quantile.0 / quantile.1).copied().unwrap_or(0)
 }
@@ -414,7 +437,8 @@ async fn load(
     raw: &[u64],
 ) -> Fallible {
     let begun = Instant::now();
-    let (from, until) = (begun + arguments.warm, begun + arguments.warm + arguments.secs);
+    let from = begun + arguments.warm;
+    let until = begun + arguments.warm + arguments.secs;
     let taken = Rc::new(RefCell::new(Taken {
         last: from,
         from,
@@ -424,26 +448,30 @@ async fn load(
         entries: 0,
         errors: 0,
     }));
+
     let mut waiting = Vec::new();
     for (number, leader) in leaders.iter().enumerate() {
         let share = inflight / leaders.len() + usize::from(number < inflight % leaders.len());
         let (done, ended) = oneshot::channel();
         let order = Order { inflight: share, body: Bytes::from(vec![0x61; size]), taken: taken.clone(), done };
-        leader.send(order).map_err(|_| "a leader has ended")?;
+        leader.send(order).map_err(|_| "leader task stopped unexpectedly")?;
         waiting.push(ended);
     }
+
     tokio::time::sleep_until(from).await;
     let flushes = directory.stats().sync_seq;
     tokio::time::sleep_until(until).await;
     let flushes = directory.stats().sync_seq - flushes;
     for ended in waiting {
-        ended.await.map_err(|_| "a leader has ended")?;
+        ended.await.map_err(|_| "leader task stopped unexpectedly")?;
     }
+
     let mut taken = taken.borrow_mut();
     taken.micros.sort_unstable();
     let secs = arguments.secs.as_secs_f64();
     let ms = |thousandth| at(&taken.micros, (thousandth, 1000)) as f64 / 1e3;
     let acks = taken.micros.len() as f64 / secs;
+
     println!(
         "{{\"peer\":\"highwater-raft\",\"inflight\":{inflight},\"size\":{size},\"partitions\":{},\"replicas\":{},\
          \"acks_per_s\":{acks:.0},\"mb_per_s\":{:.1},\"p50_ms\":{:.2},\"p99_ms\":{:.2},\"p999_ms\":{:.2},\
@@ -466,7 +494,7 @@ async fn load(
     Ok(())
 }
 
-/// Results of a load over all groups; requests that end outside of `from..until` are not counted.
+/// Results of a workload over all Raft groups; requests that complete outside of `from..until` are not counted.
 struct Taken {
     from: Instant,
     until: Instant,
@@ -490,7 +518,7 @@ impl Taken {
     }
 }
 
-/// A load for one group.
+/// The workload of one Raft group.
 struct Order {
     inflight: usize,
     body: Bytes,
@@ -504,12 +532,12 @@ struct Leader {
     env: Env,
     tally: Tally,
     order: Option<Order>,
-    /// When each request that is in no entry yet was made.
+    /// Send times of the requests that are not yet in an entry.
     waiting: VecDeque<Instant>,
     /// Proposals without an outcome, with the times of their requests.
     proposed: BTreeMap<u64, Vec<Instant>>,
     last: u64,
-    /// A proposal that the log's writer does not have yet.
+    /// Whether a proposal has not yet been handed to the log's writer.
     on_its_way: bool,
 }
 
@@ -538,15 +566,17 @@ impl Leader {
                     self.order = Some(order);
                 }
             }
+
             for event in batch.drain(..) {
                 if let Err(why) = self.take(event).await {
-                    // At the end of all loads Raft is stopped: no news.
+                    // Raft is stopped after the last workload, so an error is expected then.
                     if self.order.is_some() {
-                        eprintln!("the load cannot go on: {why}");
+                        eprintln!("workload aborted: {why}");
                     }
                     return;
                 }
             }
+
             self.propose();
             if self.waiting.is_empty()
                 && self.proposed.is_empty()
@@ -567,7 +597,7 @@ impl Leader {
             Event::Checkpoint { reply } => drop(reply.send(self.tally.state())),
             Event::HandedOver { .. } => self.on_its_way = false,
             Event::Refused { proposal, why: Refusal::NotNow } => {
-                // The lease had run out: again, a little later, as a client would.
+                // The leader lease had expired: retry after a short delay, as a client would.
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 self.on_its_way = false;
                 let again = self.proposed.remove(&proposal).unwrap_or_default();
@@ -576,14 +606,14 @@ impl Leader {
                 }
                 self.waiting.extend(again);
             }
-            Event::Refused { why, .. } => return Err(format!("leadership was lost: {why:?}").into()),
-            Event::Failed { why } => return Err(format!("the replica failed: {why}").into()),
+            Event::Refused { why, .. } => return Err(format!("leadership lost: {why:?}").into()),
+            Event::Failed { why } => return Err(format!("replica failed: {why}").into()),
             Event::Restore { .. } | Event::Flushed { .. } | Event::Role(_) => {}
         }
         Ok(())
     }
 
-    /// The oldest proposal is applied: its requests are made again.
+    /// Acknowledges the requests of the oldest proposal, which was applied, and sends them again.
     fn acknowledge(&mut self) {
         let now = Instant::now();
         let (Some((_, sent)), Some(order)) = (self.proposed.pop_first(), &self.order) else { return };
@@ -600,11 +630,13 @@ impl Leader {
         if self.on_its_way || self.waiting.is_empty() {
             return;
         }
+
         let count = (ENTRY_BYTES / order.body.len().max(1)).clamp(1, self.waiting.len());
         let sent: Vec<Instant> = self.waiting.drain(..count).collect();
         let command = Command { kind: 1, body: order.body.clone() };
         let commands = vec![command; count];
         let term = self.group.role().borrow().term;
+
         self.last += 1;
         let payload = machine::encode(term, self.last, self.env.now_ms(), &commands);
         self.proposed.insert(self.last, sent);

@@ -6,7 +6,7 @@
 use tokio::time::Instant;
 
 /// The monotonic clock's time.
-#[allow(clippy::disallowed_methods, reason = "the one place that reads the monotonic clock")]
+#[allow(clippy::disallowed_methods, reason = "the only place that reads the monotonic clock")]
 pub fn now() -> Instant {
     #[cfg(feature = "testing")]
     passing::step();
@@ -34,8 +34,8 @@ mod passing {
         static STEP: Cell<Option<(u64, u64)>> = const { Cell::new(None) };
     }
 
-    /// Simulation: with `Some((seed, most))`, each clock reading on this thread advances the paused clock by a random
-    /// time of up to `most`, drawn from `seed`. With `None` the clock stands still between timers again.
+    /// Simulation: with `Some((seed, max))`, each clock reading on this thread advances the paused clock by a random
+    /// time of up to `max`, drawn from `seed`. With `None` the clock advances only to the next timer again.
     pub fn let_time_pass(steps: Option<(u64, Duration)>) {
         STEP.set(steps.map(|(seed, most)| (seed, u64::try_from(most.as_nanos()).unwrap_or(u64::MAX).max(1))));
     }

@@ -1,16 +1,27 @@
 //! The interface to time, randomness, tasks, threads and UDP sockets, real or simulated.
 //!
-//! Monotonic time is `tokio::time` everywhere (virtual in simulation). All else that a program takes from its
-//! surroundings comes from an [`Env`]. In simulation every task belongs to a node's [`TaskSet`]: whatever a task
-//! spawns, by whichever library, joins the same set, so that a crash drops all that ran on the node.
+//! Monotonic time is `tokio::time` everywhere (virtual in simulation). Everything else that a program takes from its
+//! environment comes from an [`Env`]. In simulation every task belongs to a node's [`TaskSet`]: any task that it
+//! spawns, through any library, joins the same set, so that a crash drops every task of the node.
 
 mod quic;
 mod seldom;
+#[doc(hidden)]
+pub mod supervisor;
 mod udp;
-pub(crate) mod vital;
 
 pub use quic::{AnyId, Datagrams, Socket};
 pub(crate) use seldom::Seldom;
+
+/// Old paths of the supervisor's items, for callers that have not moved to [`supervisor`] yet.
+pub(crate) mod vital {
+    pub(crate) use super::supervisor::{catch_panic as caught, report_panic as told};
+
+    #[cfg(test)]
+    pub(crate) mod tests {
+        pub(crate) use crate::env::supervisor::testing::{kill_oldest as kill, killed_tasks_exited as is_dead};
+    }
+}
 
 use futures_util::FutureExt as _;
 use parking_lot::{Mutex, MutexGuard};
@@ -111,7 +122,8 @@ impl Env {
         if limit == 0 { 0 } else { self.random_u64() % limit }
     }
 
-    /// Simulation: enables the occasional short delays that [`Env::dawdle`] returns to imitate thread interleaving.
+    /// Simulation: enables the occasional short delays that [`Env::injected_delay`] returns to imitate thread
+    /// interleaving.
     pub fn let_dawdle(&self) {
         if let Kind::Simulated { dawdles, .. } = &*self.0 {
             dawdles.store(true, Relaxed);
@@ -156,7 +168,7 @@ impl Env {
 
     /// Runs a long computation on the blocking thread pool; in simulation inline. A panic in it is resumed in the
     /// caller.
-    #[allow(clippy::disallowed_methods, reason = "the one place that uses the pool of the runtime")]
+    #[allow(clippy::disallowed_methods, reason = "the only place that uses the runtime's blocking pool")]
     pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         if self.is_simulated() {
             return work();
@@ -207,7 +219,7 @@ impl Env {
                     }
                     Err(error) => drop(made.send(Err(error))),
                 })?;
-                make.recv().map_err(|_| std::io::Error::other("the thread ended while it started"))??;
+                make.recv().map_err(|_| std::io::Error::other("thread exited during startup"))??;
             }
             Kind::Simulated { tasks, .. } => tasks.spawn_local(async move { start().await }),
         }
@@ -239,7 +251,7 @@ fn local_runtime(enable: fn(&mut Builder) -> &mut Builder) -> std::io::Result<Lo
     enable(&mut builder).build_local(LocalOptions::default())
 }
 
-#[allow(clippy::disallowed_methods, reason = "the one place that reads the wall clock")]
+#[allow(clippy::disallowed_methods, reason = "the only place that reads the wall clock")]
 fn wall_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -304,7 +316,7 @@ impl TaskSet {
         waiting.iter().for_each(Waker::wake_by_ref);
     }
 
-    /// Delays one in `one_in` task polls by up to `most`, drawn from `seed`, as on a busy thread; `one_in == 0`
+    /// Delays one in `one_in` task polls by up to `max`, drawn from `seed`, as on a busy thread; `one_in == 0`
     /// disables the delays. The event that woke a task, even a timer, may be long past when the task runs.
     pub fn be_late(&self, seed: u64, one_in: u64, most: Duration) {
         *self.late() = (one_in > 0 && !most.is_zero()).then_some(Late { seed, one_in, most });
@@ -425,6 +437,7 @@ impl<F: Future> Future for Tagged<F> {
         if !spend() {
             return Poll::Pending;
         }
+
         if self.late.is_none() {
             self.late = self.set.lateness().map(|time| Box::pin(tokio::time::sleep(time)));
         }
@@ -432,6 +445,7 @@ impl<F: Future> Future for Tagged<F> {
             std::task::ready!(late.as_mut().poll(cx));
             self.late = None;
         }
+
         let before = CURRENT.replace(Some(self.set.clone()));
         let poll = self.future.as_mut().poll(cx);
         CURRENT.replace(before);
@@ -446,7 +460,8 @@ mod tests {
 
     #[test]
     fn a_computation_leaves_its_callers_thread_to_other_tasks() {
-        let ((go, goes), env) = (std::sync::mpsc::channel(), Env::real());
+        let (go, goes) = std::sync::mpsc::channel();
+        let env = Env::real();
         let waits = env.compute(move || goes.recv_timeout(Duration::from_secs(60)));
         let both = async { tokio::join!(biased; waits, async { go.send(7) }).0 };
         assert_eq!(local_runtime(Builder::enable_time).unwrap().block_on(both), Ok(7));
@@ -454,7 +469,8 @@ mod tests {
 
     #[test]
     fn a_busy_thread_soon_takes_what_others_wake() {
-        let (polls, (wake, mut woken)) = (Rc::new(Cell::new(0_u32)), tokio::sync::mpsc::unbounded_channel());
+        let polls = Rc::new(Cell::new(0_u32));
+        let (wake, mut woken) = tokio::sync::mpsc::unbounded_channel();
         let seen = polls.clone();
         let busy = std::future::poll_fn(move |cx| {
             polls.set(polls.get() + 1);
@@ -465,6 +481,7 @@ mod tests {
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
         });
+
         let latest = local_runtime(Builder::enable_time).unwrap().block_on(async {
             tokio::task::spawn_local(busy);
             let count = async move {
@@ -476,14 +493,17 @@ mod tests {
             };
             tokio::task::spawn_local(count).await.unwrap()
         });
+
         assert!(latest <= POLLS_PER_NEWS, "{latest}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_paused_set_stands_still_and_goes_on_where_it_was() {
         let local = tokio::task::LocalSet::new();
-        let (tasks, ticks) = (TaskSet::default(), Rc::new(Cell::new(0)));
+        let tasks = TaskSet::default();
+        let ticks = Rc::new(Cell::new(0));
         let counts = ticks.clone();
+
         local
             .run_until(async {
                 tasks.spawn_local(async move {
@@ -494,17 +514,20 @@ mod tests {
                 });
                 tokio::time::sleep(Duration::from_millis(55)).await;
                 assert_eq!(ticks.get(), 5);
+
                 tasks.pause();
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                assert_eq!(ticks.get(), 5, "nothing runs");
+                assert_eq!(ticks.get(), 5, "paused tasks must not run");
+
                 tasks.resume();
                 tokio::time::sleep(Duration::from_millis(25)).await;
-                assert_eq!(ticks.get(), 8, "the one that was due, and two more");
+                assert_eq!(ticks.get(), 8, "expected the overdue tick and two more");
+
                 tasks.pause();
                 tasks.crash();
                 tasks.resume();
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                assert_eq!((ticks.get(), Rc::strong_count(&ticks)), (8, 1), "a crash ends what is paused");
+                assert_eq!((ticks.get(), Rc::strong_count(&ticks)), (8, 1), "a crash must abort paused tasks");
             })
             .await;
     }
@@ -512,9 +535,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_task_that_is_late_loses_nothing() {
         let local = tokio::task::LocalSet::new();
-        let (tasks, times) = (TaskSet::default(), Rc::new(std::cell::RefCell::new(Vec::new())));
-        let (begun, noted) = (tokio::time::Instant::now(), times.clone());
+        let tasks = TaskSet::default();
+        let times = Rc::new(std::cell::RefCell::new(Vec::new()));
+        let begun = tokio::time::Instant::now();
+        let noted = times.clone();
         tasks.be_late(7, 2, Duration::from_millis(20));
+
         local
             .run_until(async {
                 tasks.spawn_local(async move {
@@ -527,6 +553,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_secs(101)).await;
             })
             .await;
+
         let late = times.borrow().iter().filter(|late| **late > Duration::ZERO).count();
         assert_eq!(times.borrow().len(), 100);
         assert!(
@@ -548,7 +575,8 @@ mod tests {
                     }
                 });
                 tokio::time::sleep(Duration::from_secs(5)).await;
-                assert!(!limit_polls(Some(1_000)), "many polls, over time");
+                assert!(!limit_polls(Some(1_000)), "polls spread over time must not exceed the limit");
+
                 tasks.spawn_local(async {
                     loop {
                         tokio::task::yield_now().await;

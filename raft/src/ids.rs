@@ -28,8 +28,8 @@ id!(
     GroupId(u64), "{}"
 );
 id!(
-    /// A replica's id within its Raft group (openraft's `NodeId`). The controller assigns it; a replica that is made
-    /// anew gets a new id.
+    /// A replica's id within its Raft group (openraft's `NodeId`). The controller assigns it; a recreated replica gets
+    /// a new id.
     ReplicaId(u64), "{}"
 );
 id!(

@@ -1,7 +1,7 @@
 //! A replicated, durable, ordered log.
 //!
-//! This crate knows groups, replicas, entries and disks. It knows no topic, client or protocol: what an entry means
-//! is up to the code that owns the group's state machine.
+//! This crate knows Raft groups, replicas, entries and disks. It knows no topic, client or protocol: what an entry
+//! means is up to the code that owns the Raft group's state machine.
 //!
 //! ```text
 //!  propose ─▶ proposer ─▶ openraft ─▶ log::Group ─▶ WAL thread ─▶ fdatasync ─▶ flushed
@@ -9,11 +9,11 @@
 //!                            ▼  └───────────── quorum of flushed ◀──────────────┤
 //!                        transport ──▶ other replicas ──▶ their WAL ────────────┘
 //!                            │
-//!  Event::Committed ◀── apply (one batch at a time, answered by `Done`)
+//!  Event::Committed ◀── apply (one batch at a time, acknowledged by `Done`)
 //! ```
 //!
 //! Three counts that are never mixed:
-//! * **index**: Raft's position of an entry in its group (every entry has one);
+//! * **index**: Raft's position of an entry in its Raft group (every entry has one);
 //! * **offset**: a record's position for clients; assigned by the state machine in apply, and used here only to look up
 //!   applied entries;
 //! * **sync_seq**: the count of flushes of one data directory.

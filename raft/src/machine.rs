@@ -5,11 +5,11 @@
 //! drop them, and [`Machine::on_promoted`] recomputes the effects that an earlier leader may not have executed.
 //!
 //! ```text
-//! payload of an entry:  head_len u32 | head (see Head) | command 0 | command 1 | …
+//! payload of an entry:  header_len u32 | header (see EnvelopeHeader) | command 0 | command 1 | …
 //! ```
 //!
 //! Every entry carries `(term, n)`: the term in which it was proposed and its number within that term. Apply accepts
-//! only `n = last + 1` of the entry's own term and skips any other entry, because openraft may refuse proposals in the
+//! only `n = last + 1` of the entry's own term and skips any other entry, because openraft may reject proposals in the
 //! middle of a pipeline within one term.
 
 use crate::Payload;
@@ -85,15 +85,15 @@ pub const ENVELOPE_VERSION: u8 = 1;
 pub fn encode(term: u64, n: u64, stamp_ms: u64, commands: &[Command]) -> Payload {
     let head_len = 1 + 8 * 3 + 4 + commands.len() * 5;
     let mut head = BytesMut::with_capacity(4 + head_len);
-    head.put_u32(u32::try_from(head_len).expect("a turn takes fewer than 2^29 commands"));
+    head.put_u32(u32::try_from(head_len).expect("an entry has fewer than 2^29 commands"));
     head.put_u8(ENVELOPE_VERSION);
     head.put_u64(term);
     head.put_u64(n);
     head.put_u64(stamp_ms);
-    head.put_u32(u32::try_from(commands.len()).expect("as above"));
+    head.put_u32(u32::try_from(commands.len()).expect("an entry has fewer than 2^29 commands"));
     for command in commands {
         head.put_u8(command.kind);
-        head.put_u32(u32::try_from(command.body.len()).expect("a body is bounded by the batch limit"));
+        head.put_u32(u32::try_from(command.body.len()).expect("the batch size limit bounds a command body"));
     }
     Payload::new(std::iter::once(head.freeze()).chain(commands.iter().map(|c| c.body.clone())))
 }
@@ -111,30 +111,42 @@ pub fn stamp_ms(payload: &Payload) -> Option<u64> {
 pub fn decode(payload: &Payload) -> Result<(Head, Vec<Command>), Damaged> {
     let damaged = |why: &str| Damaged { what: "entry", why: why.into() };
     let mut rest = payload.reader();
-    let mut len = rest.take(4).ok_or_else(|| damaged("shorter than its head"))?;
+
+    let mut len = rest.take(4).ok_or_else(|| damaged("truncated header length"))?;
     let head_len = len.get_u32() as usize;
-    let mut head = rest.take(head_len).ok_or_else(|| damaged("head cut off"))?;
+    let mut head = rest.take(head_len).ok_or_else(|| damaged("truncated header"))?;
     if head.remaining() < 29 {
-        return Err(damaged("head too short"));
+        return Err(damaged("header too short"));
     }
+
     let version = head.get_u8();
     if version != ENVELOPE_VERSION {
-        return Err(Damaged { what: "entry", why: format!("envelope version {version}, expected {ENVELOPE_VERSION}") });
+        return Err(Damaged {
+            what: "entry",
+            why: format!("unsupported envelope version {version}, expected {ENVELOPE_VERSION}"),
+        });
     }
-    let (term, n, stamp_ms, count) = (head.get_u64(), head.get_u64(), head.get_u64(), head.get_u32() as usize);
+
+    let term = head.get_u64();
+    let n = head.get_u64();
+    let stamp_ms = head.get_u64();
+    let count = head.get_u32() as usize;
     if head.remaining() != count.saturating_mul(5) {
-        return Err(damaged("head length differs from its count of commands"));
+        return Err(damaged("header length does not match the command count"));
     }
+
     let mut kinds = Vec::with_capacity(count);
     let mut commands = Vec::with_capacity(count);
     for _ in 0..count {
-        let (kind, len) = (head.get_u8(), head.get_u32());
-        let body = rest.take(len as usize).ok_or_else(|| damaged("command cut off"))?;
+        let kind = head.get_u8();
+        let len = head.get_u32();
+        let body = rest.take(len as usize).ok_or_else(|| damaged("truncated command"))?;
         kinds.push((kind, len));
         commands.push(Command { kind, body });
     }
+
     if rest.remaining() > 0 {
-        return Err(damaged("bytes behind the last command"));
+        return Err(damaged("trailing bytes after the last command"));
     }
     Ok((Head { term, n, stamp_ms, commands: kinds }, commands))
 }
@@ -156,7 +168,12 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn what_is_encoded_decodes(term: u64, n: u64, stamp: u64, bodies in prop::collection::vec((any::<u8>(), prop::collection::vec(any::<u8>(), 0..40)), 0..5)) {
+        fn what_is_encoded_decodes(
+            term: u64,
+            n: u64,
+            stamp: u64,
+            bodies in prop::collection::vec((any::<u8>(), prop::collection::vec(any::<u8>(), 0..40)), 0..5),
+        ) {
             let commands: Vec<_> = bodies.into_iter().map(|(kind, body)| Command { kind, body: body.into() }).collect();
             let payload = encode(term, n, stamp, &commands);
             let on_the_wire = Payload::from(payload.contiguous());

@@ -40,7 +40,7 @@ pub(crate) fn cut(group: GroupId, replica: ReplicaId, end: u64) {
     tracing::trace!(target: TARGET, fact = "cut", group = group.0, replica = replica.0, end);
 }
 
-/// Reports a group's voters as of a committed entry: `1,2,3`, or during a change `1,2,3 1,2,4`.
+/// Reports a Raft group's voters as of a committed entry: `1,2,3`, or during a change `1,2,3 1,2,4`.
 pub(crate) fn voters(group: GroupId, index: u64, sets: impl Iterator<Item = impl Iterator<Item = ReplicaId>>) {
     if !is_on() {
         return;

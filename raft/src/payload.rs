@@ -68,10 +68,11 @@ impl Reader<'_> {
         self.left
     }
 
-    /// Takes the next `want` bytes: shared when they lie in one part, else copied. If fewer are left, takes nothing and
+    /// Takes the next `len` bytes: shared when they lie in one part, else copied. If fewer are left, takes nothing and
     /// returns `None`.
     pub fn take(&mut self, want: usize) -> Option<Bytes> {
         self.left = self.left.checked_sub(want)?;
+
         let mut joined = BytesMut::new();
         while let Some((first, rest)) = self.parts.split_first() {
             let missing = want - joined.len();
@@ -81,6 +82,7 @@ impl Reader<'_> {
             if piece.len() == missing && joined.is_empty() {
                 return Some(first.slice(piece));
             }
+
             joined.reserve(missing);
             joined.extend_from_slice(&first[piece]);
             if joined.len() == want {
@@ -119,21 +121,25 @@ mod tests {
     fn slices_are_those_of_the_concatenation() {
         let payload = Payload::new(["abc", "", "defg", "h"].map(|s| Bytes::from_static(s.as_bytes())));
         let whole = b"abcdefgh";
+
         for start in 0..=whole.len() {
             for end in start..=whole.len() {
                 assert_eq!(payload.slice(start..end).unwrap(), whole[start..end], "{start}..{end}");
             }
         }
         assert_eq!(payload.slice(0..9), None);
+
         for step in 1..=whole.len() {
-            let (mut reader, mut taken) = (payload.reader(), Vec::new());
+            let mut reader = payload.reader();
+            let mut taken = Vec::new();
             while let Some(piece) = reader.take(step) {
                 taken.extend_from_slice(&piece);
             }
-            assert_eq!(reader.remaining(), whole.len() % step, "by {step}");
-            assert_eq!(taken, whole[..whole.len() - whole.len() % step], "by {step}");
+            assert_eq!(reader.remaining(), whole.len() % step, "step {step}");
+            assert_eq!(taken, whole[..whole.len() - whole.len() % step], "step {step}");
             assert_eq!(reader.take(0).unwrap(), Bytes::new());
         }
+
         assert_eq!(payload.contiguous(), &whole[..]);
     }
 }

@@ -25,7 +25,7 @@ impl Revoked {
         let refused = |why: String| TlsError::Pem { file: file.display().to_string(), what: "revocation list", why };
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&read(file)?).collect();
         match lists {
-            Ok(lists) if lists.is_empty() => Err(refused("there is none in it".into())),
+            Ok(lists) if lists.is_empty() => Err(refused("none found".into())),
             Ok(lists) => Ok(Self(lists)),
             Err(error) => Err(refused(error.to_string())),
         }
@@ -35,7 +35,7 @@ impl Revoked {
 /// A listener's policy for client certificates.
 #[derive(Clone, Debug)]
 pub struct Clients {
-    /// The cluster's name. A certificate that names only other clusters is refused, even if a trusted CA signed it.
+    /// The cluster's name. A certificate that names only other clusters is rejected, even if a trusted CA signed it.
     pub cluster: String,
     /// The trusted CAs.
     pub roots: Roots,
@@ -97,7 +97,7 @@ struct Named {
     unnamed: bool,
 }
 
-/// Error that says why a client's certificate was refused, for reasons that rustls has no error variant for.
+/// Error that says why a client's certificate was rejected, for reasons that rustls has no error variant for.
 #[derive(thiserror::Error)]
 #[error("{0}")]
 struct NotLetIn(String);
@@ -118,11 +118,11 @@ impl Named {
         match clusters.next() {
             None if self.unnamed => Ok(()),
             None => Err(format!(
-                "the certificate names no client of cluster {cluster:?}: make one with `highwater cert client`, or name the \
-                 CA that signs for clients alone in client_ca of the node's listener"
+                "the certificate has no client identity for cluster {cluster:?}: create one with \
+                 `highwater cert client`, or set the listener's client_ca to a CA that signs only client certificates"
             )),
             Some(first) if first == cluster || clusters.any(|other| other == cluster) => Ok(()),
-            Some(other) => Err(format!("the certificate is for cluster {other:?}, this is cluster {cluster:?}")),
+            Some(other) => Err(format!("the certificate is for cluster {other:?}, expected {cluster:?}")),
         }
     }
 }

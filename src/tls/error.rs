@@ -6,13 +6,13 @@ use crate::{
 };
 use thiserror::Error;
 
-/// Why certificates cannot be read, made or used. A failed handshake is reported as an error of the connection, not by
-/// this type.
+/// Why certificates cannot be read, created or used. A failed handshake is reported as an error of the connection, not
+/// by this type.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read.
-    #[error("cannot read {file}: {why}")]
+    #[error("failed to read {file}: {why}")]
     Read {
         /// The file's path.
         file: String,
@@ -20,7 +20,7 @@ pub enum TlsError {
         why: String,
     },
     /// A file cannot be written.
-    #[error("cannot write {file}: {why}")]
+    #[error("failed to write {file}: {why}")]
     Write {
         /// The file's path.
         file: String,
@@ -28,7 +28,7 @@ pub enum TlsError {
         why: String,
     },
     /// A file does not hold the expected PEM content: a certificate, a key or a revocation list.
-    #[error("{file} holds no usable {what}: {why}")]
+    #[error("no valid {what} in {file}: {why}")]
     Pem {
         /// Path of the file; for PEM text that came from no file, a description such as "the CA".
         file: String,
@@ -37,20 +37,20 @@ pub enum TlsError {
         /// A description of the problem.
         why: String,
     },
-    /// The TLS library refuses certificate or key.
-    #[error("certificate or private key is refused: {why}")]
+    /// The TLS library rejects the certificate or key.
+    #[error("invalid certificate or private key: {why}")]
     Refused {
         /// The library's error message.
         why: String,
     },
     /// The directory already holds a CA, which is never overwritten.
-    #[error("{file} is there already")]
+    #[error("{file} already exists")]
     AuthorityExists {
         /// Path of the existing CA certificate or key.
         file: String,
     },
-    /// The CA is another cluster's, was not made by `highwater cert`, or does not match its private key.
-    #[error("{file} was not made by `highwater cert` for a cluster named {cluster:?}, or its key is another's")]
+    /// The CA is another cluster's, was not created by `highwater cert`, or does not match its private key.
+    #[error("{file} was not created by `highwater cert` for cluster {cluster:?}, or does not match its private key")]
     OtherAuthority {
         /// Path of the CA's certificate.
         file: String,
@@ -58,17 +58,17 @@ pub enum TlsError {
         cluster: String,
     },
     /// A cluster's or client's name is not valid in a certificate.
-    #[error("{name:?} cannot be a {what} name in a certificate")]
+    #[error("invalid {what} name {name:?} for a certificate")]
     Name {
         /// The kind of name: `cluster` or `client`.
         what: &'static str,
-        /// The refused name.
+        /// The rejected name.
         name: String,
     },
     /// A host for a node's certificate is neither a DNS name nor an IP address.
-    #[error("{host:?} is neither a host name nor an IP address")]
+    #[error("invalid host {host:?}: expected a host name or an IP address")]
     Host {
-        /// The refused host.
+        /// The rejected host.
         host: String,
     },
 }
@@ -89,24 +89,22 @@ impl Advice for TlsError {
 
     fn advice(&self) -> String {
         match self {
-            Self::Read { file, .. } => format!("check that {file} exists and may be read; `highwater cert` makes it"),
-            Self::Write { file, .. } => format!("check that the directory of {file} may be written and has room"),
-            Self::Pem { file, .. } => format!("make {file} anew with `highwater cert`, or name another PEM file"),
-            Self::Refused { .. } => {
-                "name the certificate and the key that were made together by `highwater cert`".into()
-            }
+            Self::Read { file, .. } => format!("check that {file} exists and is readable; `highwater cert` creates it"),
+            Self::Write { file, .. } => format!("check that the directory of {file} is writable and has free space"),
+            Self::Pem { file, .. } => format!("recreate {file} with `highwater cert`, or specify another PEM file"),
+            Self::Refused { .. } => "specify a certificate and key that `highwater cert` created together".into(),
             Self::AuthorityExists { .. } => {
-                "use the CA that is there to make more certificates, or choose another directory for a new cluster"
-                    .into()
+                "use the existing CA to issue more certificates, or choose another directory for a new cluster".into()
             }
             Self::OtherAuthority { .. } => {
-                "give the cluster's name as in [cluster] of its config (--cluster-name), and the directory of its own CA".into()
+                "pass the name from [cluster] in the config as --cluster-name, and the directory of that cluster's CA"
+                    .into()
             }
             Self::Name { what, .. } => format!(
-                "choose a {what} name of 1 to {} of a-z, 0-9 and '-' (not at its ends)",
+                "choose a {what} name of 1 to {} characters from a-z, 0-9 and '-' (not first or last)",
                 limits::CERTIFIED_NAME_BYTES_MAX
             ),
-            Self::Host { .. } => "give a host name or an IP address, without port and brackets".into(),
+            Self::Host { .. } => "specify a host name or an IP address without a port or brackets".into(),
         }
     }
 }

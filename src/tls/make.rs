@@ -1,4 +1,4 @@
-//! Making a cluster's CA and the certificates that it signs: Ed25519 throughout.
+//! Creation of a cluster's CA and the certificates that it signs: Ed25519 throughout.
 
 use super::{Identity, Roots, TlsError, is_cluster_name, provider};
 use crate::types::NodeId;
@@ -93,8 +93,8 @@ pub struct Authority {
 enum Keys {
     /// The system's entropy.
     Random,
-    /// Keys derived from a seed and a count of the keys made so far, so that each run of a simulation gets the same
-    /// certificates.
+    /// Keys derived from a seed and a count of the keys generated so far, so that each run of a simulation gets the
+    /// same certificates.
     #[cfg(any(test, feature = "testing"))]
     Seeded(u64, std::sync::atomic::AtomicU64),
 }
@@ -108,7 +108,7 @@ impl Keys {
                 // ring writes PKCS#8 version 2, which OpenSSL 3.0 and so most Kafka clients cannot read. The secret has
                 // the same offset.
                 let generated = KeyPair::generate_for(&PKCS_ED25519).map_err(refused)?.serialize_der();
-                assert_eq!(generated[5..16], der[5..], "algorithm and length stand before the secret");
+                assert_eq!(generated[5..16], der[5..], "unexpected PKCS#8 header before the secret");
                 der.extend_from_slice(&generated[16..48]);
             }
             #[cfg(any(test, feature = "testing"))]
@@ -122,12 +122,12 @@ impl Keys {
 }
 
 impl Authority {
-    /// Makes a CA in memory. `now_ms` is the wall clock's time, in milliseconds since 1970.
+    /// Creates a CA in memory. `now_ms` is the wall clock's time, in milliseconds since 1970.
     pub fn create(cluster: &str, for_days: u32, now_ms: u64) -> Result<Self, TlsError> {
         Self::create_with(cluster, for_days, now_ms, Keys::Random)
     }
 
-    /// Makes a CA whose keys and certificates are derived from the seed. The keys are predictable, so use it only in
+    /// Creates a CA whose keys and certificates are derived from the seed. The keys are predictable, so use it only in
     /// simulations.
     #[cfg(any(test, feature = "testing"))]
     pub fn seeded(cluster: &str, for_days: u32, seed: u64) -> Result<Self, TlsError> {
@@ -157,6 +157,7 @@ impl Authority {
             what: "private key",
             why: error.to_string(),
         })?;
+
         let now_s = now_ms / 1_000;
         let authority = Self { cluster: cluster.into(), certificate_pem, key, now_s, keys: Keys::Random };
         match authority.signs_what_it_believes()? {
@@ -199,6 +200,7 @@ impl Authority {
                 names.push(host.into());
             }
         }
+
         let usages = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(&format!("node {node}"), names, Names::node_uri(&self.cluster, node), &usages, for_days)
     }
@@ -227,6 +229,7 @@ impl Authority {
                 invalidity_date: None,
             })
         };
+
         let list = CertificateRevocationListParams {
             this_update: at(self.now_s.saturating_sub(SKEW_S)),
             // Nodes do not enforce this date: they use a list for as long as its file exists.
@@ -236,12 +239,13 @@ impl Authority {
             revoked_certs: certificates_pem.iter().map(revoked).collect::<Result<_, TlsError>>()?,
             key_identifier_method: KeyIdMethod::Sha256,
         };
+
         let ca = params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
         list.signed_by(&Issuer::from_params(&ca, &self.key)).and_then(|list| list.pem()).map_err(refused)
     }
 
     /// Writes `revoked.pem` into `directory`, listing these certificates and all that were revoked before. Copies of
-    /// revoked certificates are kept in the subfolder `revoked`.
+    /// revoked certificates are kept in the subdirectory `revoked`.
     pub fn write_revoked(&self, directory: &Path, certificates: &[PathBuf]) -> Result<PathBuf, TlsError> {
         let kept = directory.join("revoked");
         make_directory(&kept)?;
@@ -249,6 +253,7 @@ impl Authority {
             file: file.display().to_string(),
             why: error.to_string(),
         };
+
         for file in certificates {
             let text = fs::read_to_string(file).map_err(|error| cannot_read(file, &error))?;
             // Validates the certificate before a copy is stored.
@@ -257,6 +262,7 @@ impl Authority {
             let name: String = digest.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
             write(&kept.join(name + ".pem"), &text, 0o644, Over::Replace)?;
         }
+
         let files = fs::read_dir(&kept).map_err(|error| cannot_read(&kept, &error))?;
         let mut texts = Vec::new();
         for file in files {
@@ -266,6 +272,7 @@ impl Authority {
                 texts.push(fs::read_to_string(&file).map_err(|error| cannot_read(&file, &error))?);
             }
         }
+
         let list = self.revoke(&texts.iter().map(String::as_str).collect::<Vec<_>>())?;
         let path = directory.join("revoked.pem");
         write(&path, &list, 0o644, Over::Replace)?;
@@ -277,7 +284,7 @@ impl Authority {
     #[cfg(test)]
     pub(super) fn issue_foreign(&self, uris: &[&str]) -> Result<Issued, TlsError> {
         let mut leaf = CertificateParams::default();
-        let uri = |uri: &&str| SanType::URI((*uri).try_into().expect("a URI"));
+        let uri = |uri: &&str| SanType::URI((*uri).try_into().expect("test URI must be valid"));
         leaf.subject_alt_names = uris.iter().map(uri).collect();
         leaf.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         set_validity(&mut leaf, self.now_s, 5);
@@ -303,6 +310,7 @@ impl Authority {
         leaf.extended_key_usages = usages.to_vec();
         leaf.use_authority_key_identifier_extension = true;
         set_validity(&mut leaf, self.now_s, for_days);
+
         let key = self.keys.next()?;
         let ca = params(&self.cluster, self.now_s, FOR_DAYS_DEFAULT);
         let certificate = leaf.signed_by(&key, &Issuer::from_params(&ca, &self.key)).map_err(refused)?;
@@ -317,6 +325,7 @@ impl Authority {
             .map_err(|error| TlsError::Refused { why: error.to_string() })?;
         let name = ServerName::try_from(Names::node_dns(&self.cluster, NodeId(1)))
             .map_err(|_| TlsError::Name { what: "cluster", name: self.cluster.clone() })?;
+
         let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?.0, provider())
             .build()
             .map_err(|error| TlsError::Refused { why: error.to_string() })?;
@@ -370,12 +379,13 @@ enum Over {
     Refuse,
 }
 
-/// Writes a file atomically through a temporary file. That file is renamed for `Over::Replace`, and hard-linked for
-/// `Over::Refuse`, since a link never replaces an existing file.
+/// Writes a file atomically through a temporary file. That file is renamed for `IfExists::Replace`, and hard-linked for
+/// `IfExists::Fail`, since a link never replaces an existing file.
 fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");
     let beside = PathBuf::from(beside);
+
     let written: io::Result<()> = (|| {
         let _ = fs::remove_file(&beside);
         let mut options = fs::OpenOptions::new();
@@ -384,20 +394,24 @@ fn write(path: &Path, text: &str, mode: u32, over: Over) -> Result<(), TlsError>
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode);
         #[cfg(not(unix))]
         let _ = mode;
+
         let mut file = options.open(&beside)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
+
         match over {
             Over::Replace => fs::rename(&beside, path)?,
             Over::Refuse => fs::hard_link(&beside, path).and_then(|()| fs::remove_file(&beside))?,
         }
-        // Makes the name durable. Some shared folders cannot sync a directory, and the file is there all the same.
+
+        // Makes the name durable. Some shared file systems cannot sync a directory, and the file is there all the same.
         use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
         match fs::File::open(path.with_file_name(".")).and_then(|directory| directory.sync_all()) {
             Err(error) if matches!(error.kind(), Unsupported | InvalidInput | PermissionDenied) => Ok(()),
             synced => synced,
         }
     })();
+
     written.map_err(|error| {
         let _ = fs::remove_file(&beside);
         match error.kind() {

@@ -53,7 +53,7 @@ pub const ALPN_NATIVE: &[u8] = b"highwater/1";
 pub enum ClientCertificates {
     /// The gateway does not ask clients for certificates.
     Ignored,
-    /// The gateway refuses clients without a certificate that the cluster's CA signed.
+    /// The gateway rejects clients without a certificate that the cluster's CA signed.
     Required,
 }
 
@@ -222,7 +222,7 @@ fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, 
     let refuse = |why: String| TlsError::Pem { file: file.into(), what: "certificate", why };
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
-        Ok(found) if found.is_empty() => Err(refuse("there is none in it".into())),
+        Ok(found) if found.is_empty() => Err(refuse("none found".into())),
         Ok(found) => Ok(found),
         Err(error) => Err(refuse(error.to_string())),
     }

@@ -16,7 +16,7 @@ fn authority(cluster: &str) -> Authority {
     Authority::create(cluster, 10, now_ms()).unwrap()
 }
 
-/// Runs a handshake in memory. The error names the side that refused first, and its reason.
+/// Runs a handshake in memory. The error names the side that failed first, and its reason.
 fn handshake(server: ServerConfig, client: ClientConfig, dialled: &str) -> Result<(), String> {
     handshake_kind(server, client, dialled).map(|_| ())
 }
@@ -25,6 +25,7 @@ fn handshake_kind(server: ServerConfig, client: ClientConfig, dialled: &str) -> 
     let name = ServerName::try_from(dialled.to_owned()).unwrap();
     let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
     let mut server = ServerConnection::new(Arc::new(server)).unwrap();
+
     for _ in 0..4 {
         let mut bytes = Vec::new();
         while client.wants_write() {
@@ -32,6 +33,7 @@ fn handshake_kind(server: ServerConfig, client: ClientConfig, dialled: &str) -> 
         }
         server.read_tls(&mut bytes.as_slice()).unwrap();
         server.process_new_packets().map_err(|error| format!("server: {error}"))?;
+
         let mut bytes = Vec::new();
         while server.wants_write() {
             server.write_tls(&mut bytes).unwrap();
@@ -39,6 +41,7 @@ fn handshake_kind(server: ServerConfig, client: ClientConfig, dialled: &str) -> 
         client.read_tls(&mut bytes.as_slice()).unwrap();
         client.process_new_packets().map_err(|error| format!("client: {error}"))?;
     }
+
     assert!(!client.is_handshaking() && !server.is_handshaking());
     assert_eq!(client.alpn_protocol(), Some(ALPN_NATIVE));
     Ok(client.handshake_kind().unwrap())
@@ -66,6 +69,7 @@ fn refusals_say_which() {
     let expired = Authority::create("orders", 20, now_ms() - 15 * 86_400_000).unwrap();
     let closed = server(&ca, ClientCertificates::Required);
     let stranger = authority("orders").issue_client("shop", 5).unwrap().identity().unwrap();
+
     let said = [
         handshake(open(&authority("orders")), client(), "localhost").unwrap_err(),
         handshake(open(&ca), client(), "node-3.orders.highwater").unwrap_err(),
@@ -77,6 +81,7 @@ fn refusals_say_which() {
         handshake(closed.clone(), client(), "localhost").unwrap_err(),
         handshake(closed, client_config(&ca.roots().unwrap(), Some(&stranger)).unwrap(), "localhost").unwrap_err(),
     ];
+
     insta::assert_snapshot!(said.join("\n"), @r#"
     client: invalid peer certificate: BadSignature
     client: invalid peer certificate: certificate not valid for name "node-3.orders.highwater"; certificate is only valid for DnsName("node-2.orders.highwater"), DnsName("localhost"), IpAddress(127.0.0.1), IpAddress(0::1), DnsName("broker.example.org"), IpAddress(10.1.2.3) or UniformResourceIdentifier("highwater://orders/node/2")
@@ -95,7 +100,7 @@ fn clients_and_nodes_may_show_certificates() {
     }
 }
 
-/// Client and server each refuse resumption on their own, since the other side may be a different implementation.
+/// Client and server each reject resumption on their own, since the other side may be a different implementation.
 #[test]
 fn no_session_is_resumed_and_nothing_is_said_early() {
     let ca = authority("orders");
@@ -103,10 +108,12 @@ fn no_session_is_resumed_and_nothing_is_said_early() {
     for (clients, identity) in [(ClientCertificates::Ignored, None), (ClientCertificates::Required, Some(&shop))] {
         let client = client_config(&ca.roots().unwrap(), identity).unwrap();
         let server = server(&ca, clients);
-        let (mut resuming_client, mut resuming_server) = (client.clone(), server.clone());
+        let mut resuming_client = client.clone();
+        let mut resuming_server = server.clone();
         resuming_client.resumption = Resumption::in_memory_sessions(8);
         resuming_server.session_storage = ServerSessionMemoryCache::new(8);
         resuming_server.send_tls13_tickets = 2;
+
         let twice = |server: &ServerConfig, client: &ClientConfig| {
             [(), ()].map(|()| handshake_kind(server.clone(), client.clone(), "localhost").unwrap())
         };
@@ -134,6 +141,7 @@ fn files_are_private_and_a_ca_is_never_overwritten() {
     let ca = authority("orders");
     let (certificate, key) = ca.write(&at).unwrap();
     let before = std::fs::read(&key).unwrap();
+
     let other = authority("orders");
     assert_eq!(other.write(&at), Err(TlsError::AuthorityExists { file: certificate.display().to_string() }));
     std::fs::remove_file(&certificate).unwrap();
@@ -149,11 +157,13 @@ fn files_are_private_and_a_ca_is_never_overwritten() {
     let server = server_config(&identity, &read.roots().unwrap(), ClientCertificates::Ignored).unwrap();
     let client = client_config(&Roots::read(&at.join("ca.pem")).unwrap(), None).unwrap();
     assert_eq!(handshake(server, client, "localhost"), Ok(()));
+
     #[cfg(unix)]
     for path in [&key, &node_key] {
         use std::os::unix::fs::PermissionsExt;
         assert_eq!(std::fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
     }
+
     let mut names: Vec<_> =
         std::fs::read_dir(&at).unwrap().map(|f| f.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
@@ -180,16 +190,20 @@ fn bad_names_files_and_pairs_are_refused() {
         assert!(Authority::create(name, 1, 0).is_err(), "{name:?}");
     }
     assert!(Authority::create(&"x".repeat(40), 1, 0).is_ok());
+
     let ca = authority("orders");
     for host in ["", "a b", "h:1", "[::1]"] {
         assert!(matches!(ca.issue_node(NodeId(1), &[host.into()], 1), Err(TlsError::Host { .. })), "{host:?}");
     }
     assert!(matches!(Roots::from_pem("no PEM"), Err(TlsError::Pem { what: "certificate", .. })));
-    let (a, b) = (ca.issue_node(NodeId(1), &[], 1).unwrap(), ca.issue_node(NodeId(1), &[], 1).unwrap());
+
+    let a = ca.issue_node(NodeId(1), &[], 1).unwrap();
+    let b = ca.issue_node(NodeId(1), &[], 1).unwrap();
     assert!(matches!(Identity::from_pem(&a.certificate_pem, &a.certificate_pem), Err(TlsError::Pem { .. })));
     let mixed = Identity::from_pem(&a.certificate_pem, &b.key_pem).unwrap();
     let refused = server_config(&mixed, &ca.roots().unwrap(), ClientCertificates::Ignored).unwrap_err();
     assert!(matches!(refused, TlsError::Refused { .. }), "{refused}");
+
     let missing = Identity::read("no/such.pem".as_ref(), "no/such.key".as_ref()).unwrap_err();
     assert!(matches!(missing, TlsError::Read { .. }));
 }
@@ -203,7 +217,7 @@ fn a_certificate_says_when_it_ends_and_whose_it_is() {
     assert_eq!(name_in(&identity.chain[0]).unwrap(), "orders/client/shop");
 }
 
-/// When two clusters share a CA, as is common in companies, a listener refuses certificates that name the other
+/// When two clusters share a CA, as is common in companies, a listener rejects certificates that name the other
 /// cluster.
 #[test]
 fn a_listener_lets_in_the_clients_of_its_own_cluster() {
@@ -216,22 +230,34 @@ fn a_listener_lets_in_the_clients_of_its_own_cluster() {
         handshake(server, client_config(&roots, Some(identity)).unwrap(), "localhost")
     };
     let identity = |issued: Issued| issued.identity().unwrap();
+
     assert_eq!(tried(&clients, &identity(ca.issue_client("shop", 5).unwrap())), Ok(()));
-    assert_eq!(tried(&clients, &identity(ca.issue_node(NodeId(2), &[], 5).unwrap())), Ok(()), "tools of nodes");
+    assert_eq!(
+        tried(&clients, &identity(ca.issue_node(NodeId(2), &[], 5).unwrap())),
+        Ok(()),
+        "a node certificate works for clients too"
+    );
+
     let other = identity(ca.issue_foreign(&["highwater://b/client/shop"]).unwrap());
     let refused = tried(&clients, &other).unwrap_err();
-    assert!(refused.contains(r#"the certificate is for cluster "b", this is cluster "a""#), "{refused}");
+    assert!(refused.contains(r#"the certificate is for cluster "b", expected "a""#), "{refused}");
+
     let laptop = identity(ca.issue_foreign(&[]).unwrap());
     let refused = tried(&clients, &laptop).unwrap_err();
-    assert!(refused.contains(r#"names no client of cluster "a""#), "{refused}");
+    assert!(refused.contains(r#"has no client identity for cluster "a""#), "{refused}");
+
     let of_clients_alone = Clients { unnamed: true, ..clients };
     assert_eq!(tried(&of_clients_alone, &laptop), Ok(()));
-    assert!(tried(&of_clients_alone, &other).is_err(), "it says itself that it belongs elsewhere");
+    assert!(
+        tried(&of_clients_alone, &other).is_err(),
+        "a certificate that names another cluster must still be rejected"
+    );
 }
 
 #[test]
 fn a_file_that_a_crash_left_does_not_stop_revocations() {
-    let (ca, folder) = (authority("a"), tempfile::tempdir().unwrap());
+    let ca = authority("a");
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("sold.pem");
     std::fs::write(&file, ca.issue_node(NodeId(1), &[], 5).unwrap().certificate_pem).unwrap();
     std::fs::create_dir(folder.path().join("revoked")).unwrap();
@@ -242,18 +268,23 @@ fn a_file_that_a_crash_left_does_not_stop_revocations() {
 #[test]
 fn who_is_revoked_is_shut_out() {
     let folder = tempfile::tempdir().unwrap();
-    let (ca, other_ca) = (authority("a"), authority("b"));
+    let ca = authority("a");
+    let other_ca = authority("b");
     let [sold, kept] = ["sold", "kept"].map(|name| ca.issue_client(name, 5).unwrap());
     let server = ca.issue_node(NodeId(1), &[], 5).unwrap().identity().unwrap();
+
     let file = folder.path().join("revoked.pem");
     let lists = [ca.revoke(&[&sold.certificate_pem]).unwrap(), other_ca.revoke(&[&kept.certificate_pem]).unwrap()];
     std::fs::write(&file, lists.concat()).unwrap();
-    let (roots, revoked) = (ca.roots().unwrap(), Revoked::read(&file).unwrap());
+
+    let roots = ca.roots().unwrap();
+    let revoked = Revoked::read(&file).unwrap();
     let clients = Clients { cluster: "a".into(), roots: roots.clone(), revoked, unnamed: false };
     let tried = |issued: &Issued| {
         let client = client_config(&roots, Some(&issued.identity().unwrap())).unwrap();
         handshake(listener_config(&server, Some(&clients)).unwrap(), client, "localhost")
     };
+
     assert!(tried(&sold).is_err());
-    assert_eq!(tried(&kept), Ok(()), "a list is of its own CA alone");
+    assert_eq!(tried(&kept), Ok(()), "a revocation list applies only to its own CA");
 }

@@ -45,7 +45,7 @@ impl Watch {
     }
 }
 
-/// Reads the files, on another thread because a network folder may stall. An unreadable file counts as empty.
+/// Reads the files, on another thread because a network file system may stall. An unreadable file counts as empty.
 async fn read(files: &[PathBuf]) -> Vec<Vec<u8>> {
     let mut read = Vec::new();
     for file in files {
@@ -68,6 +68,7 @@ mod tests {
             fs::write(&files[1], key).unwrap();
         };
         write("a", "a");
+
         let taken = RefCell::new(Vec::new());
         let mut watch = Watch::new(files.to_vec());
         let take = async {
@@ -76,6 +77,7 @@ mod tests {
                 taken.borrow_mut().push(files.each_ref().map(|file| fs::read_to_string(file).unwrap()));
             }
         };
+
         let written = async {
             // Writes happen halfway between two checks: the files are read on another thread, which would race with a
             // simultaneous write.
@@ -86,8 +88,9 @@ mod tests {
             }
             tokio::time::sleep(LOOK_AGAIN * 9).await;
         };
+
         tokio::select! {
-            () = take => unreachable!("it goes on for ever"),
+            () = take => unreachable!("the watch loop never returns"),
             () = written => {}
         }
         assert_eq!(*taken.borrow(), [["b", "b"]]);

@@ -21,7 +21,7 @@ pub trait Datagrams: Send + Sync + 'static {
     /// Binds a socket on this host.
     ///
     /// # Errors
-    /// When the address is taken or not the host's.
+    /// When the address is in use or does not belong to this host.
     fn bind(&self, address: SocketAddr) -> io::Result<Arc<dyn AsyncUdpSocket>>;
 
     /// Resolves `host:port`; `None` leaves the look-up to the operating system.
@@ -42,7 +42,7 @@ impl Socket {
     /// Returns the bound address.
     ///
     /// # Errors
-    /// When the operating system cannot tell the socket's address.
+    /// When the operating system cannot report the socket's address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Socket::Real(socket) => socket.local_addr(),
@@ -80,7 +80,7 @@ impl Env {
     /// Resolves `host:port` to its socket addresses.
     ///
     /// # Errors
-    /// When the name is not known.
+    /// When the name cannot be resolved.
     pub async fn look_up(&self, address: &str) -> io::Result<Vec<SocketAddr>> {
         if let Kind::Simulated { datagrams, .. } = &*self.0
             && let Some(found) = datagrams.get().and_then(|datagrams| datagrams.look_up(address))
@@ -93,7 +93,7 @@ impl Env {
     /// Creates a QUIC endpoint whose tasks run in this `Env`. Must be called on the thread that drives it.
     ///
     /// # Errors
-    /// When the runtime does not take the socket.
+    /// When the runtime cannot register the socket.
     pub fn endpoint(
         &self,
         mut config: EndpointConfig,
@@ -107,6 +107,7 @@ impl Env {
             let env = self.clone();
             config.rng_seed(Some(seed)).cid_generator(move || Box::new(AnyId(env.clone())));
         }
+
         match socket {
             Socket::Real(socket) => Endpoint::new(config, server, socket, runtime),
             Socket::Simulated(socket) => Endpoint::new_with_abstract_socket(config, server, socket, runtime),

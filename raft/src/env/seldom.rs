@@ -1,4 +1,4 @@
-//! Rate limiting of log lines for events that outsiders or an outage may cause a thousand times a second.
+//! Rate limiting of log lines for events that unknown peers or an outage may cause a thousand times a second.
 
 use crate::clock;
 use parking_lot::Mutex;

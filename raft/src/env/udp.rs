@@ -41,9 +41,9 @@ struct Socket {
     failures: Seldom,
 }
 
-/// Number of failed receives that are retried without a pause: each attempt clears one pending error of the socket.
+/// Number of failed receives that are retried without a delay: each attempt clears one pending error of the socket.
 const TRIES_AT_ONCE: u32 = 8;
-/// Pause between retries after the first `TRIES_AT_ONCE`, since the system may be short of memory.
+/// Delay between retries after the first `IMMEDIATE_RETRIES`, since the system may be short of memory.
 const TRY_AGAIN: Duration = Duration::from_millis(10);
 /// Number of consecutive failed receives after which the error is passed to QUIC: about five seconds of retries, after
 /// which the connections are gone anyway.
@@ -69,19 +69,19 @@ fn new(socket: std::net::UdpSocket) -> io::Result<Arc<Socket>> {
 
 #[expect(
     deprecated,
-    reason = "what replaces it is unsafe because of types that change their descriptor, as a std socket does not"
+    reason = "the replacement is unsafe only because some types change their descriptor; a std socket does not"
 )]
 fn registered(socket: std::net::UdpSocket, interest: Interest) -> io::Result<AsyncFd<std::net::UdpSocket>> {
     AsyncFd::with_interest(socket, interest)
 }
 
 impl Socket {
-    /// Waits for room in the send buffer. A `duplicate` of the descriptor is registered, so that the main one never
+    /// Waits for space in the send buffer. A `duplicate` of the descriptor is registered, so that the main one never
     /// reports writability.
     async fn room(self: Arc<Self>, duplicate: io::Result<std::net::UdpSocket>) -> io::Result<()> {
         match duplicate.and_then(|socket| registered(socket, Interest::WRITABLE)) {
             Ok(socket) => drop(socket.writable().await?),
-            // Descriptors are short. On an error quinn would stop driving the connection without closing it.
+            // Out of file descriptors. On an error quinn would stop driving the connection without closing it.
             Err(_) => tokio::time::sleep(TRY_AGAIN).await,
         }
         self.full.store(false, Relaxed);
@@ -92,7 +92,7 @@ impl Socket {
     fn outlasts(&self, error: &io::Error) -> bool {
         let failed = self.failed.fetch_add(1, Relaxed);
         if let Some(count) = self.failures.note() {
-            tracing::warn!(%error, count, "receiving from a UDP socket failed; it is tried again");
+            tracing::warn!(%error, count, "failed to receive from UDP socket; retrying");
         }
         if failed >= TRIES_AT_ONCE {
             *self.pause() = Some(Box::pin(tokio::time::sleep(TRY_AGAIN)));
@@ -137,6 +137,7 @@ impl AsyncUdpSocket for Socket {
             if self.failed.load(Relaxed) > 0 {
                 ready!(self.poll_pause(cx));
             }
+
             let mut ready = ready!(self.io.poll_read_ready(cx))?;
             let received = self.state.recv(self.io.get_ref().into(), bufs, meta);
             if let Err(error) = &received
@@ -147,6 +148,7 @@ impl AsyncUdpSocket for Socket {
                 }
                 return Poll::Ready(received);
             }
+
             if self.failed.load(Relaxed) > 0 {
                 self.failed.store(0, Relaxed);
             }
@@ -189,7 +191,7 @@ struct Room {
 
 impl fmt::Debug for Room {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Room")
+        f.write_str("WritablePoller")
     }
 }
 
@@ -223,20 +225,24 @@ mod tests {
 
     #[tokio::test]
     async fn nothing_that_came_stays_unread_however_much_comes_at_once() {
-        let (from, to) = (socket(), socket());
+        let from = socket();
+        let to = socket();
         let destination = to.local_addr().unwrap();
         let transmit = Transmit { destination, ecn: None, contents: &[7; 1200], segment_size: None, src_ip: None };
         let mut buffers = vec![vec![0; 65_536]; 4];
+
         for round in 0..200 {
-            let (sent, mut came) = (1 + round % 9, 0);
+            let sent = 1 + round % 9;
+            let mut came = 0;
             for _ in 0..sent {
                 from.try_send(&transmit).unwrap();
             }
+
             while came < sent {
                 let mut metas = [RecvMeta::default(); 4];
                 let mut slices: Vec<IoSliceMut<'_>> = buffers.iter_mut().map(|b| IoSliceMut::new(b)).collect();
                 let read = poll_fn(|cx| to.poll_recv(cx, &mut slices, &mut metas));
-                let count = tokio::time::timeout(SOON, read).await.expect("it was sent").unwrap();
+                let count = tokio::time::timeout(SOON, read).await.expect("timed out waiting for a datagram").unwrap();
                 came += metas[..count].iter().map(|meta| meta.len / meta.stride).sum::<usize>();
             }
         }
@@ -245,18 +251,21 @@ mod tests {
     /// A socket connected to another peer refuses the datagram; the sender gets that as an error of its next receive.
     #[tokio::test]
     async fn an_error_is_taken_off_the_socket_and_what_comes_next_is_received() {
-        let (other, peer) = (UdpSocket::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let other = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let peer = UdpSocket::bind("127.0.0.1:0").unwrap();
         peer.connect(other.local_addr().unwrap()).unwrap();
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.connect(peer.local_addr().unwrap()).unwrap();
         socket.send(b"refused").unwrap();
         peer.connect(socket.local_addr().unwrap()).unwrap();
         peer.send(b"taken").unwrap();
+
         let socket = new(socket).unwrap();
         let mut buffer = vec![0; 65_536];
-        let (mut slices, mut metas) = ([IoSliceMut::new(&mut buffer)], [RecvMeta::default()]);
+        let mut slices = [IoSliceMut::new(&mut buffer)];
+        let mut metas = [RecvMeta::default()];
         let read = poll_fn(|cx| socket.poll_recv(cx, &mut slices, &mut metas));
-        assert_eq!(tokio::time::timeout(SOON, read).await.expect("it was sent").unwrap(), 1);
+        assert_eq!(tokio::time::timeout(SOON, read).await.expect("timed out waiting for a datagram").unwrap(), 1);
         assert_eq!((metas[0].len, socket.failures.count()), (5, 1));
     }
 
@@ -265,7 +274,7 @@ mod tests {
         let socket = socket();
         socket.full.store(true, Relaxed);
         socket.clone().room(Err(rustix::io::Errno::MFILE.into())).await.unwrap();
-        assert!(!socket.full.load(Relaxed), "the next send is tried");
+        assert!(!socket.full.load(Relaxed), "the next send must be attempted");
     }
 
     /// A loopback interface never fills the send buffer, so the test fakes a full one.
@@ -274,6 +283,7 @@ mod tests {
         let socket = socket();
         let mut rooms = [(); 2].map(|()| socket.clone().create_io_poller());
         poll_fn(|cx| rooms[0].as_mut().poll_writable(cx)).await.unwrap();
+
         for _ in 0..3 {
             socket.full.store(true, Relaxed);
             for room in &mut rooms {
@@ -281,7 +291,7 @@ mod tests {
             }
             for room in &mut rooms {
                 let told = tokio::time::timeout(SOON, poll_fn(|cx| room.as_mut().poll_writable(cx)));
-                told.await.expect("there is room").unwrap();
+                told.await.expect("timed out waiting for writability").unwrap();
             }
         }
     }

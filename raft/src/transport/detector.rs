@@ -1,8 +1,8 @@
 //! The failure detector.
 //!
 //! The module has a pure state machine (time is an argument) and the task around it. Every 100 ms each node sends each
-//! peer a heartbeat with its [`BootId`] and the health of its arbiters and disk: a node whose network answers while an
-//! arbiter is wedged or a flush hangs is as good as dead.
+//! peer a heartbeat with its [`BootId`] and the health of its arbiters and disk: a node whose network responds while an
+//! arbiter is stuck or a flush hangs is treated as dead.
 //!
 //! **Invariant:** late heartbeats with a boot id that was replaced by another change nothing. The old boot id is
 //! accepted again only if its heartbeats go on while the new one is silent: then the new one was a second process with
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     BootId, NodeId, Payload, clock,
-    env::{Env, vital},
+    env::{Env, supervisor::TaskResult},
 };
 use bytes::{BufMut, BytesMut};
 use std::{
@@ -39,7 +39,7 @@ pub struct Life {
     /// The peer's boot id; `None` before its first heartbeat. A change means that the former process is dead, even when
     /// the state is `Alive` before and after.
     pub boot: Option<BootId>,
-    /// Whether the peer is alive, suspected or not heard yet.
+    /// Whether the peer is alive, suspected or has sent no heartbeat yet.
     pub state: State,
     /// Number of times that the peer became suspected, so that an observer also notices a suspicion that is already
     /// over.
@@ -72,8 +72,8 @@ impl fmt::Display for Suspicion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Suspicion::Silent => f.write_str("no heartbeat"),
-            Suspicion::Arbiter(n) => write!(f, "its arbiter {n} makes no progress"),
-            Suspicion::Disk => f.write_str("its disk does not finish a flush"),
+            Suspicion::Arbiter(n) => write!(f, "arbiter thread {n} is stalled"),
+            Suspicion::Disk => f.write_str("disk flush is stalled"),
         }
     }
 }
@@ -141,9 +141,11 @@ impl Beat {
         let bytes = payload.contiguous();
         let number = |at: usize| bytes.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
         let age = |at: usize| number(at).map(|ms| Duration::from_millis(u64::from(ms)));
+
         if *bytes.first()? != BEAT_VERSION {
             return None;
         }
+
         let boot = BootId(u64::from_le_bytes(bytes.get(1..9)?.try_into().ok()?));
         let flush = if number(9)? == IDLE { None } else { age(9) };
         let count = usize::from(u16::from_le_bytes(bytes.get(13..15)?.try_into().ok()?));
@@ -200,8 +202,8 @@ struct Seen {
     heard: Instant,
     /// The peer's earlier boot ids, which a newer one replaced; the latest comes last.
     dead: Vec<BootId>,
-    /// The replaced boot id that was heard most recently, with the arrival times of the first and the last heartbeat of
-    /// its current unbroken series.
+    /// The replaced boot id that sent a heartbeat most recently, with the arrival times of the first and the last
+    /// heartbeat of its current unbroken series.
     former: Option<(BootId, Instant, Instant)>,
 }
 
@@ -267,6 +269,7 @@ impl Machine {
             }
             seen.dead.retain(|boot| *boot != beat.boot);
         }
+
         let before = seen.life;
         seen.heard = now;
         seen.life.boot = Some(beat.boot);
@@ -274,6 +277,7 @@ impl Machine {
             Some(why) => seen.suspect(why),
             None => seen.life.state = State::Alive,
         }
+
         let mut outputs = Vec::new();
         match (before.boot, seen.life.state) {
             (Some(old), _) if old != beat.boot => {
@@ -288,6 +292,7 @@ impl Machine {
             }
             _ => {}
         }
+
         if before != seen.life {
             outputs.push(Output::Publish);
         }
@@ -300,6 +305,7 @@ impl Machine {
         let gap = self.ticked.map_or(Duration::ZERO, |last| now - last);
         let slept = if gap > 2 * self.timing.heartbeat { gap - self.timing.heartbeat } else { Duration::ZERO };
         self.ticked = Some(now);
+
         let mut outputs: Vec<_> = self.peers.keys().map(|node| Output::Beat(*node)).collect();
         let mut changed = false;
         for (node, seen) in &mut self.peers {
@@ -352,11 +358,13 @@ impl Detector {
         let (publish, lives) = watch::channel(BTreeMap::new());
         let (heard, inputs) = mpsc::channel(WAITING_MAX);
         rpc.serve(HEARTBEAT, Arc::new(Ear { heard }));
+
         let task = Task { machine: Machine::new(options.timing), options, rpc: rpc.clone(), publish };
-        let vital = env.clone();
+        let supervisor = env.clone();
         env.spawn_thread("highwater-detector", move || {
-            Box::pin(vital.vital("failure detector", task.run(peers_seen, inputs)))
+            Box::pin(supervisor.supervise("failure detector", task.run(peers_seen, inputs)))
         })?;
+
         Ok(Detector { peers: Arc::new(peers), lives })
     }
 
@@ -397,7 +405,7 @@ impl Task {
         mut self,
         mut peers: watch::Receiver<BTreeSet<NodeId>>,
         mut heard: mpsc::Receiver<(NodeId, Beat)>,
-    ) -> vital::Ended {
+    ) -> TaskResult {
         let mut ticks = tokio::time::interval(self.options.timing.heartbeat);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -411,6 +419,7 @@ impl Task {
                 Some((from, beat)) = heard.recv() => Input::Heard { from, beat },
                 _ = ticks.tick() => Input::Tick,
             };
+
             for output in self.machine.step(clock::now(), input) {
                 self.act(output);
             }
@@ -436,14 +445,15 @@ impl Task {
             Output::Publish => self.publish(),
             Output::Forsake(node, ended) => {
                 match ended {
-                    Ended::Suspected(why) => tracing::warn!(%node, %why, "node is suspected"),
+                    Ended::Suspected(why) => tracing::warn!(%node, %why, "peer suspected"),
                     Ended::Replaced(boot) => {
                         if self.publish.borrow().get(&node).is_some_and(|life| life.state == State::Alive) {
                             crate::observe::reached("node back before it was suspected");
                         }
-                        tracing::info!(%node, %boot, "node was started anew");
+                        tracing::info!(%node, %boot, "peer restarted");
                     }
                 }
+
                 // The verdict is published first: a caller whose call fails checks at once whether the node is
                 // suspected.
                 self.publish();
@@ -467,13 +477,18 @@ pub(crate) fn fuzz(data: &[u8]) {
     let (front, rest) = data.split_at(data.len() / 3);
     let payload = Payload::new([front, rest].map(bytes::Bytes::copy_from_slice));
     let Some(mut beat) = Beat::decode(&payload) else { return };
+
     let again = beat.encode();
-    assert!(again.len() <= payload.len(), "{} bytes of {}", again.len(), payload.len());
+    assert!(again.len() <= payload.len(), "re-encoding gave {} bytes, original had {}", again.len(), payload.len());
+
     // Encoding caps ages below `IDLE`, the marker for no flush.
     let longest = Duration::from_millis(u64::from(IDLE - 1));
     beat.vouched.arbiters.iter_mut().for_each(|age| *age = longest.min(*age));
     assert_eq!(Beat::decode(&again).as_ref(), Some(&beat));
-    let (from, now, boot) = (NodeId(2), clock::now(), beat.boot);
+
+    let from = NodeId(2);
+    let now = clock::now();
+    let boot = beat.boot;
     let mut machine = Machine::new(Timing::default());
     machine.step(now, Input::Peers([from].into()));
     machine.step(now, Input::Heard { from, beat });
@@ -490,7 +505,7 @@ pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
         Vouched { arbiters: vec![ms(1), ms(301)], flush: None },
         Vouched { arbiters: vec![ms(3)], flush: Some(ms(501)) },
     ];
-    let beats = vouched.map(|vouched| Beat { boot: BootId(99), vouched }.encode().contiguous().to_vec());
+    let beats = vouched.map(|report| Beat { boot: BootId(99), vouched: report }.encode().contiguous().to_vec());
     let appended = [&beats[0][..], b"of a later version"].concat();
     beats.into_iter().chain([appended]).collect()
 }

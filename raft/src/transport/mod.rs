@@ -1,5 +1,5 @@
 //! Messages between nodes. The interface is [`Network`]: ordered messages per (peer, lane, stream), with QUIC
-//! (`transport::quic`) and the simulated network (`testing::network`) behind it. Requests and answers, the failure
+//! (`transport::quic`) and the simulated network (`testing::network`) behind it. Requests and responses, the failure
 //! detector and everything above use only this interface.
 //!
 //! A boot id is the random id of one run of a node's process. HELLO is the first message on a connection, in which a
@@ -18,7 +18,7 @@ use std::{fmt, sync::Arc};
 pub enum Lane {
     /// The lane for small messages that must never queue behind bulk data: heartbeats, votes, failure detection.
     Control,
-    /// The lane for appends and their answers, and for broker-to-broker requests.
+    /// The lane for appends and their responses, and for broker-to-broker requests.
     Data,
     /// The rate-limited lane for Raft snapshots (checkpoints) and for entries sent to followers that are far behind.
     Bulk,
@@ -43,7 +43,7 @@ impl fmt::Display for Lane {
 ///
 /// Messages with the same `(to, lane, key)` arrive in order or not at all; after a loss [`Inbox::down`] is called on
 /// both sides before any later message of that lane arrives. `send` never waits: it takes the message (bounded by bytes
-/// per peer and lane) or refuses it.
+/// per peer and lane) or rejects it.
 pub trait Network: Send + Sync + 'static {
     /// Sends a message; `key` chooses the stream within the lane (a Raft group passes its id).
     fn send(&self, to: NodeId, lane: Lane, key: u64, message: Payload) -> Result<(), SendError>;
@@ -76,18 +76,18 @@ pub trait Inbox: Send + Sync + 'static {
     /// Reports that the lane is connected in both directions, so requests sent now can be answered. Not called again
     /// before a `down`.
     fn up(&self, peer: NodeId, boot: BootId, lane: Lane);
-    /// Reports that the lane to or from the peer broke: answers that were expected over it will not come.
+    /// Reports that the lane to or from the peer broke: responses that were expected over it will not come.
     fn down(&self, peer: NodeId, lane: Lane);
     /// Reports a message that was queued for a connection that never came up. The peer gets no `down`, and may be
     /// waiting for the message.
     fn lost(&self, _peer: NodeId, _lane: Lane, _message: &Payload) {}
 }
 
-/// Why `Network::send` refused a message.
+/// Why `Network::send` rejected a message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The node is not in the list of peers.
-    #[error("node {node} is not a peer")]
+    #[error("node {node} is not a known peer")]
     UnknownPeer {
         /// The peer's node id.
         node: NodeId,
@@ -99,7 +99,7 @@ pub enum SendError {
         node: NodeId,
     },
     /// The send queue for this peer and lane is full.
-    #[error("{waiting} bytes wait for node {node}, limit {limit}")]
+    #[error("send queue for node {node} is full: {waiting} bytes queued, limit {limit}")]
     Full {
         /// The peer's node id.
         node: NodeId,
@@ -109,7 +109,7 @@ pub enum SendError {
         limit: usize,
     },
     /// The message exceeds the lane's size limit and can never be sent.
-    #[error("a message of {bytes} bytes for node {node}, limit {limit}")]
+    #[error("message for node {node} is too large: {bytes} bytes, limit {limit}")]
     TooLarge {
         /// The peer's node id.
         node: NodeId,

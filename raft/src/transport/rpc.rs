@@ -1,15 +1,15 @@
-//! Requests and answers over the [`Network`] interface.
+//! Requests and responses over the [`Network`] interface.
 //!
-//! This module keeps the calls that wait for an answer, and the registered services. A lane is one of the three
+//! This module keeps the calls that wait for a response, and the registered services. A lane is one of the three
 //! separate connections to a peer (control, data, bulk). A boot id is the random id of one run of a node's process.
 //!
 //! **Invariant:** a call's message is handed to the network before `call` returns, so calls with one `(to, lane, key)`
-//! keep their order. Answers are matched by id and may overtake each other.
-//! **Invariant:** each call ends once: by its answer, by its deadline, or by the loss of the lane; nothing waits for
+//! keep their order. Responses are matched by id and may overtake each other.
+//! **Invariant:** each call ends once: by its response, by its deadline, or by the loss of the lane; nothing waits for
 //! ever.
-//! **Invariant:** a call whose answer could not be sent fails as soon as the connection back to the caller is up again,
-//! not at its deadline: a lane may have lost its connection in one direction only.
-//! **Invariant:** ids begin at a random number per process, so that an answer to an earlier process of this node never
+//! **Invariant:** a call whose response could not be sent fails as soon as the connection back to the caller is up
+//! again, not at its deadline: a lane may have lost its connection in one direction only.
+//! **Invariant:** ids begin at a random number per process, so that a response to an earlier process of this node never
 //! matches a call of the current one. Retries are left to the caller, which knows what may be repeated. The sender's
 //! identity (`from`) is that of the connection.
 //!
@@ -52,13 +52,13 @@ pub const BROKER: u8 = 6;
 
 /// Size in bytes of the header in front of each body.
 pub const HEADER_BYTES: usize = 20;
-/// Maximum number of lost answers remembered per peer and lane, to notify their callers later.
+/// Maximum number of lost responses remembered per peer and lane, to notify their callers later.
 const OWED_MAX: usize = 4096;
 
 /// The handler of one service's calls. Called on the network's thread: an implementation passes the work on and never
 /// waits.
 pub trait Service: Send + Sync + 'static {
-    /// Handles a message from an identified node. For a one-way message `answer` is discarded.
+    /// Handles a message from an identified node. For a one-way message `reply` is discarded.
     fn call(&self, from: NodeId, body: Payload, answer: ReplySender);
 }
 
@@ -70,22 +70,22 @@ pub trait Observer: Send + Sync + 'static {
     fn down(&self, peer: NodeId, lane: Lane);
 }
 
-/// Why a call has no answer. All variants but `NotSent` leave open whether the peer acted on the call.
+/// Why a call has no response. All variants but `NotSent` leave open whether the peer acted on the call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The network did not take the message: the peer never saw it.
     #[error(transparent)]
     NotSent(#[from] SendError),
     /// The connection broke, or the failure detector suspects the peer.
-    #[error("the {lane} connection to node {node} broke before the answer")]
+    #[error("{lane} connection to node {node} lost before the response arrived")]
     Down {
         /// The called node.
         node: NodeId,
         /// The lane that the call was sent on.
         lane: Lane,
     },
-    /// No answer came before the call's deadline.
-    #[error("node {node} did not answer within {} ms", after.as_millis())]
+    /// No response came before the call's deadline.
+    #[error("request to node {node} timed out after {} ms", after.as_millis())]
     TimedOut {
         /// The called node.
         node: NodeId,
@@ -93,14 +93,14 @@ pub enum CallError {
         after: Duration,
     },
     /// The peer's service dropped the request, for example because its target is gone, or the peer could not send the
-    /// answer.
+    /// response.
     #[error("node {node} dropped the request")]
     Dropped {
         /// The called node.
         node: NodeId,
     },
     /// The peer has no such service (yet).
-    #[error("node {node} does not serve {service}")]
+    #[error("node {node} has no handler for RPC service {service}")]
     NotServed {
         /// The called node.
         node: NodeId,
@@ -114,13 +114,13 @@ pub enum CallError {
 pub struct Stats {
     /// Incoming messages whose header could not be decoded.
     pub broken: u64,
-    /// Answers that arrived after their caller had stopped waiting.
+    /// Responses that arrived after their caller had stopped waiting.
     pub late: u64,
     /// Messages for services that nobody registered.
     pub unserved: u64,
-    /// Answers of this node that could not be sent.
+    /// Responses of this node that could not be sent.
     pub answers_lost: u64,
-    /// Calls that are waiting for an answer.
+    /// Calls that are waiting for a response.
     pub pending: u64,
 }
 
@@ -134,8 +134,8 @@ struct Shared {
     network: Arc<dyn Network>,
     next_id: AtomicU64,
     pending: Mutex<BTreeMap<(NodeId, Lane), BTreeMap<u64, Outcome>>>,
-    /// The newest incoming calls whose answer could not be sent. Their callers may still be connected to this node and
-    /// would wait until their deadline, so they are notified when the lane is up again.
+    /// The newest incoming calls whose response could not be sent. Their callers may still be connected to this node
+    /// and would wait until their deadline, so they are notified when the lane is up again.
     owed: Mutex<BTreeMap<(NodeId, Lane), VecDeque<Header>>>,
     services: ArcSwap<BTreeMap<u8, Arc<dyn Service>>>,
     observers: ArcSwap<Vec<Arc<dyn Observer>>>,
@@ -172,7 +172,7 @@ impl Rpc {
         &self.shared.network
     }
 
-    /// Sends a request now; the future waits for the answer. Dropping the future forgets the call.
+    /// Sends a request now; the future waits for the response. Dropping the future forgets the call.
     pub fn call(
         &self,
         to: NodeId,
@@ -189,7 +189,7 @@ impl Rpc {
     /// Sends a request like `call`, but reports at once whether the network took it.
     ///
     /// # Errors
-    /// Fails if the network refuses the message.
+    /// Fails if the network rejects the message.
     pub fn try_call(
         &self,
         to: NodeId,
@@ -203,8 +203,10 @@ impl Rpc {
         let (outcome, answer) = oneshot::channel();
         self.shared.pending().entry((to, lane)).or_default().insert(id, outcome);
         let pending = Pending { shared: self.shared.clone(), at: (to, lane), id };
+
         let header = Header { kind: Kind::Call, service, id, key };
         self.shared.network.send(to, lane, key, header.before(&body))?;
+
         let until = clock::now() + deadline;
         Ok(async move {
             let _pending = pending;
@@ -216,7 +218,7 @@ impl Rpc {
         })
     }
 
-    /// Sends a message that has no answer.
+    /// Sends a message that has no response.
     pub fn tell(&self, to: NodeId, lane: Lane, key: u64, service: u8, body: Payload) -> Result<(), SendError> {
         let header = Header { kind: Kind::Tell, service, id: 0, key };
         self.shared.network.send(to, lane, key, header.before(&body))
@@ -231,7 +233,7 @@ impl Rpc {
         });
     }
 
-    /// Registers an observer that is told whenever a lane goes up or down.
+    /// Registers an observer that is notified whenever a lane goes up or down.
     pub fn observe(&self, observer: Arc<dyn Observer>) {
         self.shared.observers.rcu(|observers| {
             let mut observers = Vec::clone(observers);
@@ -240,12 +242,12 @@ impl Rpc {
         });
     }
 
-    /// Ends all calls to a node, on all lanes, as if its connections had broken.
+    /// Fails all calls to a node, on all lanes, as if its connections had broken.
     pub fn fail_pending(&self, node: NodeId) {
         Lane::ALL.into_iter().for_each(|lane| self.shared.fail(node, lane));
     }
 
-    /// Drops all services and observers, and ends all calls.
+    /// Drops all services and observers, and fails all calls.
     pub fn close(&self) {
         self.shared.services.store(Arc::default());
         self.shared.observers.store(Arc::default());
@@ -306,16 +308,19 @@ impl Shared {
         self.owed.lock()
     }
 
-    /// Tells the caller that the answer to `header` was lost, now or when the lane is back.
+    /// Notifies the caller that the response to `header` was lost, now or when the lane is back.
     fn owe(&self, to: NodeId, lane: Lane, header: Header) {
-        // A lost `Dropped` notice does not count as another lost answer.
+        // A lost `Dropped` notice does not count as another lost response.
         self.answers_lost.fetch_add(u64::from(header.kind != Kind::Dropped), Relaxed);
+
         let mut owed = self.owed();
-        // Try again under the lock: if the lane came up since the failed send, `pay` has already run without this call.
+        // Try again under the lock: if the lane came up since the failed send, `flush_lost_responses` has already run
+        // without this call.
         let dropped = Header { kind: Kind::Dropped, ..header };
         if self.network.send(to, lane, header.key, dropped.before(&Payload::default())).is_ok() {
             return;
         }
+
         let calls = owed.entry((to, lane)).or_default();
         if calls.len() == OWED_MAX {
             calls.pop_front();
@@ -323,8 +328,8 @@ impl Shared {
         calls.push_back(header);
     }
 
-    /// Tells the peer `to` which answers on `lane` were lost, now that the lane is up again. The callers may have given
-    /// up since.
+    /// Notifies the peer `to` which responses on `lane` were lost, now that the lane is up again. The callers may have
+    /// given up since.
     fn pay(&self, to: NodeId, lane: Lane) {
         let Some(calls) = self.owed().remove(&(to, lane)) else { return };
         for header in calls {
@@ -341,6 +346,7 @@ impl Shared {
             self.broken.fetch_add(1, Relaxed);
             return;
         };
+
         match header.kind {
             Kind::Call | Kind::Tell => {
                 let expected = header.kind == Kind::Call;
@@ -400,7 +406,7 @@ impl Inbox for Receiver {
     }
 }
 
-/// The handle for answering one request. Dropping it unused tells the caller that no answer will come.
+/// The handle for responding to one request. Dropping it unused notifies the caller that no response will come.
 #[derive(Debug)]
 pub struct ReplySender {
     route: Option<Route>,
@@ -408,7 +414,7 @@ pub struct ReplySender {
 }
 
 impl ReplySender {
-    /// Creates a `ReplySender` that discards its answer.
+    /// Creates a `ReplySender` that discards its response.
     pub fn nowhere() -> Self {
         ReplySender { route: None, boot: None }
     }
@@ -418,12 +424,12 @@ impl ReplySender {
         self.boot
     }
 
-    /// Whether the caller waits for an answer.
+    /// Whether the caller waits for a response.
     pub fn is_expected(&self) -> bool {
         self.route.is_some()
     }
 
-    /// Sends the answer.
+    /// Sends the response.
     pub fn send(mut self, body: Payload) {
         if let Some(route) = self.route.take() {
             route.send(Kind::Answer, &body);
@@ -500,6 +506,7 @@ impl Header {
             5 => Kind::NotServed,
             _ => return None,
         };
+
         let number = |at: usize| head[at..at + 8].try_into().ok().map(u64::from_le_bytes);
         let header = Header { kind, service: head[1], id: number(4)?, key: number(12)? };
         Some((header, behind(message, HEADER_BYTES)))

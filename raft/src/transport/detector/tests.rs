@@ -16,7 +16,8 @@ struct Script {
 
 impl Script {
     fn new() -> Self {
-        let (mut machine, start) = (Machine::new(Timing::default()), Instant::now());
+        let mut machine = Machine::new(Timing::default());
+        let start = Instant::now();
         machine.step(start, Input::Peers([A].into()));
         Script { machine, start }
     }
@@ -56,10 +57,12 @@ fn silence_makes_suspect_and_a_heartbeat_clears() {
     assert_eq!(script.state(), State::Unknown);
     script.beat(50, 1, Vouched::default());
     assert_eq!(script.state(), State::Alive);
+
     let silent = Suspicion::Silent;
     let expected = vec![(600, Output::Forsake(A, Ended::Suspected(silent))), (600, Output::Publish)];
     assert_eq!(script.ticks(100..1200), expected);
     assert_eq!(script.state(), State::Suspected(silent));
+
     assert_eq!(script.beat(1200, 1, Vouched::default()), [Output::Publish]);
     assert_eq!(script.state(), State::Alive);
 }
@@ -80,7 +83,7 @@ fn a_node_that_goes_on_when_its_double_is_gone_is_alive_again() {
     script.go_on(0..1_000, 1);
     script.beat(1_000, 2, Vouched::default());
     script.go_on(1_001..1_400, 1);
-    assert_eq!(script.machine.lives()[&A].boot, Some(BootId(2)), "it may be what was under way");
+    assert_eq!(script.machine.lives()[&A].boot, Some(BootId(2)), "the old heartbeats may have been in flight");
     script.go_on(1_401..6_000, 1);
     let life = script.machine.lives()[&A];
     assert_eq!((life.boot, life.state), (Some(BootId(1)), State::Alive));
@@ -95,6 +98,7 @@ fn a_suspicion_is_seen_by_who_looks_when_it_is_over() {
     script.beat(700, 1, Vouched::default());
     assert_eq!(script.state(), State::Alive);
     assert_ne!(script.machine.lives(), before);
+
     let before = script.machine.lives();
     script.beat(800, 1, Vouched { arbiters: vec![], flush: Some(501 * MS) });
     script.beat(900, 1, Vouched::default());
@@ -107,6 +111,7 @@ fn a_wedged_arbiter_or_a_hanging_flush_counts_as_death() {
     let mut script = Script::new();
     script.beat(0, 1, Vouched { arbiters: vec![300 * MS; 3], flush: Some(500 * MS) });
     assert_eq!(script.state(), State::Alive);
+
     let wedged = Vouched { arbiters: vec![MS, 301 * MS], flush: None };
     let why = Suspicion::Arbiter(1);
     assert_eq!(script.beat(100, 1, wedged), [Output::Forsake(A, Ended::Suspected(why)), Output::Publish]);
@@ -130,7 +135,7 @@ fn a_detector_that_is_always_late_suspects_the_silent_all_the_same() {
     let mut script = Script::new();
     script.beat(0, 1, Vouched::default());
     let late = (1..=6).flat_map(|n| script.ticks(n * 250..n * 250 + 1)).map(|(at, _)| at).collect::<Vec<_>>();
-    assert_eq!(late, [1000, 1000], "suspected once, at the fourth tick");
+    assert_eq!(late, [1000, 1000], "expected one suspicion, at the fourth tick");
 }
 
 #[test]
@@ -154,12 +159,14 @@ struct Node {
 fn node(hub: &Hub, id: u32, boot: u64) -> Node {
     let env = Env::simulated(u64::from(id), 0, TaskSet::default());
     let rpc = Rpc::new(hub.join(NodeId(id), BootId(boot), &env), env.clone());
+
     let arbiter_age_ms = Arc::<AtomicU64>::default();
     let age = arbiter_age_ms.clone();
     let vouch: Vouch =
         Arc::new(move || Vouched { arbiters: vec![Duration::from_millis(age.load(Relaxed))], flush: None });
     let options = Options { boot: BootId(boot), timing: Timing::default(), vouch };
     let detector = Detector::start(options, &rpc, &env).unwrap();
+
     let others = (1..=3).map(NodeId).filter(|other| *other != NodeId(id));
     detector.set_peers(others.clone().collect());
     let peer = |node| Peer { node, address: String::new(), control_address: String::new() };
@@ -173,7 +180,8 @@ impl Node {
     }
 
     async fn until(&self, other: u32, state: State) -> Duration {
-        let (start, mut lives) = (Instant::now(), self.detector.liveness());
+        let start = Instant::now();
+        let mut lives = self.detector.liveness();
         lives.wait_for(|lives| lives.get(&NodeId(other)).is_some_and(|life| life.state == state)).await.unwrap();
         start.elapsed()
     }
@@ -187,18 +195,21 @@ async fn three_nodes_watch_each_other() {
             let nodes = [node(&hub, 1, 1), node(&hub, 2, 1), node(&hub, 3, 1)];
             assert!(nodes[0].until(2, State::Alive).await < 300 * MS);
             nodes[0].until(3, State::Alive).await;
-            // A wedged arbiter.
+
+            // A stalled arbiter.
             nodes[1].arbiter_age_ms.store(400, Relaxed);
             assert!(nodes[0].until(2, State::Suspected(Suspicion::Arbiter(0))).await < 200 * MS);
             nodes[1].arbiter_age_ms.store(0, Relaxed);
             nodes[0].until(2, State::Alive).await;
-            // Silence: pending calls end with the suspicion, long before their deadline.
+
+            // Silence: pending calls fail with the suspicion, long before their deadline.
             hub.cut(NodeId(3));
             let call = nodes[0].rpc.call(NodeId(3), Lane::Data, 0, 77, Payload::default(), 60_000 * MS);
             let took = nodes[0].until(3, State::Suspected(Suspicion::Silent)).await;
             assert!((400 * MS..700 * MS).contains(&took), "{took:?}");
             assert!(call.await.is_err());
             assert_eq!(nodes[0].sees(2), State::Alive);
+
             // A restart is noticed soon.
             let _again = node(&hub, 3, 2);
             assert!(nodes[0].until(3, State::Alive).await < 500 * MS);
@@ -215,10 +226,12 @@ async fn a_link_that_is_deaf_in_one_direction_makes_suspect_in_that_direction() 
             let nodes = [node(&hub, 1, 1), node(&hub, 2, 1), node(&hub, 3, 1)];
             nodes[0].until(2, State::Alive).await;
             nodes[1].until(1, State::Alive).await;
+
             hub.block(NodeId(1), NodeId(2));
             nodes[1].until(1, State::Suspected(Suspicion::Silent)).await;
             assert_eq!(nodes[0].sees(2), State::Alive);
             assert_eq!(nodes[2].sees(1), State::Alive);
+
             hub.heal();
             nodes[1].until(1, State::Alive).await;
         })

@@ -15,6 +15,7 @@ use crate::{
     transport::{Lane, Peer, tls::named},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use highwater_util::Bug;
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, rustls::pki_types::CertificateDer};
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
@@ -36,7 +37,7 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint, control: bool) 
     while let Some(incoming) = endpoint.accept().await {
         let count = Arc::strong_count(&under_way) - 1;
         if count >= HANDSHAKES_MAX {
-            shared.refusals.note(incoming.remote_address(), "too many connections are being made at once");
+            shared.refusals.note(incoming.remote_address(), "too many concurrent handshakes");
             incoming.refuse();
         } else if count >= HANDSHAKES_PROVED && incoming.may_retry() {
             // This fails only when `may_retry` is false.
@@ -47,15 +48,15 @@ pub(super) async fn run(shared: Arc<Shared>, endpoint: Endpoint, control: bool) 
     }
 }
 
-/// Counter and rate-limited log of refused connections: outsiders, nodes with a wrong certificate or config, overload.
+/// Counter and rate-limited log of rejected connections: unknown peers, a wrong certificate or config, overload.
 #[derive(Default)]
 pub(super) struct Refusals(Seldom);
 
 impl Refusals {
     fn note(&self, remote: SocketAddr, why: impl fmt::Display) {
         match self.0.note() {
-            Some(count) => tracing::warn!(%remote, count, "a connection to a port for nodes was refused: {why}"),
-            None => tracing::debug!(%remote, "refused: {why}"),
+            Some(count) => tracing::warn!(%remote, count, %why, "peer connection rejected"),
+            None => tracing::debug!(%remote, %why, "peer connection rejected"),
         }
     }
 
@@ -64,7 +65,7 @@ impl Refusals {
     }
 }
 
-/// Serves one incoming connection. `under_way` counts it as a handshake until the peer is identified.
+/// Serves one incoming connection. `handshake_guard` counts it as a handshake until the peer is identified.
 async fn visit(shared: Arc<Shared>, incoming: Incoming, control: bool, under_way: Arc<()>) {
     let remote = incoming.remote_address();
     let connection = match incoming.accept() {
@@ -75,14 +76,15 @@ async fn visit(shared: Arc<Shared>, incoming: Incoming, control: bool, under_way
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) if gave_up(&error) => return,
         Ok(Err(error)) => return shared.refusals.note(remote, explain(&error)),
-        Err(_) => return shared.refusals.note(remote, "it did not finish its handshake"),
+        Err(_) => return shared.refusals.note(remote, "handshake timed out"),
     };
+
     let visitor = greet(&shared, &connection, control).await;
     drop(under_way);
     match visitor {
         Ok(visitor) => visitor.stay(&shared).await,
         Err(close) => {
-            // A link that is being stopped does not count as a refusal.
+            // A link that is being stopped does not count as a rejection.
             if close != Close::Bye {
                 shared.refusals.note(remote, &close);
             }
@@ -114,17 +116,18 @@ struct Visitor {
 impl Drop for Visitor {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            Close::Broken { what: "this node failed on a message" }.close(&self.connection);
+            Close::Broken { what: "message handler panicked" }.close(&self.connection);
         }
     }
 }
 
 async fn greet(shared: &Arc<Shared>, connection: &Connection, control: bool) -> Result<Visitor, Close> {
-    let broken = Close::Broken { what: "HELLO" };
-    let proved = identity(connection).ok_or(Close::Broken { what: "the certificate" })?;
+    let broken = Close::Broken { what: "HELLO exchange failed" };
+    let proved = identity(connection).ok_or(Close::Broken { what: "certificate has no node id" })?;
     let streams = timeout(PATIENCE, connection.accept_bi()).await;
     let Ok(Ok((mut answer, mut stream))) = streams else { return Err(broken) };
     let said: Hello = timeout(PATIENCE, hello::read(&mut stream)).await.map_err(|_| broken.clone())??;
+
     let ours = &shared.options.identity;
     if said.version != VERSION {
         return Err(Close::Version { ours: VERSION, theirs: said.version });
@@ -143,29 +146,35 @@ async fn greet(shared: &Arc<Shared>, connection: &Connection, control: bool) -> 
     if control != (lane == Lane::Control) {
         return Err(Close::WrongPort { lane });
     }
+
     let peer = Peer { node: said.node, address: said.address, control_address: said.control_address };
-    let (from, listens) = (connection.remote_address().ip(), peer.address.clone());
+    let from = connection.remote_address().ip();
+    let listens = peer.address.clone();
     let link = shared.link_of_visitor(peer);
     if let Some((at, former)) = link.double(said.boot, from, &listens) {
-        let (one, other) = (format!("{at} as {former}"), format!("{from} as {listens}"));
+        let one = format!("{at} (advertised as {former})");
+        let other = format!("{from} (advertised as {listens})");
         return Err(Close::Double { node: said.node, one, other });
     }
-    if let Some(directory) = said.directory {
+    if let Some(directory) = said.directory.filter(|_| !Bug::OldDiskVotes.is_injected()) {
         shared
             .check_start(said.node, said.boot, directory, said.boots, &said.lineages)
             .inspect_err(|_| shared.forget_guest(&link))?;
     }
+
     link.end_other_lives(said.boot);
     let lane_link = link.lane(lane);
     let number = lane_link.inbound_stands(connection, said.boot, shared.inbox());
     if lane != Lane::Bulk && !lane_link.has_outbound() {
         lane_link.redial.notify_one();
     }
+
     let visitor = Visitor { connection: connection.clone(), link: link.clone(), lane, number };
     if link.is_stopped() {
         visitor.leave(shared);
         return Err(Close::Bye);
     }
+
     let welcome =
         Welcome { version: VERSION, cluster_id: shared.cluster_id(), node: ours.node, boot: shared.options.boot };
     if let Err(close) = hello::write(&mut answer, &welcome).await {
@@ -195,6 +204,7 @@ impl Visitor {
                 }
             }
         }
+
         drop(readers);
         self.leave(shared);
     }
@@ -212,14 +222,15 @@ async fn read(shared: &Arc<Shared>, lane: &LaneLink, number: u64, mut stream: Re
     while let Ok(Some(chunk)) = stream.read_chunk(READ_BYTES, true).await {
         framer
             .feed(&chunk.bytes, |message| lane.deliver(number, message, shared.inbox()))
-            .map_err(|_| Close::Broken { what: "a message's length" })?;
+            .map_err(|_| Close::Broken { what: "message exceeds the size limit" })?;
+
         turn += chunk.bytes.len();
         if turn >= READ_BYTES {
             turn = 0;
             tokio::task::yield_now().await;
         }
     }
-    Err(Close::Broken { what: "a stream that ended" })
+    Err(Close::Broken { what: "stream ended unexpectedly" })
 }
 
 /// Returns the node that the peer's certificate names.

@@ -35,7 +35,7 @@ const INITIAL_RTT: Duration = Duration::from_millis(30);
 const MTU_WITH_OFFLOAD_MAX: u16 = 6550;
 
 /// Number of packets that may arrive before an acknowledgement is due. Most acknowledgements then travel with an
-/// answer, not in their own packet.
+/// response, not in their own packet.
 const PACKETS_PER_ACK: u32 = 8;
 /// Maximum delay of an acknowledgement.
 const ACK_DELAY: Duration = Duration::from_millis(5);
@@ -63,13 +63,13 @@ impl Mtu {
     fn check(self) -> Result<(), StartError> {
         let refused = |why| Err(StartError::Mtu { mtu: self.initial, why });
         if self.initial < 1200 {
-            return refused("QUIC needs 1200");
+            return refused("QUIC requires at least 1200 bytes");
         }
         if self.offload && self.initial > MTU_WITH_OFFLOAD_MAX {
-            return refused("with segmentation offload at most 6550 pass, more is lost silently");
+            return refused("the limit with segmentation offload is 6550 bytes, larger packets are lost silently");
         }
         if 4 * u64::from(self.initial) > INITIAL_WINDOW {
-            return refused("the first congestion window must hold four packets, or the connection hangs silently");
+            return refused("the initial congestion window must hold four packets, or the connection hangs silently");
         }
         Ok(())
     }
@@ -96,10 +96,12 @@ impl Profile {
             false => (self.mtu, INITIAL_RTT, INITIAL_WINDOW),
         };
         let streams = super::stream_count(lane);
+
         let mut cubic = CubicConfig::default();
         cubic.initial_window(window);
         let mut acknowledge = AckFrequencyConfig::default();
         acknowledge.ack_eliciting_threshold(VarInt::from_u32(PACKETS_PER_ACK)).max_ack_delay(Some(ACK_DELAY));
+
         let mut transport = TransportConfig::default();
         transport
             .max_concurrent_bidi_streams(VarInt::from_u32(1))
@@ -162,11 +164,14 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<(UdpSocket, usize)> {
         // `[::]` should accept IPv4 too, whatever the system's default is.
         let _ = socket.set_only_v6(false);
     }
+
     // Errors are ignored: the granted sizes are read back below.
     let _ = socket.set_recv_buffer_size(SOCKET_BYTES);
     let _ = socket.set_send_buffer_size(SOCKET_BYTES);
+
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
+
     // Linux reports twice what it grants.
     let share = if cfg!(target_os = "linux") { 2 } else { 1 };
     let granted = socket.recv_buffer_size()?.min(socket.send_buffer_size()?) / share;
@@ -179,7 +184,7 @@ pub(super) fn warn_of_buffers(granted: usize) {
         tracing::warn!(
             granted,
             wanted = SOCKET_BYTES,
-            "UDP socket buffers are small, so windows are; run: \
+            "UDP socket buffers are smaller than requested, so flow control windows are reduced; run: \
              sysctl -w net.core.rmem_max={SOCKET_BYTES} net.core.wmem_max={SOCKET_BYTES}"
         );
     }
@@ -196,11 +201,13 @@ mod tests {
             let any = "127.0.0.1:0".parse().unwrap();
             Options { mtu, ..Options::new(identity, crate::BootId(1), any, any) }
         };
+
         let settings = |mtu, remote: &str| {
             let profile = Profile::new(&options(mtu), SOCKET_BYTES).unwrap();
             format!("{:?}", profile.transport(Lane::Data, SocketAddr::new(remote.parse().unwrap(), 1)))
         };
         let said = |settings: &str, part: &str| assert!(settings.contains(part), "{part}: {settings}");
+
         said(&settings(Mtu::INTERNET, "10.0.0.1"), "initial_rtt: 30ms, initial_mtu: 1200, min_mtu: 1200");
         said(&settings(Mtu::JUMBO, "10.0.0.1"), "initial_rtt: 30ms, initial_mtu: 6500, min_mtu: 6500");
         for loopback in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {

@@ -13,6 +13,7 @@ use super::{
 use crate::clock;
 use crate::transport::{Lane, tls::dns_name};
 use futures_util::future::{join_all, select_ok};
+use highwater_util::Backoff;
 use quinn::{Connection, Endpoint, VarInt};
 use std::{
     net::{IpAddr, SocketAddr},
@@ -25,9 +26,8 @@ use std::{
 };
 use tokio::time::{sleep, sleep_until, timeout};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// Timeout of each of three steps: the DNS look-up, the handshake, and the answer to HELLO.
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+/// Timeout of each of three steps: the DNS look-up, the handshake, and the response to HELLO.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Age from which an unfinished connection attempt is abandoned for a new one, if the peer turns out to be reachable.
@@ -64,27 +64,30 @@ impl Dialler {
     }
 
     async fn keep_connected(&self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = RECONNECT_BACKOFF;
         loop {
             if self.lane == Lane::Bulk && self.lane().outbox.waiting() == 0 {
                 self.lane().outbox.wanted.notified().await;
                 continue;
             }
+
             let begun = clock::now();
             let ended = self.session().await;
             self.lane().outbound_lost(self.shared.inbox());
             let Some(why) = ended else { continue };
-            let (node, lane) = (self.link.node, self.lane);
+
+            let node = self.link.node;
+            let lane = self.lane;
             if self.lane().set_trouble(Some(why.clone())) {
-                tracing::warn!(%node, %lane, "no connection: {why}");
+                tracing::warn!(%node, %lane, %why, "peer connection unavailable");
             } else {
-                tracing::debug!(%node, %lane, "no connection: {why}");
+                tracing::debug!(%node, %lane, %why, "peer connection unavailable");
             }
+
             if begun.elapsed() > PATIENCE {
-                backoff = BACKOFF_MIN;
+                backoff.reset();
             }
-            let wait = backoff + Duration::from_millis(self.shared.env.random_below(20));
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            let wait = backoff.next_delay() + Duration::from_millis(self.shared.env.random_below(20));
             tokio::select! {
                 biased;
                 () = self.lane().redial.notified() => {}
@@ -111,6 +114,7 @@ impl Dialler {
             // retransmission.
             () = kicked => return None,
         };
+
         let talk = self.talk(&connection);
         let mut talk = pin!(talk);
         let why = tokio::select! {
@@ -125,6 +129,7 @@ impl Dialler {
                 }
             }
         };
+
         match connection.close_reason() {
             Some(error) if hello::is_older_copy(&error) => self.shared.older_copy.notify_one(),
             Some(error) if hello::is_double(&error) => self.shared.double.notify_one(),
@@ -133,14 +138,15 @@ impl Dialler {
         Some(why)
     }
 
-    /// Dials all addresses of the peer's host name concurrently, `HEAD_START` apart: over UDP a wrong address does not
-    /// refuse, it only stays silent. The first completed handshake wins.
+    /// Dials all addresses of the peer's host name concurrently, `CONNECTION_ATTEMPT_DELAY` apart: over UDP a wrong
+    /// address does not refuse, it only stays silent. The first completed handshake wins.
     async fn connect(&self) -> Result<Connection, String> {
         let address = &self.link.address(self.lane);
         let mut found = self.resolve(address).await?;
         let count = found.len();
         found.rotate_left(self.tries.fetch_add(1, Relaxed) % count);
-        // Keep the first refusal: it is a better error than the timeouts of the other addresses.
+
+        // Keep the first error: it is a better error than the timeouts of the other addresses.
         let refusal = &OnceLock::new();
         let dials = (0_u32..).zip(found).map(|(place, remote)| {
             Box::pin(async move {
@@ -155,8 +161,9 @@ impl Dialler {
                 })
             })
         });
+
         let Ok(Ok((connection, _))) = timeout(PATIENCE, select_ok(dials)).await else {
-            return Err(refusal.get().cloned().unwrap_or_else(|| format!("no answer from {address}")));
+            return Err(refusal.get().cloned().unwrap_or_else(|| format!("timed out connecting to {address}")));
         };
         self.tries.fetch_sub(1, Relaxed);
         Ok(connection)
@@ -176,42 +183,46 @@ impl Dialler {
         if let Ok(address) = address.parse() {
             return Ok(vec![address]);
         }
+
         let local = self.endpoint.local_addr().map_err(|error| error.to_string())?;
         let found = timeout(PATIENCE, self.shared.env.look_up(address)).await;
-        let found = found.map_err(|_| format!("{address}: the look-up of the name got no answer"))?;
-        let found = found.map_err(|error| format!("{address}: {error}"))?;
+        let found = found.map_err(|_| format!("timed out resolving {address}"))?;
+        let found = found.map_err(|error| format!("failed to resolve {address}: {error}"))?;
+
         match reachable(local.ip(), found) {
-            found if found.is_empty() => Err(format!("{address} has no address that this node's socket can reach")),
+            found if found.is_empty() => Err(format!("{address} resolves to no address of this node's IP version")),
             found => Ok(found),
         }
     }
 
-    /// Sends HELLO, then writes messages until the answer to HELLO fails or all streams have failed. Returns the reason
-    /// for closing.
+    /// Sends HELLO, then writes messages until the response to HELLO fails or all streams have failed. Returns the
+    /// reason for closing.
     async fn talk(&self, connection: &Connection) -> Close {
-        let broken = Close::Broken { what: "HELLO" };
+        let broken = Close::Broken { what: "HELLO exchange failed" };
         let Ok((mut hello, mut answer)) = connection.open_bi().await else { return broken };
         if let Err(close) = hello::write(&mut hello, &self.hello()).await {
             return close;
         }
         self.lane().outbound_begins(connection);
+
         let welcome = async {
             let welcome = timeout(PATIENCE, hello::read::<Welcome>(&mut answer)).await;
             match welcome.map_err(|_| broken).and_then(|read| read).and_then(|welcome| self.check(welcome)) {
                 Ok(welcome) => {
                     self.lane().set_trouble(None);
-                    tracing::info!(node = %self.link.node, lane = %self.lane, boot = %welcome.boot, "connected");
+                    tracing::info!(node = %self.link.node, lane = %self.lane, boot = %welcome.boot, "connected to peer");
                     self.lane().outbound_stands(welcome.boot, self.shared.inbox());
                     std::future::pending().await
                 }
                 Err(close) => close,
             }
         };
+
         let writers = join_all((0..stream_count(self.lane)).map(|stream| self.write(connection, stream)));
         tokio::select! {
             biased;
             close = welcome => close,
-            _ = writers => Close::Broken { what: "the stream" },
+            _ = writers => Close::Broken { what: "stream write failed" },
         }
     }
 
@@ -253,6 +264,7 @@ impl Dialler {
             if self.lane == Lane::Bulk {
                 sleep_until(not_before).await;
             }
+
             if sender.write_all_chunks(&mut batch.chunks).await.is_err() {
                 let _ = sender.reset(VarInt::from_u32(0));
                 return;

@@ -2,8 +2,8 @@
 //!
 //! A message is `length u32 │ MessagePack map with one-letter names`; unknown fields are skipped.
 //!
-//! The dialler is the node that opens the connection and sends HELLO; the acceptor answers. A start is one opening of a
-//! data directory, and a boot id is the random id of one run of a node's process.
+//! The dialler is the node that opens the connection and sends HELLO; the acceptor responds. A start is one opening of
+//! a data directory, and a boot id is the random id of one run of a node's process.
 
 use super::{BOOTS_MAX, Boots, Lineages, lineage};
 use crate::{BootId, DirectoryId, NodeId, transport::Lane};
@@ -17,7 +17,7 @@ const HELLO_BYTES_MAX: usize = 4096;
 const _: () = assert!(BOOTS_MAX * 18 + lineage::BYTES_MAX + 900 <= HELLO_BYTES_MAX);
 /// Maximum nesting of maps and lists in a message.
 const NESTED_MAX: usize = 32;
-/// QUIC close code of [`Close::Double`]: two processes run with the same node id.
+/// QUIC close code of [`Close::DuplicateNode`]: two processes run with the same node id.
 const DOUBLE: u32 = 10;
 /// QUIC close code of [`Close::OlderCopy`]: a node runs on an older copy of its data directory.
 const OLDER_COPY: u32 = 11;
@@ -55,7 +55,7 @@ pub(super) struct Hello {
     pub(super) lineages: Lineages,
 }
 
-/// The acceptor's answer to a `Hello` that it admits.
+/// The acceptor's response to a `Hello` that it admits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Welcome {
     #[serde(rename = "v")]
@@ -83,42 +83,47 @@ pub(super) fn lane_of(number: u8) -> Option<Lane> {
 /// Why a connection is closed. Each reason has a code that goes over the wire; codes are never reused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Close {
-    #[error("the node stops or no longer knows this peer")]
+    #[error("node is shutting down or has removed this peer")]
     Bye,
-    #[error("this node speaks version {ours} between nodes, the other {theirs}: upgrade one release at a time")]
+    #[error("peer protocol version mismatch: this node uses {ours}, the peer {theirs}; upgrade one release at a time")]
     Version { ours: u16, theirs: u16 },
-    #[error("this is cluster \"{ours}\", HELLO says \"{theirs}\": compare cluster.name")]
+    #[error("cluster name mismatch: expected \"{ours}\", HELLO has \"{theirs}\"; check cluster.name")]
     ClusterName { ours: String, theirs: String },
-    #[error("both clusters have this name but not the same id: the data directory of one node is from another cluster")]
+    #[error("cluster id mismatch: one node's data directory belongs to another cluster with the same name")]
     ClusterId,
-    #[error("HELLO says node {said}, the certificate node {proved}: compare node.id and the node's certificate")]
+    #[error(
+        "node id mismatch: HELLO has node {said}, the certificate node {proved}; check node.id and the node's \
+         certificate"
+    )]
     Node { said: NodeId, proved: NodeId },
-    #[error("this is node {node} itself: two nodes have the same id, or an address in the list of nodes is wrong")]
+    #[error("connection from own node id {node}: two nodes have the same id, or an address in the node list is wrong")]
     Itself { node: NodeId },
-    #[error("this port does not serve the {lane} lane: peer and control addresses are mixed up")]
+    #[error("this port does not serve the {lane} lane: the peer and control addresses are swapped")]
     WrongPort { lane: Lane },
-    #[error("a newer connection took its place")]
+    #[error("replaced by a newer connection")]
     Replaced,
-    #[error("the peer is suspected")]
+    #[error("peer suspected by the failure detector")]
     Suspected,
-    #[error("what came cannot be read: {what}")]
+    #[error("protocol error: {what}")]
     Broken { what: &'static str },
     #[error(
-        "node {node} runs twice, at {one} and at {other}: stop one of them, or give it another node.id, a certificate for \
-         that and an empty data directory"
+        "duplicate node id: node {node} is running at {one} and at {other}; stop one of them, or give it a new \
+         node.id, a matching certificate and an empty data directory"
     )]
     Double { node: NodeId, one: String, other: String },
     #[error(
-        "node {node} has an older copy of its data directory, from before its start number {known}: what it acknowledged \
-         since is not there. Its log says what to do"
+        "node {node} runs on an older copy of its data directory, from before its start number {known}, and lacks \
+         the writes acknowledged since; see its log for recovery steps"
     )]
     OlderCopy { node: NodeId, known: u64 },
-    #[error("node {node} runs on another copy of its data directory than its peer knows: see the log of node {node}")]
+    #[error(
+        "node {node} runs on a different copy of its data directory than its peer has seen; see the log of node {node}"
+    )]
     OtherCopy { node: NodeId },
     #[error(
-        "these two nodes know different copies of the data directory of node {node}, so the cluster may have two histories, each \
-         with acknowledged records. Stop all nodes, keep a copy of each data directory, and choose one history: see \
-         \"Restoring from backups\" in config/README.md"
+        "these two nodes have seen different copies of the data directory of node {node}, so the cluster may have \
+         two histories, each with acknowledged records; stop all nodes, back up each data directory, and choose one \
+         history: see \"Restoring from backups\" in config/README.md"
     )]
     TwoHistories { node: NodeId },
 }
@@ -153,13 +158,13 @@ pub(super) fn explain(error: &ConnectionError) -> String {
     use crate::transport::tls::told;
     match error {
         ConnectionError::ApplicationClosed(close) => {
-            format!("it refused or ended the connection: {}", String::from_utf8_lossy(&close.reason))
+            format!("connection rejected or closed by peer: {}", String::from_utf8_lossy(&close.reason))
         }
         ConnectionError::ConnectionClosed(close) if !close.reason.is_empty() => {
-            format!("it refused this node: {}", told(&String::from_utf8_lossy(&close.reason)))
+            format!("rejected by peer: {}", told(&String::from_utf8_lossy(&close.reason)))
         }
         ConnectionError::TransportError(error) => told(&error.reason).to_owned(),
-        ConnectionError::TimedOut => "no answer".into(),
+        ConnectionError::TimedOut => "connection timed out".into(),
         other => other.to_string(),
     }
 }
@@ -169,13 +174,13 @@ pub(super) fn is_older_copy(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(OLDER_COPY))
 }
 
-/// Checks whether the peer closed the connection because it hears another process with this node's id.
+/// Checks whether the peer closed the connection because it is connected to another process with this node's id.
 pub(super) fn is_double(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::ApplicationClosed(close) if close.error_code == VarInt::from_u32(DOUBLE))
 }
 
 pub(super) async fn write<T: Serialize>(stream: &mut SendStream, message: &T) -> Result<(), Close> {
-    let broken = Close::Broken { what: "HELLO" };
+    let broken = Close::Broken { what: "HELLO exchange failed" };
     let bytes = encode(message).ok_or(broken.clone())?;
     stream.write_all(&bytes).await.map_err(|_| broken)
 }
@@ -194,15 +199,16 @@ pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
     T::deserialize(&mut from).ok()
 }
 
-/// Reads a message; a stream error or a malformed message gives `Broken`.
+/// Reads a message; a stream error or a malformed message gives `Close::Protocol`.
 pub(super) async fn read<T: DeserializeOwned>(stream: &mut RecvStream) -> Result<T, Close> {
-    let broken = Close::Broken { what: "HELLO" };
+    let broken = Close::Broken { what: "HELLO exchange failed" };
     let mut length = [0; 4];
     stream.read_exact(&mut length).await.map_err(|_| broken.clone())?;
     let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
     if length > HELLO_BYTES_MAX {
         return Err(broken);
     }
+
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await.map_err(|_| broken.clone())?;
     decode(&body).ok_or(broken)
@@ -215,7 +221,9 @@ mod tests {
 
     #[test]
     fn hello_v1() {
-        let (cluster_id, node, boot) = (Some([7; 16]), NodeId(2), BootId(0x1234));
+        let cluster_id = Some([7; 16]);
+        let node = NodeId(2);
+        let boot = BootId(0x1234);
         let hello = Hello {
             version: VERSION,
             cluster: "prod".into(),
@@ -229,6 +237,7 @@ mod tests {
             boots: Boots::new(),
             lineages: Lineages::default(),
         };
+
         golden("peers/hello-v1.hex", &encode(&hello).unwrap());
         golden("peers/welcome-v1.hex", &encode(&Welcome { version: VERSION, cluster_id, node, boot }).unwrap());
         assert_eq!((VERSION, Lane::ALL.map(lane_number)), (1, [0, 1, 2]));

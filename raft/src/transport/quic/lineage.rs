@@ -6,8 +6,8 @@
 //! that they know of that directory.
 //!
 //! **Invariants**
-//! - Two nodes that know conflicting starts of a directory refuse each other, also after that directory is gone.
-//! - A refused HELLO changes nothing.
+//! - Two nodes that know conflicting starts of a directory reject each other, also after that directory is gone.
+//! - A rejected HELLO changes nothing.
 //!
 //! A start is one opening of a data directory, and its boot id is the random id of the process that opened it. HELLO is
 //! the first message on a connection.
@@ -37,8 +37,8 @@ impl Lineages {
         self.0.is_empty()
     }
 
-    /// Checks the lineage of a `peer`, and the lineages that the peer passed on (`told`), against the known ones and
-    /// this node's `own`. Stores the new lineages if none conflicts.
+    /// Checks the lineage of a `peer`, and the lineages that the peer passed on (`reported`), against the known ones
+    /// and this node's `own`. Stores the new lineages if none conflicts.
     pub(super) fn admit(&mut self, own: Option<&Lineage>, peer: &Lineage, told: &Self) -> Result<(), Close> {
         if let Some(known) = self.0.iter().find_map(|known| conflict(known, peer)) {
             return Err(Close::OlderCopy { node: peer.0, known });
@@ -51,6 +51,7 @@ impl Lineages {
                 return Err(Close::TwoHistories { node: told.0 });
             }
         }
+
         if let Some(place) = self.learn(peer) {
             self.0[..=place].rotate_right(1);
         }
@@ -111,6 +112,7 @@ mod tests {
             (&[10, 21, 31], true),
             (&[10, 31], true),
         ];
+
         for (boots, is_refused) in cases {
             let both = [Lineages(vec![of(2, &[10, 20])]), Lineages(vec![of(2, boots)])];
             for (before, told) in [(&both[0], &both[1]), (&both[1], &both[0])] {
@@ -124,7 +126,8 @@ mod tests {
 
     #[test]
     fn a_start_that_was_only_heard_of_refuses_the_copy() {
-        let (mut known, copy) = (Lineages::default(), of(2, &[10, 21]));
+        let mut known = Lineages::default();
+        let copy = of(2, &[10, 21]);
         let told = Lineages(vec![of(2, &[10, 20])]);
         assert_eq!(known.admit(Some(&copy), &of(1, &[10]), &told), Err(Close::OtherCopy { node: NodeId(2) }));
         known.admit(None, &of(1, &[10]), &told).unwrap();
@@ -135,6 +138,7 @@ mod tests {
     #[test]
     fn lineages_keep_their_bytes_and_their_bound() {
         assert_eq!(rmp_serde::to_vec(&Lineages(vec![of(2, &[10])])).unwrap(), [0x91, 0x93, 2, 2, 0x81, 1, 10]);
+
         let boots: Vec<_> = (0..64).map(|back| u64::MAX - 10 * back).collect();
         let mut known = Lineages::default();
         for node in 1..=40 {

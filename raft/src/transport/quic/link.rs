@@ -4,7 +4,7 @@
 //! to the inbox holds that lane's `status` lock.
 //! **Invariant:** a message of a connection that was replaced or reported lost is never delivered.
 //! **Invariant:** calls made while there was no inbound connection fail (`down`) when a new one arrives: the peer may
-//! have answered over a connection that only it still had.
+//! have responded over a connection that only it still had.
 //!
 //! A lane is one of three kinds of traffic (control, data, bulk), and its outbox is its send queue. The inbox receives
 //! all messages and connection events. HELLO is the first message on a connection. A boot is one run of a node's
@@ -38,8 +38,8 @@ const GONE: Duration = Duration::from_millis(500);
 
 pub(super) struct Link {
     pub(super) node: NodeId,
-    /// Whether the node is a guest: it is not in the list of peers but dialled this node, and is dialled back so that
-    /// it can be answered.
+    /// Whether the node is unlisted: it is not in the list of peers but dialled this node, and is dialled back so that
+    /// it can receive responses.
     pub(super) guest: AtomicBool,
     peer: Mutex<Peer>,
     lanes: [LaneLink; 3],
@@ -101,6 +101,7 @@ impl Link {
             status: Mutex::default(),
             trouble: Mutex::default(),
         };
+
         Arc::new(Link {
             node,
             guest: AtomicBool::new(guest),
@@ -120,7 +121,7 @@ impl Link {
         if lane == Lane::Control { peer.control_address.clone() } else { peer.address.clone() }
     }
 
-    /// Marks the peer as listed (no guest) and stores its addresses; redials if they changed.
+    /// Marks the peer as listed and stores its addresses; redials if they changed.
     pub(super) fn list(&self, peer: &Peer) {
         self.guest.store(false, Relaxed);
         let before = std::mem::replace(&mut *lock(&self.peer), peer.clone());
@@ -151,22 +152,25 @@ impl Link {
     }
 
     /// Detects two processes with the peer's node id, on two machines or on one. The connecting process has the id
-    /// `boot`, the IP `from` and the listen address `listens`. If another boot with a different IP or listen address
-    /// was heard within `GONE`, returns that boot's IP and listen address.
+    /// `boot`, the IP `from` and the listen address `advertised`. If another boot with a different IP or listen address
+    /// sent a control message within `PROCESS_TIMEOUT`, returns that boot's IP and listen address.
     pub(super) fn double(&self, boot: BootId, from: IpAddr, listens: &str) -> Option<(IpAddr, String)> {
         let mut known = lock(&self.listens);
         let heard = || {
             let lane = self.lane(Lane::Control);
             let status = lock(&lane.status);
-            let ((_, other), heard) = (status.inbound?, status.heard?);
+            let (_, other) = status.inbound?;
+            let last_message_at = status.heard?;
             let at = lock(&lane.handles).inbound.as_ref()?.remote_address().ip().to_canonical();
-            (other != boot && clock::now() - heard < GONE).then_some(at)
+            (other != boot && clock::now() - last_message_at < GONE).then_some(at)
         };
+
         if let (Some(at), Some(former)) = (heard(), &*known)
             && (at != from.to_canonical() || former != listens)
         {
             return Some((at, former.clone()));
         }
+
         *known = Some(listens.to_owned());
         None
     }
@@ -185,7 +189,7 @@ impl Link {
 }
 
 impl LaneLink {
-    /// Closes the inbound and the outbound connection; their tasks then tell the inbox.
+    /// Closes the inbound and the outbound connection; their tasks then notify the inbox.
     pub(super) fn end(&self, why: &Close) {
         let handles = std::mem::take(&mut *lock(&self.handles));
         handles.outbound.iter().chain(&handles.inbound).for_each(|connection| why.close(connection));
@@ -225,12 +229,13 @@ impl LaneLink {
         self.tell_up(&mut status, inbox);
     }
 
-    /// Drops the queued messages and tells the inbox, after the outbound connection ended or failed to come up.
+    /// Drops the queued messages and notifies the inbox, after the outbound connection ended or failed to come up.
     pub(super) fn outbound_lost(&self, inbox: &dyn Inbox) {
         let mut status = lock(&self.status);
         lock(&self.handles).outbound = None;
         let (waited, waiting) = self.outbox.close();
         let stood = status.outbound.take().is_some();
+
         if waited | std::mem::take(&mut status.begun) {
             status.up = false;
             inbox.down(self.node, self.lane);
@@ -240,17 +245,19 @@ impl LaneLink {
         }
     }
 
-    /// Registers an inbound connection after a valid HELLO. Returns the connection's number, which `deliver` and
-    /// `inbound_lost` take to tell it from its successors.
+    /// Registers an inbound connection after a valid HELLO. Returns the connection's generation, which `deliver` and
+    /// `inbound_lost` take to distinguish it from its successors.
     pub(super) fn inbound_stands(&self, connection: &Connection, boot: BootId, inbox: &dyn Inbox) -> u64 {
         let mut status = lock(&self.status);
         let before = lock(&self.handles).inbound.replace(connection.clone());
         before.iter().for_each(|connection| Close::Replaced.close(connection));
-        let answers_lost = status.arrivals > 0 && !Bug::AnswersIntoNothing.is_injected();
-        if status.inbound.is_some() || answers_lost {
+
+        let responses_lost = status.arrivals > 0 && !Bug::AnswersIntoNothing.is_injected();
+        if status.inbound.is_some() || responses_lost {
             status.up = false;
             inbox.down(self.node, self.lane);
         }
+
         status.arrivals += 1;
         status.inbound = Some((status.arrivals, boot));
         let number = status.arrivals;

@@ -39,13 +39,12 @@ use super::{
 };
 use crate::{
     BootId, DirectoryId, NodeId, Payload,
-    env::{Env, Socket, vital},
+    env::{Env, Socket, supervisor::TaskResult},
 };
 use arc_swap::ArcSwap;
 use config::Profile;
 use futures_util::FutureExt as _;
 use hello::Close;
-use highwater_util::Bug;
 use link::Link;
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{Endpoint, ServerConfig, VarInt};
@@ -76,7 +75,7 @@ pub struct Options {
     /// The cluster's id, if it is already known.
     pub cluster_id: Option<[u8; 16]>,
     /// The id of this node's data directory, and how often it was opened ([`starts`](crate::log::Directory::starts)).
-    /// Peers use both to refuse an older copy of the directory.
+    /// Peers use both to reject an older copy of the directory.
     pub directory: Option<(DirectoryId, u64)>,
     /// The boot ids of the data directory's last starts, at most [`BOOTS_MAX`]. The current start must be among them,
     /// and already on disk.
@@ -136,14 +135,14 @@ impl Options {
     }
 }
 
-/// Why a network does not start.
+/// Why a network failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// This node's certificate, key, CA or cluster name is not usable.
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// An address cannot be bound.
-    #[error("cannot listen on {address}/udp: {error}")]
+    #[error("failed to listen on {address}/udp: {error}")]
     Bind {
         /// The listen address that could not be bound.
         address: SocketAddr,
@@ -151,18 +150,18 @@ pub enum StartError {
         error: io::Error,
     },
     /// The configured MTU is out of range: packets of that size would be lost silently.
-    #[error("MTU {mtu}: {why}")]
+    #[error("invalid MTU {mtu}: {why}")]
     Mtu {
         /// The configured MTU, in bytes.
         mtu: u16,
         /// The limit that the MTU violates.
         why: &'static str,
     },
-    /// QUIC refuses the TLS settings.
-    #[error("QUIC cannot be set up: {0}")]
+    /// QUIC rejects the TLS settings.
+    #[error("failed to configure QUIC: {0}")]
     Tls(String),
     /// The thread of the control lane could not be started.
-    #[error("cannot start the control thread: {0}")]
+    #[error("failed to start the control thread: {0}")]
     Thread(io::Error),
 }
 
@@ -199,9 +198,9 @@ struct Shared {
     /// This node's TLS configs; the endpoints watch for replacements.
     credentials: watch::Sender<Credentials>,
     refusals: acceptor::Refusals,
-    /// Signal that a peer refused this node because this node runs on an older copy of its data directory.
+    /// Signal that a peer rejected this node because this node runs on an older copy of its data directory.
     older_copy: Notify,
-    /// Signal that a peer refused this node because another process runs with the same node id.
+    /// Signal that a peer rejected this node because another process runs with the same node id.
     double: Notify,
     peer_starts: Mutex<PeerStarts>,
     lineages: Mutex<Lineages>,
@@ -221,11 +220,13 @@ impl QuicNetwork {
     /// dialled after `set_peers`.
     pub async fn start(options: Options, env: Env) -> Result<Arc<QuicNetwork>, StartError> {
         let credentials = options.identity.credentials(&env)?;
+
         let bound = |address| env.bind_udp(address, config::bind).map_err(|error| StartError::Bind { address, error });
         let (data_socket, granted) = bound(options.address)?;
         let (control_socket, _) = bound(options.control_address)?;
         config::warn_of_buffers(granted);
         let profile = Arc::new(Profile::new(&options, granted)?);
+
         let local_of =
             |socket: &Socket, address| socket.local_addr().map_err(|error| StartError::Bind { address, error });
         let local = (local_of(&data_socket, options.address)?, local_of(&control_socket, options.control_address)?);
@@ -255,6 +256,7 @@ impl QuicNetwork {
             links: ArcSwap::default(),
             endpoints: Mutex::new(vec![to_data, to_control]),
         });
+
         let stop = watch::Sender::new(false);
         let (running, ended) = mpsc::channel(1);
         let endpoint = |control| Running {
@@ -264,25 +266,30 @@ impl QuicNetwork {
             stop: stop.subscribe(),
             _running: running.clone(),
         };
+
         let quic = endpoint(false).listen(data_socket)?;
         let data = endpoint(false);
         env.spawn_vital(data.what(), data.run(quic, data_links));
+
         let control = endpoint(true);
-        let vital = env.clone();
+        let supervisor = env.clone();
         let (listens, listening) = oneshot::channel();
         env.spawn_socket_thread("highwater-control", move || {
             Box::pin(async move {
                 match control.listen(control_socket) {
                     Ok(quic) => {
                         let _ = listens.send(Ok(()));
-                        vital.vital(control.what(), control.run(quic, control_links)).await;
+                        supervisor.supervise(control.what(), control.run(quic, control_links)).await;
                     }
                     Err(error) => drop(listens.send(Err(error))),
                 }
             })
         })
         .map_err(StartError::Thread)?;
-        listening.await.unwrap_or_else(|_| Err(StartError::Thread(io::Error::other("it ended at once"))))?;
+
+        listening
+            .await
+            .unwrap_or_else(|_| Err(StartError::Thread(io::Error::other("thread exited during startup"))))?;
         Ok(Arc::new(QuicNetwork { shared, local, stop, running: Mutex::new(Some(ended)) }))
     }
 
@@ -297,12 +304,12 @@ impl QuicNetwork {
     }
 
     /// Replaces the certificate and trusted CAs for new connections; existing ones continue. So certificates are
-    /// renewed while the node runs: read the files again and give them here, at any time, on any thread.
+    /// renewed while the node runs: read the files again and pass them here, at any time, on any thread.
     ///
-    /// Node and cluster stay what they were at the start, whatever `identity` says.
+    /// The node id and cluster name in `identity` are ignored: they cannot change after the start.
     ///
     /// # Errors
-    /// Fails if peers would refuse the new certificate, or if it cannot be used at all. The previous one then stays in
+    /// Fails if peers would reject the new certificate, or if it cannot be used at all. The previous one then stays in
     /// use.
     pub fn replace_identity(&self, identity: &NodeIdentity) -> Result<(), IdentityError> {
         let NodeIdentity { cluster_name, node, .. } = self.shared.options.identity.clone();
@@ -311,20 +318,20 @@ impl QuicNetwork {
         Ok(())
     }
 
-    /// Returns the number of connections refused on the peer ports: outsiders, nodes with a wrong certificate or
+    /// Returns the number of connections rejected on the peer ports: unknown peers, nodes with a wrong certificate or
     /// config, and overload. The reasons are logged, rate-limited.
     pub fn refused(&self) -> u64 {
         self.shared.refusals.count()
     }
 
-    /// Waits until a peer has refused this node because this node's data directory is an older copy. At most one task
+    /// Waits until a peer has rejected this node because this node's data directory is an older copy. At most one task
     /// may wait at a time.
     pub async fn refused_as_older_copy(&self) {
         self.shared.older_copy.notified().await;
     }
 
-    /// Waits until a peer next refuses this node because the peer hears another process with this node's id. At most
-    /// one task may wait at a time.
+    /// Waits until a peer next rejects this node because it is connected to another process with this node's id. At
+    /// most one task may wait at a time.
     pub async fn refused_as_double(&self) {
         self.shared.double.notified().await;
     }
@@ -425,7 +432,7 @@ impl Shared {
         self.lineages.lock()
     }
 
-    /// Refuses a peer whose data directory is an older copy, or whose lineages conflict with those known here;
+    /// Rejects a peer whose data directory is an older copy, or whose lineages conflict with those known here;
     /// otherwise records the peer's start.
     fn check_start(
         &self,
@@ -435,9 +442,6 @@ impl Shared {
         boots: Boots,
         told: &Lineages,
     ) -> Result<(), Close> {
-        if Bug::OldDiskVotes.is_injected() {
-            return Ok(());
-        }
         let said = (boot, directory, start);
         let mut newest = self.peer_starts.lock();
         if let Some(&known) = newest.get(&node)
@@ -445,6 +449,7 @@ impl Shared {
         {
             return Err(Close::OlderCopy { node, known: known.2 });
         }
+
         let options = &self.options;
         let own = options.directory.map(|(own, _)| (options.identity.node, own, options.boots.clone()));
         let mut lineages = self.lineages();
@@ -461,6 +466,7 @@ impl Shared {
         let before = self.links.load_full();
         let mut links: BTreeMap<_, _> =
             before.iter().filter(|(_, link)| link.guest.load(Relaxed)).map(|(n, l)| (*n, l.clone())).collect();
+
         let mut new = Vec::new();
         for peer in peers.iter().filter(|peer| peer.node != self.options.identity.node) {
             let link = before.get(&peer.node).cloned().unwrap_or_else(|| {
@@ -471,13 +477,14 @@ impl Shared {
             link.list(peer);
             links.insert(peer.node, link);
         }
+
         let gone: Vec<_> = before.values().filter(|link| !links.contains_key(&link.node)).cloned().collect();
         self.links.store(Arc::new(links));
         gone.iter().for_each(|link| link.stop());
         begin(&endpoints, new);
     }
 
-    /// Returns the link to a peer that sent HELLO. A peer that is not listed gets a new guest link, which lasts while
+    /// Returns the link to a peer that sent HELLO. A peer that is not listed gets a new link, which lasts while
     /// that peer is connected.
     fn link_of_visitor(&self, peer: Peer) -> Arc<Link> {
         let endpoints = self.endpoints.lock();
@@ -485,6 +492,7 @@ impl Shared {
         if let Some(link) = before.get(&peer.node) {
             return link.clone();
         }
+
         let link = Link::new(peer, true, self);
         let mut links = BTreeMap::clone(&before);
         links.insert(link.node, link.clone());
@@ -542,12 +550,14 @@ impl Running {
 
     /// Runs the endpoint until told to stop. If the endpoint ends earlier the node fails, since it could no longer
     /// reach any peer.
-    async fn run(self, quic: Endpoint, mut links: mpsc::UnboundedReceiver<Arc<Link>>) -> vital::Ended {
+    async fn run(self, quic: Endpoint, mut links: mpsc::UnboundedReceiver<Arc<Link>>) -> TaskResult {
         let env = &self.shared.env;
-        let (mut stop, mut credentials) = (self.stop.clone(), self.shared.credentials.subscribe());
+        let mut stop = self.stop.clone();
+        let mut credentials = self.shared.credentials.subscribe();
         let accepting = acceptor::run(self.shared.clone(), quic.clone(), self.control);
         let mut accepting = pin!(accepting);
         let lanes: &[Lane] = if self.control { &[Lane::Control] } else { &[Lane::Data, Lane::Bulk] };
+
         let ended = loop {
             let link = tokio::select! {
                 biased;
@@ -556,19 +566,20 @@ impl Running {
                     credentials.borrow_and_update();
                     match self.server() {
                         Ok(server) => quic.set_server_config(Some(server)),
-                        Err(error) => tracing::error!(%error, "new certificates are not shown to those who connect"),
+                        Err(error) => tracing::error!(%error, "failed to apply new certificates to incoming connections"),
                     }
                     continue;
                 }
                 Some(link) = links.recv() => link,
-                () = &mut accepting => break Err("its socket has failed".to_owned()),
+                () = &mut accepting => break Err("UDP socket error".to_owned()),
             };
             for lane in lanes {
                 let (shared, profile) = (self.shared.clone(), self.profile.clone());
                 let dialler = dialler::run(shared, quic.clone(), profile, link.clone(), *lane);
-                env.spawn_vital("dialler of a peer", dialler.map(Ok));
+                env.spawn_vital("peer dialler", dialler.map(Ok));
             }
         };
+
         self.shared.links.load().values().for_each(|link| link.stop());
         quic.close(VarInt::from_u32(0), Close::Bye.to_string().as_bytes());
         let _ = timeout(Duration::from_secs(1), quic.wait_idle()).await;
@@ -579,23 +590,26 @@ impl Running {
 #[cfg(test)]
 mod tests;
 
-/// Fuzzes HELLO and message framing. Checks that a decoded HELLO round-trips, and that messages come out whole and
+/// Fuzzes HELLO and message framing. Checks that a decoded HELLO round-trips, and that messages come out intact and
 /// within the size limit however the bytes are split.
 #[cfg(feature = "testing")]
 pub(crate) fn fuzz(data: &[u8]) {
     const MESSAGE_MAX: usize = 1 << 20;
     let Some((cut, stream)) = data.split_first() else { return };
+
     if let Some(said) = hello::decode::<hello::Hello>(stream) {
-        let again = rmp_serde::to_vec_named(&said).expect("plain values in memory always encode");
-        assert_eq!(rmp_serde::from_slice::<hello::Hello>(&again).expect("what was encoded decodes"), said);
+        let again = rmp_serde::to_vec_named(&said).expect("encoding into memory cannot fail");
+        assert_eq!(rmp_serde::from_slice::<hello::Hello>(&again).expect("an encoded message must decode"), said);
         let _ = hello::lane_of(said.lane);
     }
     if let Some(said) = hello::decode::<hello::Welcome>(stream) {
-        let again = rmp_serde::to_vec_named(&said).expect("plain values in memory always encode");
-        assert_eq!(rmp_serde::from_slice::<hello::Welcome>(&again).expect("what was encoded decodes"), said);
+        let again = rmp_serde::to_vec_named(&said).expect("encoding into memory cannot fail");
+        assert_eq!(rmp_serde::from_slice::<hello::Welcome>(&again).expect("an encoded message must decode"), said);
     }
+
     let framed = |step: usize| {
-        let (mut framer, mut out) = (outbox::Framer::new(MESSAGE_MAX), Vec::new());
+        let mut framer = outbox::Framer::new(MESSAGE_MAX);
+        let mut out = Vec::new();
         let ended = stream.chunks(step.max(1)).try_for_each(|came| framer.feed(came, |message| out.push(message)));
         (out, ended.is_err())
     };
@@ -620,9 +634,10 @@ pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
         boots: [(3, BootId(99))].into(),
         lineages: Lineages::default(),
     };
+
     let answer = hello::Welcome { version: hello::VERSION, cluster_id: None, node: NodeId(1), boot: BootId(5) };
     let encoded = [rmp_serde::to_vec_named(&said), rmp_serde::to_vec_named(&answer)];
-    let words = encoded.map(|bytes| bytes.expect("plain values in memory always encode"));
+    let words = encoded.map(|bytes| bytes.expect("encoding into memory cannot fail"));
     let framed = b"\x03\0\0\0abc\0\0\0\0\x01\0\0\0x".to_vec();
     words.into_iter().chain([framed]).map(|bytes| [&[5], &bytes[..]].concat()).collect()
 }

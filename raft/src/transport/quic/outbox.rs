@@ -1,7 +1,7 @@
 //! The send queue for one peer and lane (the control, data or bulk connection).
 //!
-//! **Invariant:** `waiting` is the total size of the messages that were accepted and neither written nor dropped. It
-//! exceeds the limit only for a single message that was accepted when nothing else waited.
+//! **Invariant:** `queued_bytes` is the total size of the messages that were accepted and neither written nor dropped.
+//! It exceeds the limit only for a single message that was accepted when nothing else was queued.
 
 use crate::{NodeId, Payload, transport::SendError};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -73,10 +73,12 @@ impl Outbox {
         if state.waiting > 0 && state.waiting + bytes > self.limit {
             return Err(SendError::Full { node: self.node, waiting: state.waiting, limit: self.limit });
         }
+
         state.waiting += bytes;
         let stream = stream_of(key, state.queues.len());
         state.queues[stream].push_back(message);
         drop(state);
+
         self.work[stream].notify_one();
         self.wanted.notify_one();
         Ok(())
@@ -116,7 +118,8 @@ impl Outbox {
     fn take(&self, stream: usize) -> Vec<Payload> {
         let mut state = self.state();
         let queue = &mut state.queues[stream];
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let mut messages = Vec::new();
+        let mut bytes = 0;
         while let Some(message) = queue.front()
             && (messages.is_empty() || bytes + message.len() <= BATCH_BYTES)
         {
@@ -126,7 +129,7 @@ impl Outbox {
         messages
     }
 
-    /// Subtracts `bytes` from the waiting total, once QUIC has taken them.
+    /// Subtracts `bytes` from the queued total, once QUIC has taken them.
     pub(super) fn written(&self, bytes: usize) {
         let mut state = self.state();
         state.waiting = state.waiting.saturating_sub(bytes);
@@ -146,6 +149,7 @@ fn encode(messages: &[Payload]) -> Batch {
     let parts = || messages.iter().flat_map(Payload::parts);
     let small = parts().map(Bytes::len).filter(|len| *len < PART_BYTES).sum::<usize>();
     let mut buffer = BytesMut::with_capacity(small + FRAME_HEADER * messages.len());
+
     let mut chunks = Vec::new();
     for message in messages {
         buffer.put_u32_le(u32::try_from(message.len()).unwrap_or(u32::MAX));
@@ -158,6 +162,7 @@ fn encode(messages: &[Payload]) -> Batch {
             }
         }
     }
+
     chunks.push(buffer.freeze());
     chunks.retain(|chunk| !chunk.is_empty());
     Batch { chunks, bytes }
@@ -198,12 +203,14 @@ impl Framer {
                 }
                 self.body = Some(BytesMut::with_capacity(self.left.min(RESERVE_MAX)));
             }
+
             if let Some(body) = &mut self.body {
                 let take = self.left.min(came.len());
                 body.extend_from_slice(&came[..take]);
                 came = &came[take..];
                 self.left -= take;
             }
+
             if self.left > 0 {
                 return Ok(());
             }
@@ -227,11 +234,14 @@ mod tests {
         let mut messages: Vec<_> = sizes.into_iter().enumerate().map(part).map(Payload::from).collect();
         messages.push(Payload::new(sizes.into_iter().enumerate().map(part)));
         let wire = bytes(encode(&messages));
+
         for step in [1, 2, 5, 1200, wire.len()] {
-            let (mut framer, mut out) = (Framer::new(1 << 20), Vec::new());
+            let mut framer = Framer::new(1 << 20);
+            let mut out = Vec::new();
             wire.chunks(step).for_each(|came| framer.feed(came, |m| out.push(Payload::from(m))).unwrap());
-            assert_eq!(out, messages, "cut each {step}");
+            assert_eq!(out, messages, "chunk size {step}");
         }
+
         let mut framer = Framer::new(99_999);
         assert_eq!(framer.feed(&wire, |_| {}), Err(TooLong));
     }
@@ -261,16 +271,20 @@ mod tests {
         let full = |waiting| Err(SendError::Full { node: NodeId(2), waiting, limit: 100 });
         let outbox = Outbox::new(NodeId(2), 4, 100, 1000, false);
         assert_eq!(outbox.push(1, message(1)), Err(SendError::NotConnected { node: NodeId(2) }));
+
         outbox.open();
         outbox.push(1, message(200)).unwrap();
         assert_eq!(outbox.push(2, message(1)), full(200));
         assert_eq!(outbox.take(stream_of(1, 4)).len(), 1);
         assert_eq!(outbox.push(2, message(1)), full(200));
+
         outbox.written(200);
         outbox.push(2, message(60)).unwrap();
         assert_eq!(outbox.push(2, message(41)), full(60));
+
         let too_large = SendError::TooLarge { node: NodeId(2), bytes: 1001, limit: 1000 };
         assert_eq!(outbox.push(2, message(1001)), Err(too_large));
+
         let (waited, lost) = outbox.close();
         assert!(waited && lost.iter().map(Payload::len).eq([60]));
         assert_eq!(outbox.waiting(), 0);

@@ -38,8 +38,8 @@ mod tests {
         assert!(!is_refused(7, &[(4, 40), (5, 50), (7, 70)]));
         assert!(is_refused(7, &[(4, 40), (5, 51), (7, 70)]));
         assert!(is_refused(7, &[(4, 40), (7, 70)]), "the copy's fifth start failed early");
-        assert!(!is_refused(8, &[(5, 51), (7, 70)]), "another directory");
-        assert!(!is_refused(7, &[(6, 60), (7, 70)]), "too long ago to tell");
-        assert!(!is_refused(7, &[]), "a peer that sends none");
+        assert!(!is_refused(8, &[(5, 51), (7, 70)]), "a different directory is not a copy");
+        assert!(!is_refused(7, &[(6, 60), (7, 70)]), "the known start is too old to compare");
+        assert!(!is_refused(7, &[]), "the peer sent no boot ids");
     }
 }

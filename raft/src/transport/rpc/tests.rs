@@ -18,7 +18,7 @@ impl Service for Echo {
     }
 }
 
-/// A service that keeps requests and their `ReplySender`s without answering.
+/// A service that keeps requests and their `ReplySender`s without responding.
 #[derive(Default)]
 struct Hold(Mutex<Vec<(Payload, ReplySender)>>);
 impl Service for Hold {
@@ -91,11 +91,13 @@ async fn answers_come_back_and_each_failure_has_its_name() {
 async fn calls_leave_in_the_order_of_calling_not_of_polling() {
     let hub = Hub::new(1, Timing::default());
     let (a, b) = two(&hub).await;
+
     let calls: Vec<_> = (0..50).map(|n| ask(&a, HOLD, n)).collect();
     tokio::time::sleep(Duration::from_millis(100)).await;
     let held = std::mem::take(&mut *b.held.0.lock());
     let order: Vec<u8> = held.iter().map(|(body, _)| body.contiguous()[0]).collect();
     assert_eq!(order, (0..50).collect::<Vec<u8>>());
+
     for (body, answer) in held.into_iter().rev() {
         answer.send(body);
     }
@@ -108,14 +110,17 @@ async fn calls_leave_in_the_order_of_calling_not_of_polling() {
 async fn a_broken_lane_fails_what_waits_on_it_and_nothing_else() {
     let hub = Hub::new(1, Timing::default());
     let (a, b) = two(&hub).await;
+
     let data = ask(&a, HOLD, 1);
     let control = a.rpc.call(NodeId(2), Lane::Control, 1, HOLD, Payload::default(), SECOND);
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(a.rpc.stats().pending, 2);
+
     hub.break_connection(NodeId(2), NodeId(1), Lane::Data);
     assert_eq!(data.await, Err(CallError::Down { node: NodeId(2), lane: Lane::Data }));
     b.held.0.lock().drain(..).for_each(|(body, answer)| answer.send(body));
     assert!(control.await.is_ok());
+
     let forgotten = ask(&a, HOLD, 1);
     drop(forgotten);
     assert_eq!(a.rpc.stats().pending, 0);
@@ -126,10 +131,12 @@ async fn a_broken_lane_fails_what_waits_on_it_and_nothing_else() {
 async fn a_call_whose_answer_found_no_way_ends_when_there_is_one() {
     let hub = Hub::new(1, Timing { jitter: Duration::ZERO, ..Timing::default() });
     let (a, _b) = two(&hub).await;
-    // Only the return connection breaks: requests still arrive, but their answers cannot be sent.
+
+    // Only the return connection breaks: requests still arrive, but their responses cannot be sent.
     hub.break_connection(NodeId(2), NodeId(1), Lane::Data);
     let begun = Instant::now();
     assert_eq!(ask(&a, ECHO, 1).await, Err(CallError::Down { node: NodeId(2), lane: Lane::Data }));
+
     let calls: Vec<_> = (0..3).map(|n| ask(&a, ECHO, n)).collect();
     for call in calls {
         assert_eq!(call.await, Err(CallError::Dropped { node: NodeId(2) }));
@@ -138,7 +145,7 @@ async fn a_call_whose_answer_found_no_way_ends_when_there_is_one() {
     assert!(ask(&a, ECHO, 7).await.is_ok());
 }
 
-/// A network that refuses the first message and, within that same `send`, reports that the connection is up.
+/// A network that rejects the first message and, within that same `send`, reports that the connection is up.
 #[derive(Default)]
 struct Rising {
     inbox: std::sync::OnceLock<Arc<dyn Inbox>>,
@@ -167,9 +174,11 @@ fn a_way_back_that_comes_while_an_answer_is_refused_is_used() {
     let network = Arc::<Rising>::default();
     let rpc = Rpc::new(network.clone(), Env::real());
     rpc.serve(ECHO, Arc::new(Echo));
+
     let call = Header { kind: Kind::Call, service: ECHO, id: 5, key: 1 };
     let asked = call.before(&Bytes::from_static(b"body").into());
     network.inbox.get().unwrap().message(NodeId(2), BootId(1), Lane::Data, asked);
+
     let sent = std::mem::take(&mut *network.sent.lock());
     let heads: Vec<_> = sent.iter().map(|message| Header::split(message).unwrap().0).collect();
     assert_eq!(heads, [Header { kind: Kind::Dropped, ..call }]);
@@ -204,6 +213,7 @@ async fn over_breaking_connections_order_holds_and_every_call_ends() {
     let hub = Hub::new(5, Timing::default());
     let (a, b) = two(&hub).await;
     hub.break_one_in(30);
+
     let mut calls = Vec::new();
     for n in 0..250u8 {
         calls.push(ask(&a, HOLD, n));
@@ -214,11 +224,14 @@ async fn over_breaking_connections_order_holds_and_every_call_ends() {
             });
         }
     }
+
     let held = std::mem::take(&mut *b.held.0.lock());
     let seen: Vec<u8> = held.iter().map(|(body, _)| body.contiguous()[0]).collect();
     assert!(seen.is_sorted_by(|a, b| a < b), "{seen:?}");
     drop(held);
-    let (mut answered, mut down) = (0, 0);
+
+    let mut answered = 0;
+    let mut down = 0;
     for (n, call) in (0..250u8).zip(calls) {
         match call.await {
             Ok(body) => {
@@ -229,12 +242,13 @@ async fn over_breaking_connections_order_holds_and_every_call_ends() {
             Err(CallError::Down { .. }) => down += 1,
             Err(CallError::NotSent(_)) => assert!(!seen.contains(&n)),
             Err(CallError::Dropped { .. }) => {}
-            // Only a request that arrived after the held ones were taken stays unanswered.
+            // Only a request that arrived after the held ones were taken gets no response.
             Err(CallError::TimedOut { .. }) => assert!(!seen.contains(&n), "{n}"),
             Err(error) => panic!("call {n}: {error}"),
         }
     }
-    assert!(answered > 50 && down > 3, "{answered} answered, {down} down");
+
+    assert!(answered > 50 && down > 3, "{answered} calls succeeded, {down} lost their connection");
     assert_eq!(a.rpc.stats().pending, 0);
 }
 
@@ -248,6 +262,10 @@ fn headers_are_what_they_were() {
         crate::testing::golden(&format!("peers/rpc-{}.hex", kind as u8), &message(kind));
     }
     let read = |kind| Header::split(&Bytes::from([&[kind], &message(Kind::Call)[1..]].concat()).into()).is_some();
-    assert_eq!((0..=u8::MAX).filter(|kind| read(*kind)).collect::<Vec<_>>(), [1, 2, 3, 4, 5], "each has a file");
+    assert_eq!(
+        (0..=u8::MAX).filter(|kind| read(*kind)).collect::<Vec<_>>(),
+        [1, 2, 3, 4, 5],
+        "each kind needs a golden file"
+    );
     assert_eq!([APPEND, VOTE, SNAPSHOT, ELECT, HEARTBEAT, BROKER], [1, 2, 3, 4, 5, 6]);
 }

@@ -2,7 +2,7 @@
 //!
 //! A certificate names its node twice: as URI `highwater://<cluster>/node/<id>`, which says who the peer is, and as DNS
 //! name `node-<id>.<cluster>.highwater`, which is dialled (a URI alone never passes the check of a server's name). A CA
-//! with name constraints must permit both: DNS names below `highwater`, and no constraint on URIs, which webpki refuses
+//! with name constraints must permit both: DNS names below `highwater`, and no constraint on URIs, which webpki rejects
 //! altogether.
 //!
 //! **Invariant:** TLS 1.3, mutual, one crypto provider given explicitly; no resumption and no 0-RTT, since both skip
@@ -59,13 +59,16 @@ impl fmt::Debug for NodeIdentity {
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The cluster's name cannot be used as a label of a certificate's DNS name.
-    #[error("cluster name {name:?} must be 1 to {CLUSTER_NAME_BYTES_MAX} lower-case letters, digits or inner hyphens")]
+    #[error(
+        "invalid cluster name {name:?}: expected 1 to {CLUSTER_NAME_BYTES_MAX} lower-case letters, digits or inner \
+         hyphens"
+    )]
     ClusterName {
         /// The configured name.
         name: String,
     },
     /// A PEM file does not hold the expected content.
-    #[error("the {what} is not usable PEM: {why}")]
+    #[error("failed to parse {what} as PEM: {why}")]
     Pem {
         /// The content that was expected, such as "private key".
         what: &'static str,
@@ -73,13 +76,13 @@ pub enum IdentityError {
         why: String,
     },
     /// Certificate and private key do not belong together.
-    #[error("certificate and private key do not fit: {0}")]
+    #[error("certificate and private key do not match: {0}")]
     Key(rustls::Error),
-    /// The node's own certificate would be refused by its peers.
-    #[error("peers will refuse this node's own certificate: {0}")]
+    /// The node's own certificate would be rejected by its peers.
+    #[error("peers will reject this node's own certificate: {0}")]
     Own(NotTrusted),
     /// The TLS crypto provider lacks something that QUIC needs.
-    #[error("TLS cannot be set up: {0}")]
+    #[error("failed to configure TLS: {0}")]
     Tls(String),
 }
 
@@ -98,13 +101,16 @@ impl NodeIdentity {
         if !is_cluster_name(&self.cluster_name) {
             return Err(IdentityError::ClusterName { name: self.cluster_name.clone() });
         }
-        let chain = certificates("node's certificate", &self.cert_pem)?;
+
+        let chain = certificates("node certificate", &self.cert_pem)?;
         let mut roots = RootCertStore::empty();
         for ca in certificates("CA certificate", &self.ca_pem)? {
             roots.add(ca).map_err(|error| pem("CA certificate", &error))?;
         }
         let key = || PrivateKeyDer::from_pem_slice(&self.key_pem).map_err(|error| pem("private key", &error));
-        let (roots, provider) = (Arc::new(roots), Arc::new(rustls::crypto::ring::default_provider()));
+
+        let roots = Arc::new(roots);
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = |error: &dyn fmt::Display| IdentityError::Tls(error.to_string());
 
         let revoked = CertificateRevocationListDer::pem_slice_iter(&self.ca_pem).collect::<Result<Vec<_>, _>>();
@@ -120,8 +126,10 @@ impl NodeIdentity {
             .allow_unknown_revocation_status()
             .build()
             .map_err(|error| tls(&error))?;
+
         let server_verifier = verify::Server { inner: server_verifier, cluster: self.cluster_name.clone() };
         let client_verifier = verify::Client { inner: client_verifier, cluster: self.cluster_name.clone() };
+
         let clock = Arc::new(Clock(env.clone()));
         server_verifier.check(&chain[0], &chain[1..], self.node, clock.now()).map_err(IdentityError::Own)?;
 
@@ -146,6 +154,7 @@ impl NodeIdentity {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         server.max_early_data_size = 0;
+
         Ok(Credentials { client: Arc::new(client), server: Arc::new(server) })
     }
 }
@@ -181,7 +190,7 @@ pub fn named(certificate: &CertificateDer<'_>) -> Option<(String, NodeId)> {
 fn certificates(what: &'static str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let found: Vec<_> =
         CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>().map_err(|error| pem(what, &error))?;
-    if found.is_empty() { Err(pem(what, &"it holds no certificate")) } else { Ok(found) }
+    if found.is_empty() { Err(pem(what, &"no certificate found")) } else { Ok(found) }
 }
 
 fn pem(what: &'static str, why: &dyn fmt::Display) -> IdentityError {
@@ -205,7 +214,7 @@ impl TimeProvider for Clock {
 
 impl fmt::Debug for Clock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Clock")
+        f.write_str("WallClock")
     }
 }
 

@@ -31,6 +31,7 @@ impl Ca {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after = date_time_ymd(until_year, 12, 31);
+
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         NodeIdentity {
             cluster_name: cluster.into(),
@@ -45,7 +46,7 @@ impl Ca {
         self.identity_until(cluster, node, 2999)
     }
 
-    /// Returns the new trust bundle: the CA, and a revocation list with the certificate of `gone`.
+    /// Returns the new trust bundle: the CA, and a revocation list with the certificate of `identity`.
     fn without(&self, gone: &NodeIdentity) -> Vec<u8> {
         let certificate = CertificateDer::from_pem_slice(&gone.cert_pem).unwrap();
         let certificate = webpki::EndEntityCert::try_from(&certificate).unwrap();
@@ -55,6 +56,7 @@ impl Ca {
             reason_code: None,
             invalidity_date: None,
         };
+
         let list = CertificateRevocationListParams {
             this_update: date_time_ymd(2020, 1, 1),
             next_update: date_time_ymd(2999, 1, 1),
@@ -76,41 +78,47 @@ fn refused(identity: &NodeIdentity) -> String {
 
 #[test]
 fn an_identity_is_checked_as_a_peer_would() {
-    let (ca, other) = (Ca::new(), Ca::new());
+    let ca = Ca::new();
+    let other = Ca::new();
     let good = ca.identity("prod", 1);
     assert_eq!(refused(&good), "accepted");
-    let own = "peers will refuse this node's own certificate: ";
+
+    let own = "peers will reject this node's own certificate: ";
     let cases = [
         (
             NodeIdentity { ca_pem: other.pem.clone().into(), ..good.clone() },
             format!(
-                "{own}the certificate of node 1 is signed by another CA: all nodes need the same ca.pem and certificates made with it"
+                "{own}the certificate of node 1 is signed by another CA: all nodes need the same ca.pem and \
+                 certificates signed by that CA"
             ),
         ),
         (
             NodeIdentity { node: NodeId(2), ..good.clone() },
-            format!("{own}the certificate is for node 1, not for node 2: compare node ids, addresses and certificates"),
+            format!("{own}the certificate is for node 1, expected node 2: check node ids, addresses and certificates"),
         ),
         (
             NodeIdentity { cluster_name: "test".into(), ..good.clone() },
             format!(
-                "{own}the certificate is for cluster \"prod\", this is cluster \"test\": compare cluster.name and certificates"
+                "{own}the certificate is for cluster \"prod\", expected \"test\": check cluster.name and certificates"
             ),
         ),
         (
             NodeIdentity { cluster_name: "Prod".into(), ..good.clone() },
-            "cluster name \"Prod\" must be 1 to 40 lower-case letters, digits or inner hyphens".into(),
+            "invalid cluster name \"Prod\": expected 1 to 40 lower-case letters, digits or inner hyphens".into(),
         ),
     ];
     for (identity, expected) in cases {
         assert_eq!(refused(&identity), expected);
     }
+
     let expired = refused(&ca.identity_until("prod", 1, 2019));
     assert!(expired.starts_with(&format!("{own}the certificate of node 1 expired ")), "{expired}");
+
     let key = refused(&NodeIdentity { key_pem: ca.identity("prod", 1).key_pem, ..good.clone() });
-    assert!(key.starts_with("certificate and private key do not fit"), "{key}");
+    assert!(key.starts_with("certificate and private key do not match"), "{key}");
+
     let none = refused(&NodeIdentity { cert_pem: b"nothing".to_vec(), ..good });
-    assert!(none.contains("node's certificate is not usable PEM"), "{none}");
+    assert!(none.contains("failed to parse node certificate as PEM"), "{none}");
 }
 
 #[test]
@@ -126,9 +134,11 @@ fn names_are_read_from_certificates_and_reasons_from_wrapped_text() {
 #[test]
 fn a_revoked_node_is_refused_in_both_roles() {
     let ca = Ca::new();
-    let (gone, stays) = (ca.identity("prod", 2), ca.identity("prod", 1));
+    let gone = ca.identity("prod", 2);
+    let stays = ca.identity("prod", 1);
     let trusting = NodeIdentity { ca_pem: ca.without(&gone), ..stays };
     let [old, new] = [&gone, &trusting].map(|identity| identity.credentials(&Env::real()).unwrap());
+
     let dials = |client: &ClientConfig, server: &ServerConfig, node| {
         let name = ServerName::try_from(dns_name("prod", NodeId(node))).unwrap();
         let mut client = ClientConnection::new(Arc::new(client.clone()), name).unwrap();
@@ -141,6 +151,7 @@ fn a_revoked_node_is_refused_in_both_roles() {
             }
             server.read_tls(&mut bytes.as_slice()).unwrap();
             ended = ended.and(server.process_new_packets().map(drop));
+
             let mut bytes = Vec::new();
             while server.wants_write() {
                 server.write_tls(&mut bytes).unwrap();
@@ -150,18 +161,21 @@ fn a_revoked_node_is_refused_in_both_roles() {
         }
         ended.map_err(|error| error.to_string())
     };
+
     for refused in [dials(&old.client, &new.server, 1), dials(&new.client, &old.server, 2)] {
         assert!(refused.as_ref().is_err_and(|why| why.to_lowercase().contains("revoked")), "{refused:?}");
     }
     assert_eq!(dials(&new.client, &new.server, 1), Ok(()));
+
     let own = refused(&NodeIdentity { ca_pem: ca.without(&gone), ..gone });
-    assert!(own.contains("peers will refuse this node's own certificate"), "{own}");
+    assert!(own.contains("peers will reject this node's own certificate"), "{own}");
 }
 
 /// Runs two in-memory handshakes between the same client and server, and returns whether each was full or resumed.
 fn twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
     let name = ServerName::try_from(dns_name("prod", NodeId(2))).unwrap();
-    let (client, server) = (Arc::new(client.clone()), Arc::new(server.clone()));
+    let client = Arc::new(client.clone());
+    let server = Arc::new(server.clone());
     [(), ()].map(|()| {
         let mut client = ClientConnection::new(client.clone(), name.clone()).unwrap();
         let mut server = ServerConnection::new(server.clone()).unwrap();
@@ -172,6 +186,7 @@ fn twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
             }
             server.read_tls(&mut bytes.as_slice()).unwrap();
             server.process_new_packets().unwrap();
+
             let mut bytes = Vec::new();
             while server.wants_write() {
                 server.write_tls(&mut bytes).unwrap();
@@ -179,21 +194,26 @@ fn twice(client: &ClientConfig, server: &ServerConfig) -> [HandshakeKind; 2] {
             client.read_tls(&mut bytes.as_slice()).unwrap();
             client.process_new_packets().unwrap();
         }
+
         assert_eq!(client.handshake_kind(), server.handshake_kind());
         server.handshake_kind().unwrap()
     })
 }
 
-/// Client and server must each refuse resumption on their own: the peer may be another implementation that allows it.
+/// Client and server must each reject resumption on their own: the peer may be another implementation that allows it.
 #[test]
 fn no_session_is_resumed_and_nothing_is_said_early() {
     let ca = Ca::new();
     let credentials = |node| ca.identity("prod", node).credentials(&Env::real()).unwrap();
-    let (client, server) = (credentials(1).client, credentials(2).server);
-    let (mut resuming_client, mut resuming_server) = ((*client).clone(), (*server).clone());
+    let client = credentials(1).client;
+    let server = credentials(2).server;
+
+    let mut resuming_client = (*client).clone();
+    let mut resuming_server = (*server).clone();
     resuming_client.resumption = Resumption::in_memory_sessions(8);
     resuming_server.session_storage = ServerSessionMemoryCache::new(8);
     resuming_server.send_tls13_tickets = 2;
+
     let both_full = [HandshakeKind::Full, HandshakeKind::Full];
     assert_eq!(twice(&client, &server), both_full);
     assert_eq!(twice(&resuming_client, &server), both_full);

@@ -41,14 +41,15 @@ macro_rules! signatures_by_inner {
 pub enum NotTrusted {
     /// The certificate is signed by another CA.
     #[error(
-        "the certificate of {whose} is signed by another CA: all nodes need the same ca.pem and certificates made with it"
+        "the certificate of {whose} is signed by another CA: all nodes need the same ca.pem and certificates signed \
+         by that CA"
     )]
     OtherCa {
         /// The node that the certificate names, as text for the message.
         whose: String,
     },
     /// The certificate has expired.
-    #[error("the certificate of {whose} expired {seconds_ago} s ago: make a new one with `highwater cert`")]
+    #[error("the certificate of {whose} expired {seconds_ago} s ago: create a new one with `highwater cert`")]
     Expired {
         /// The node that the certificate names, as text for the message.
         whose: String,
@@ -56,7 +57,7 @@ pub enum NotTrusted {
         seconds_ago: u64,
     },
     /// The certificate is not valid yet.
-    #[error("the certificate of {whose} is valid in {seconds_ahead} s only: compare the clocks of the two machines")]
+    #[error("the certificate of {whose} is not valid for another {seconds_ahead} s: check the clocks of both machines")]
     NotYetValid {
         /// The node that the certificate names, as text for the message.
         whose: String,
@@ -65,7 +66,7 @@ pub enum NotTrusted {
     },
     /// The certificate is for another cluster.
     #[error(
-        "the certificate is for cluster \"{actual}\", this is cluster \"{expected}\": compare cluster.name and certificates"
+        "the certificate is for cluster \"{actual}\", expected \"{expected}\": check cluster.name and certificates"
     )]
     OtherCluster {
         /// The name of this node's cluster.
@@ -75,7 +76,7 @@ pub enum NotTrusted {
     },
     /// The certificate is for another node.
     #[error(
-        "the certificate is for node {actual}, not for node {expected}: compare node ids, addresses and certificates"
+        "the certificate is for node {actual}, expected node {expected}: check node ids, addresses and certificates"
     )]
     OtherNode {
         /// The expected node.
@@ -84,10 +85,10 @@ pub enum NotTrusted {
         actual: NodeId,
     },
     /// The certificate names no node.
-    #[error("the certificate names no node of a cluster: make one with `highwater cert`")]
+    #[error("the certificate has no node identity: create one with `highwater cert`")]
     NoNode,
     /// Any other verification failure.
-    #[error("the certificate of {whose} is not accepted: {why}")]
+    #[error("the certificate of {whose} was rejected: {why}")]
     Other {
         /// The node that the certificate names, as text for the message.
         whose: String,
@@ -119,7 +120,7 @@ pub fn told(text: &str) -> &str {
 }
 
 fn explain(error: Error, certificate: &CertificateDer<'_>, now: UnixTime) -> NotTrusted {
-    let whose = named(certificate).map_or("an unnamed node".into(), |(_, node)| format!("node {node}"));
+    let whose = named(certificate).map_or("an unidentified node".into(), |(_, node)| format!("node {node}"));
     let Error::InvalidCertificate(error) = error else {
         return NotTrusted::Other { whose, why: error.to_string() };
     };
@@ -162,6 +163,7 @@ impl Server {
         let name = ServerName::try_from(dns_name(&self.cluster, node))
             .map_err(|error| NotTrusted::Other { whose: format!("node {node}"), why: error.to_string() })?;
         let verified = self.inner.verify_server_cert(certificate, chain, &name, &[], now);
+
         // Chain errors take precedence over name errors: names in a certificate of another CA mean nothing.
         match verified {
             Err(error @ Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })) => {
@@ -191,7 +193,7 @@ impl ServerCertVerifier for Server {
     ) -> Result<ServerCertVerified, Error> {
         let dialled = server_name.to_str();
         let node = dialled.strip_prefix("node-").and_then(|rest| rest.split_once('.')?.0.parse().ok()).map(NodeId);
-        let node = node.ok_or_else(|| Error::General(format!("{dialled} is not the name of a node")))?;
+        let node = node.ok_or_else(|| Error::General(format!("invalid node DNS name: {dialled}")))?;
         self.check(end_entity, intermediates, node, now)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -209,7 +211,7 @@ pub(super) struct Client {
 
 impl ClientCertVerifier for Client {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Without hints a client with another CA's certificate still shows it, and hears why it is refused.
+        // Without hints a client with another CA's certificate still presents it, and learns why it is rejected.
         &[]
     }
 

@@ -21,15 +21,15 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens a file for reading and writing. With `create`, a missing file is created; its name is durable only after
     /// `sync_directory`.
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>>;
-    /// Lists the files and folders in `path` by their bare names, sorted; empty when the folder does not exist.
+    /// Lists the files and directories in `path` by their bare names, sorted; empty when `path` does not exist.
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>>;
-    /// Creates a folder and its missing parents.
+    /// Creates a directory and its missing parents.
     fn create_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Makes creations, renames and removals in `path` durable.
     fn sync_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Renames a file within the data directory, replacing any file at `to`.
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>>;
-    /// Removes a file, or a folder with all its content.
+    /// Removes a file, or a directory with all its content.
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>>;
     /// Returns the free space of the file system in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
@@ -39,7 +39,7 @@ pub trait Disk: Send + Sync + 'static {
 pub const BLOCK: u64 = 4096;
 
 /// An open file.
-#[allow(clippy::len_without_is_empty, reason = "nobody asks a file whether it is empty")]
+#[allow(clippy::len_without_is_empty, reason = "no caller needs `is_empty`")]
 pub trait File: Send + Sync + 'static {
     /// Writes `parts` consecutively at `position`; durable only after `sync`.
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>>;
@@ -58,7 +58,7 @@ pub trait File: Send + Sync + 'static {
     /// Writes whole blocks: `position` and the sum of `parts` are multiples of [`BLOCK`]. Like `write_at`, but with
     /// direct I/O where the file system supports it: for data that is unlikely to be read soon.
     fn write_blocks<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
-        debug_assert!(is_whole(position, parts), "whole blocks");
+        debug_assert!(is_whole(position, parts), "write must be block-aligned");
         self.write_at(position, parts)
     }
 }

@@ -12,7 +12,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// Maximum number of buffers in one vectored write; Linux takes no more.
+/// Maximum number of buffers in one vectored write; this is the limit on Linux.
 const PARTS_MAX: usize = 1024;
 /// Maximum bytes that are copied together for one direct write, which bypasses the page cache.
 const GATHER_BYTES: usize = 1 << 20;
@@ -36,13 +36,15 @@ impl RealDisk {
     pub fn new(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
         make_root(&root, sync_folder).map_err(|e| named(e, "create", &root))?;
+
         let path = root.join("lock");
         let lock = fs::File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|e| named(e, "open", &path))?;
+
         match lock.try_lock() {
             Ok(()) => Ok(Self { root, _lock: lock }),
             Err(fs::TryLockError::WouldBlock) => {
-                let why = io::Error::new(io::ErrorKind::ResourceBusy, "another node uses it");
+                let why = io::Error::new(io::ErrorKind::ResourceBusy, "in use by another node");
                 Err(named(why, "lock", &root))
             }
             Err(fs::TryLockError::Error(e)) => Err(named(e, "lock", &path)),
@@ -52,7 +54,7 @@ impl RealDisk {
     fn path(&self, path: &str) -> PathBuf {
         assert!(
             !path.split('/').any(|part| part == "..") && !path.starts_with('/'),
-            "a path inside the data directory: {path}"
+            "path must be inside the data directory: {path}"
         );
         self.root.join(path)
     }
@@ -88,20 +90,26 @@ fn make_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<
     let missing = root.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
     let missing: Vec<&Path> = missing.collect();
     if missing.is_empty() {
-        warn_if_open(root);
+        warn_if_accessible_to_others(root);
         return Ok(());
     }
+
     if let Some(above) = root.parent() {
         fs::create_dir_all(above)?;
     }
-    private().create(root)?;
+    private_dir_builder().create(root)?;
+
     for made in missing {
         let above = made.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
         match sync(above) {
             // The parent is writable but not readable, so it cannot be synced: its file system decides when the name is
             // durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                tracing::warn!(path = %above.display(), %error, "a new data directory's name may not survive a loss of power now");
+                tracing::warn!(
+                    path = %above.display(),
+                    %error,
+                    "failed to sync parent directory: the new data directory may not survive a power loss right now"
+                );
             }
             other => other?,
         }
@@ -110,7 +118,7 @@ fn make_root(root: &Path, sync: impl Fn(&Path) -> io::Result<()>) -> io::Result<
 }
 
 #[cfg(unix)]
-fn private() -> fs::DirBuilder {
+fn private_dir_builder() -> fs::DirBuilder {
     use std::os::unix::fs::DirBuilderExt;
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
@@ -118,31 +126,32 @@ fn private() -> fs::DirBuilder {
 }
 
 #[cfg(not(unix))]
-fn private() -> fs::DirBuilder {
+fn private_dir_builder() -> fs::DirBuilder {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);
     builder
 }
 
 #[cfg(unix)]
-fn warn_if_open(root: &Path) {
+fn warn_if_accessible_to_others(root: &Path) {
     use std::os::unix::fs::PermissionsExt;
     let mode = fs::metadata(root).map_or(0, |metadata| metadata.permissions().mode() & 0o777);
     if mode & 0o077 != 0 {
-        let (path, mode) = (root.display(), format!("{mode:o}"));
-        tracing::warn!(%path, mode, "other accounts of this machine get into the data directory: chmod 700 keeps them out");
+        let path = root.display();
+        let mode = format!("{mode:o}");
+        tracing::warn!(%path, mode, "data directory is accessible to other users; restrict it with chmod 700");
     }
 }
 
 #[cfg(not(unix))]
-fn warn_if_open(_: &Path) {}
+fn warn_if_accessible_to_others(_: &Path) {}
 
-/// Makes the names in a folder durable. Some file systems (shared folders of virtual machines) refuse the call as
+/// Makes the names in a directory durable. Some file systems (shared folders of virtual machines) reject the call as
 /// invalid; that is not treated as an error.
 fn sync_folder(path: &Path) -> io::Result<()> {
     match fs::File::open(path)?.sync_all() {
         Err(error) if is_no_such_sync(&error) => {
-            tracing::debug!(path = %path.display(), %error, "the file system does not sync folders");
+            tracing::debug!(path = %path.display(), %error, "file system does not support directory sync");
             Ok(())
         }
         other => other,
@@ -162,7 +171,7 @@ pub fn raise_files_limit() -> Option<u64> {
     if limit.current != limit.maximum {
         limit.current = limit.maximum;
         if let Err(error) = setrlimit(Resource::Nofile, limit) {
-            tracing::warn!(%error, "the limit of open files cannot be raised");
+            tracing::warn!(%error, "failed to raise the open file limit");
         }
     }
     getrlimit(Resource::Nofile).current
@@ -176,7 +185,7 @@ pub fn raise_files_limit() -> Option<u64> {
 
 /// An I/O error with the operation and path that caused it.
 #[derive(Debug, thiserror::Error)]
-#[error("{what} {}: {error}", .path.display())]
+#[error("failed to {what} {}: {error}", .path.display())]
 struct Named {
     what: &'static str,
     path: PathBuf,
@@ -214,14 +223,15 @@ impl Disk for RealDisk {
         now(sync_folder(&path).map_err(|e| named(e, "sync", &path)))
     }
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>> {
-        let (from, to) = (self.path(from), self.path(to));
+        let from = self.path(from);
+        let to = self.path(to);
         now(fs::rename(&from, &to).map_err(|e| named(e, "rename", &from)))
     }
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         now(self.remove_now(path))
     }
     fn free_bytes(&self) -> io::Result<u64> {
-        let fs = rustix::fs::statvfs(&self.root).map_err(|e| named(e.into(), "free space of", &self.root))?;
+        let fs = rustix::fs::statvfs(&self.root).map_err(|e| named(e.into(), "get free space of", &self.root))?;
         Ok(fs.f_bavail.saturating_mul(fs.f_frsize))
     }
 }
@@ -248,7 +258,7 @@ impl RealFile {
     }
 
     fn write_blocks_now(&self, position: u64, parts: &[Bytes]) -> io::Result<()> {
-        debug_assert!(is_whole(position, parts), "whole blocks");
+        debug_assert!(is_whole(position, parts), "write must be block-aligned");
         match self.write_direct(position, parts) {
             // The file system does not support direct writes: write everything again through the page cache.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.write_now(position, parts),
@@ -257,7 +267,7 @@ impl RealFile {
     }
 
     fn write_direct(&self, position: u64, parts: &[Bytes]) -> io::Result<()> {
-        let direct = self.direct.get_or_init(|| past_the_cache(&self.file).ok());
+        let direct = self.direct.get_or_init(|| reopen_direct(&self.file).ok());
         let file = direct.as_ref().ok_or(io::ErrorKind::InvalidInput)?;
         GATHER.with_borrow_mut(|gather| write_gathered(file, gather, position, parts))
     }
@@ -279,7 +289,7 @@ impl RealFile {
 
 /// Reopens a file with `O_DIRECT`. The flag is not set on the first handle, because readers use that one.
 #[cfg(target_os = "linux")]
-fn past_the_cache(file: &fs::File) -> io::Result<fs::File> {
+fn reopen_direct(file: &fs::File) -> io::Result<fs::File> {
     use std::os::{fd::AsRawFd, unix::fs::OpenOptionsExt};
     let direct = i32::try_from(rustix::fs::OFlags::DIRECT.bits()).map_err(io::Error::other)?;
     // Opened through its descriptor, since the file may have been renamed.
@@ -288,38 +298,43 @@ fn past_the_cache(file: &fs::File) -> io::Result<fs::File> {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn past_the_cache(_: &fs::File) -> io::Result<fs::File> {
+fn reopen_direct(_: &fs::File) -> io::Result<fs::File> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Evicts the file's cached pages. Some kernels keep stale pages after a direct write (btrfs, when a readahead runs
 /// into the write).
 #[cfg(target_os = "linux")]
-fn forget(file: &fs::File) -> io::Result<()> {
+fn evict_page_cache(file: &fs::File) -> io::Result<()> {
     // Dirty pages would not be evicted, so they are written first.
     file.sync_data()?;
     Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn forget(_: &fs::File) -> io::Result<()> {
+fn evict_page_cache(_: &fs::File) -> io::Result<()> {
     Ok(())
 }
 
 fn write_gathered(file: &fs::File, gather: &mut Vec<u8>, mut position: u64, parts: &[Bytes]) -> io::Result<()> {
-    let block = usize::try_from(BLOCK).expect("a page");
+    let block = usize::try_from(BLOCK).expect("block size fits in usize");
     gather.resize(GATHER_BYTES + block, 0);
     let skip = gather.as_ptr().align_offset(block);
     let room = &mut gather[skip..skip + GATHER_BYTES];
-    let (mut filled, mut parts) = (0, parts.iter().map(|part| &part[..]).filter(|part| !part.is_empty()));
+
+    let mut filled = 0;
+    let mut parts = parts.iter().map(|part| &part[..]).filter(|part| !part.is_empty());
     let mut rest: &[u8] = &[];
     loop {
         if rest.is_empty() {
             rest = parts.next().unwrap_or_default();
         }
+
         let take = rest.len().min(room.len() - filled);
         room[filled..filled + take].copy_from_slice(&rest[..take]);
-        (filled, rest) = (filled + take, &rest[take..]);
+        filled += take;
+        rest = &rest[take..];
+
         if filled == room.len() || (take == 0 && filled > 0) {
             write_all(file, position, &mut [IoSlice::new(&room[..filled])])?;
             position += filled as u64;
@@ -356,13 +371,13 @@ impl File for RealFile {
         now(self.file.sync_data().map_err(|e| named(e, "sync", &self.path)))
     }
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
-        now(self.file.metadata().map(|m| m.len()).map_err(|e| named(e, "length of", &self.path)))
+        now(self.file.metadata().map(|m| m.len()).map_err(|e| named(e, "get length of", &self.path)))
     }
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
         now(self.file.set_len(len).map_err(|e| named(e, "set length of", &self.path)))
     }
     fn forget<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
-        now(forget(&self.file).map_err(|e| named(e, "read again", &self.path)))
+        now(evict_page_cache(&self.file).map_err(|e| named(e, "evict cached pages of", &self.path)))
     }
     fn write_blocks<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
         now(self.write_blocks_now(position, parts).map_err(|e| named(e, "write", &self.path)))
@@ -381,6 +396,7 @@ mod tests {
         let root = folder.path().join("above/data");
         drop(RealDisk::new(&root).unwrap());
         assert_eq!(fs::metadata(&root).unwrap().permissions().mode() & 0o777, 0o700);
+
         // An existing directory keeps its permissions.
         fs::set_permissions(&root, fs::Permissions::from_mode(0o755)).unwrap();
         drop(RealDisk::new(&root).unwrap());
@@ -390,7 +406,7 @@ mod tests {
     #[test]
     fn a_named_error_keeps_its_number() {
         let error = named(io::Error::from_raw_os_error(24), "open", Path::new("wal/1"));
-        assert_eq!((code_of(&error), error.to_string().starts_with("open wal/1: ")), (Some(24), true));
+        assert_eq!((code_of(&error), error.to_string().starts_with("failed to open wal/1: ")), (Some(24), true));
     }
 
     #[test]
@@ -416,15 +432,17 @@ mod tests {
         let path = folder.path().join("file");
         let open = || fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
         let parts = [Bytes::from(vec![1; 5_000]), Bytes::from(vec![2; 3_192])];
+
         let plain = RealFile { file: open(), path: path.clone(), direct: OnceLock::from(None) };
         plain.write_blocks_now(4_096, &parts).unwrap();
         assert_eq!(plain.read_now(4_096, 9_999).unwrap(), parts.concat());
-        // Some file systems accept `O_DIRECT` but refuse the write. An unaligned position provokes that, if alignment
+
+        // Some file systems accept `O_DIRECT` but reject the write. An unaligned position provokes that, if alignment
         // is enforced.
-        let Ok(direct) = past_the_cache(&open()) else { return };
+        let Ok(direct) = reopen_direct(&open()) else { return };
         let refuses = RealFile { file: open(), path, direct: OnceLock::from(Some(direct)) };
         if let Err(refused) = refuses.write_direct(1, &parts) {
-            assert_eq!(refused.kind(), io::ErrorKind::InvalidInput, "what makes it write the old way");
+            assert_eq!(refused.kind(), io::ErrorKind::InvalidInput, "this error kind triggers the buffered fallback");
         }
     }
 }

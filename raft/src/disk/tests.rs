@@ -60,19 +60,21 @@ impl Told<'_> {
     }
 
     async fn create_directory(&mut self, path: &str) {
-        self.line(&format!("folder {path}"), self.disk.create_directory(path).await, |()| "ok".into());
+        self.line(&format!("mkdir {path}"), self.disk.create_directory(path).await, |()| "ok".into());
     }
 }
 
 async fn told(disk: &dyn Disk) -> String {
     let mut told = Told { disk, lines: String::new() };
+
     // Missing files.
     told.open("missing", false).await;
-    told.open("no/folder", true).await;
+    told.open("no/parent", true).await;
     told.rename("missing", "other").await;
     told.remove("missing").await;
     told.list("missing").await;
-    // A file's bytes.
+
+    // Reads, writes and resizing.
     told.create_directory("a/b").await;
     told.create_directory("a").await;
     let one = told.open("a/one", true).await.unwrap();
@@ -90,12 +92,14 @@ async fn told(disk: &dyn Disk) -> String {
     told.write(&*one, 7, &["!"]).await;
     told.read(&*one, 0, 99).await;
     told.line("sync", one.sync().await, |()| "ok".into());
+
     // Opening an existing file with `create` gives the same file.
     let again = told.open("a/one", true).await.unwrap();
     told.read(&*again, 0, 2).await;
     told.write(&*again, 0, &["H"]).await;
     told.read(&*one, 0, 2).await;
-    // Names.
+
+    // Listing and renaming.
     let two = told.open("a/two", true).await.unwrap();
     told.write(&*two, 0, &["second"]).await;
     told.open("a/b/three", true).await;
@@ -106,6 +110,7 @@ async fn told(disk: &dyn Disk) -> String {
     told.open("a/two", false).await;
     let renamed = told.open("a/one", false).await.unwrap();
     told.read(&*renamed, 0, 99).await;
+
     // An open handle keeps its file.
     told.read(&*one, 0, 2).await;
     told.write(&*two, 6, &["!"]).await;
@@ -120,12 +125,14 @@ async fn told(disk: &dyn Disk) -> String {
     told.list("a").await;
     told.open("a/b/one", false).await;
     told.read(&*renamed, 0, 6).await;
-    // More parts than the system takes at once.
+
+    // More parts than one vectored write accepts.
     let many = told.open("many", true).await.unwrap();
     let parts: Vec<Bytes> = (0..3_000_u32).map(|i| Bytes::from(i.to_le_bytes().to_vec())).collect();
     told.line("write 3000 parts at 2", many.write_at(2, &parts).await, |()| "ok".into());
     let all = many.read_at(2, 99_999).await.unwrap();
-    told.line("they are there", Ok(all == parts.concat()), |same| same.to_string());
+    told.line("content matches", Ok(all == parts.concat()), |same| same.to_string());
+
     // Block writes: parts of any length, more than one gather buffer, over existing data and past the end; then mixed
     // with plain writes.
     let blocks = told.open("blocks", true).await.unwrap();
@@ -143,12 +150,18 @@ async fn told(disk: &dyn Disk) -> String {
         told.line("len", blocks.len().await, |len| len.to_string());
     }
     expected.truncate((3 << 20) - 4_096);
-    told.line("they are there", blocks.read_at(0, 9 << 20).await.map(|all| all == expected), |same| same.to_string());
+    told.line("content matches", blocks.read_at(0, 9 << 20).await.map(|all| all == expected), |same| same.to_string());
+
     blocks.write_at(5_000, &[Bytes::from_static(b"over")]).await.unwrap();
     blocks.write_blocks(8_192, &[vec![7; 4_096].into()]).await.unwrap();
     expected[5_000..5_004].copy_from_slice(b"over");
     expected[8_192..12_288].fill(7);
-    told.line("so they are", blocks.read_at(0, 9 << 20).await.map(|all| all == expected), |same| same.to_string());
+    told.line(
+        "content matches after mixed writes",
+        blocks.read_at(0, 9 << 20).await.map(|all| all == expected),
+        |same| same.to_string(),
+    );
+
     told.lines
 }
 
@@ -157,15 +170,16 @@ async fn the_simulated_disk_does_as_the_real_one() {
     let folder = tempfile::tempdir().unwrap();
     let real = told(&RealDisk::new(folder.path()).unwrap()).await;
     let simulated = told(&*SimDisk::new(Env::simulated(1, 0, TaskSet::default()), SimLimits::default())).await;
+
     assert_eq!(real, simulated);
     insta::assert_snapshot!(real, @r#"
     open missing: NotFound
-    create no/folder: NotFound
+    create no/parent: NotFound
     rename missing other: NotFound
     remove missing: ok
     list missing: []
-    folder a/b: ok
-    folder a: ok
+    mkdir a/b: ok
+    mkdir a: ok
     create a/one: ok
     read 5 at 0: ""
     write ["he", "", "llo"] at 0: ok
@@ -219,7 +233,7 @@ async fn the_simulated_disk_does_as_the_real_one() {
     read 6 at 0: "second"
     create many: ok
     write 3000 parts at 2: ok
-    they are there: true
+    content matches: true
     create blocks: ok
     write 12288 in blocks at 4096: ok
     len: 16384
@@ -229,8 +243,8 @@ async fn the_simulated_disk_does_as_the_real_one() {
     len: 3141632
     write 1048576 in blocks at 12288: ok
     len: 3141632
-    they are there: true
-    so they are: true
+    content matches: true
+    content matches after mixed writes: true
     "#);
 }
 
@@ -242,7 +256,9 @@ fn what_is_written_in_blocks_is_read_by_others_meanwhile() {
     let folder = tempfile::tempdir().unwrap();
     let disk = RealDisk::new(folder.path()).unwrap();
     let file = disk.open("blocks", true).now_or_never().unwrap().unwrap();
-    let (reader, (ended, all_read)) = (file.clone(), std::sync::mpsc::channel());
+
+    let reader = file.clone();
+    let (ended, all_read) = std::sync::mpsc::channel();
     let read = move || -> LocalFuture {
         Box::pin(async move {
             let mut seen = 0;
@@ -258,10 +274,12 @@ fn what_is_written_in_blocks_is_read_by_others_meanwhile() {
         })
     };
     Env::real().spawn_thread("test-reader", read).unwrap();
+
     for block in 0..BLOCKS {
         let mut bytes = vec![0; usize::try_from(BLOCK).unwrap()];
         bytes[..8].copy_from_slice(&block.to_le_bytes());
         file.write_blocks(block * BLOCK, &[bytes.into()]).now_or_never().unwrap().unwrap();
     }
+
     assert_eq!(all_read.recv().unwrap(), Ok(()));
 }

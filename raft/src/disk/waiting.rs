@@ -5,7 +5,7 @@ use futures_util::future::BoxFuture;
 use highwater_util::Bug;
 use std::{io, sync::Arc, time::Duration};
 
-/// Pause before a call that found no free file descriptor is retried.
+/// Delay before a call that found no free file descriptor is retried.
 const AGAIN: Duration = Duration::from_millis(50);
 /// Number of retries between two warnings in the log, which makes one warning per 10 s.
 const WARN_EACH: u32 = 200;
@@ -25,7 +25,7 @@ async fn patiently<'a, T>(path: &str, ask: impl Fn() -> BoxFuture<'a, io::Result
         match ask().await {
             Err(error) if is_out_of_files(&error) && !Bug::NoFilesFatal.is_injected() => {
                 if tries.is_multiple_of(WARN_EACH) {
-                    tracing::warn!(path, %error, "no file descriptor is left, the log waits for one: raise the limit of open files");
+                    tracing::warn!(path, %error, "out of file descriptors, retrying; raise the open file limit");
                 }
                 tries = tries.wrapping_add(1);
                 tokio::time::sleep(AGAIN).await;

@@ -70,7 +70,7 @@ impl Group {
                 }
             }
         }
-        Err(ReadError::Io(io::Error::other("entries move faster than they can be read")))
+        Err(ReadError::Io(io::Error::other("read retries exhausted: entries were relocated concurrently")))
     }
 
     async fn read_stamped(&self, colds: Vec<(Cold, Stamp)>) -> io::Result<Vec<Applied>> {
@@ -79,7 +79,7 @@ impl Group {
         Ok(entries.into_iter().zip(stamps).map(|(entry, stamp)| Applied { entry, stamp }).collect())
     }
 
-    /// Reads the entries of one segment for which `wanted` is true, from the position that `start` finds in its index.
+    /// Reads the entries of one segment for which `filter` is true, from the position that `start` finds in its index.
     async fn in_segment(
         &self,
         who: For,
@@ -88,14 +88,17 @@ impl Group {
         wanted: impl Fn(&Applied) -> bool + Send + Sync + 'static,
         bytes_max: usize,
     ) -> Result<Vec<Applied>, ReadError> {
-        let (first, end) = (found.segment.first, found.end);
+        let first = found.segment.first;
+        let end = found.end;
         if found.segment.damaged {
             return Err(ReadError::Damaged { first, end });
         }
         if first >= end {
             return Ok(Vec::new());
         }
-        let (common, shared) = (self.core.common.clone(), self.shared.clone());
+
+        let common = self.core.common.clone();
+        let shared = self.shared.clone();
         let work = move || async move {
             match read_found(&common, &shared, &found, &start, &wanted, bytes_max).await {
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -108,6 +111,7 @@ impl Group {
                 other => other,
             }
         };
+
         match self.core.readers.run(who, work).await? {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => self.quarantine(first, end, &error).await,
             other => Ok(other?),
@@ -124,6 +128,7 @@ impl Group {
             };
             segment.damaged = true;
             let path = segment.path(self.shared.owner);
+
             if state.segments.last().is_some_and(|open| open.first == first) {
                 drop(state);
                 // The open segment has no end yet, so a peer cannot replace it as a whole.
@@ -132,7 +137,8 @@ impl Group {
             }
             (self.id(), path)
         };
-        tracing::error!(%group, first, end, %error, "a segment is damaged: set aside, to be fetched from a peer");
+
+        tracing::error!(%group, first, end, %error, "quarantining damaged segment for repair from a peer");
         let common = self.core.common.clone();
         let aside = format!("{path}{ASIDE}");
         self.core
@@ -163,6 +169,7 @@ impl Group {
                 let at = state.segments.partition_point(|s| s.first <= from).checked_sub(1);
                 (slots, at.map(|at| found(&state, at)))
             };
+
             if let Some((head, place, cached, stamp)) = in_slots.first().cloned() {
                 match (cached, place) {
                     (Some(_), _) => return Ok(whole(in_slots, bytes_max)),
@@ -175,6 +182,7 @@ impl Group {
                     (None, Place::Segment | Place::Queued) => {}
                 }
             }
+
             let Some(found) = segment.filter(|found| from < found.end) else {
                 return Ok(Vec::new());
             };
@@ -182,7 +190,7 @@ impl Group {
             let start = move |index: &SparseIndex| index.position_of_index(from);
             return self.in_segment(For::Consumers, found, start, wanted, bytes_max).await;
         }
-        Err(ReadError::Io(io::Error::other("entries move faster than they can be read")))
+        Err(ReadError::Io(io::Error::other("read retries exhausted: entries were relocated concurrently")))
     }
 
     /// Replaces a damaged segment by entries from a peer, which must cover exactly its index range.
@@ -194,22 +202,27 @@ impl Group {
             let found = sealed.find(|(segment, _)| segment.damaged && segment.first == first);
             found.map(|(segment, next)| (segment.clone(), next.clone()))
         };
+
         let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
         let (segment, next) =
-            found.ok_or_else(|| wrong(format!("no sealed segment from entry {first} was set aside")))?;
+            found.ok_or_else(|| wrong(format!("no quarantined sealed segment starts at entry {first}")))?;
         if !segment.is_whole(&next, &entries) {
             return Err(wrong(format!(
-                "these are not the entries {first}..{} with the offsets {}..{}",
+                "invalid replacement segment: expected entries {first}..{} with offsets {}..{}",
                 next.first, segment.offset, next.offset
             )));
         }
-        let (common, owner) = (self.core.common.clone(), self.shared.owner);
+
+        let common = self.core.common.clone();
+        let owner = self.shared.owner;
         self.core
             .readers
             .run(For::Consumers, move || async move { replace(&common, owner, &segment, &entries).await })
             .await??;
+
         if let Some(known) = self.shared.state().segments.iter_mut().find(|s| s.first == first) {
-            (known.damaged, known.index) = (false, None);
+            known.damaged = false;
+            known.index = None;
             observe::reached("damaged segment replaced");
         }
         Ok(())
@@ -241,7 +254,7 @@ impl Group {
                 return Ok(found);
             }
         }
-        Err(io::Error::other("entries move faster than they can be searched"))
+        Err(io::Error::other("timestamp search retries exhausted: entries were relocated concurrently"))
     }
 
     /// Makes one attempt of `find_time`. The outer `None` asks for another attempt, since entries were moved or trimmed
@@ -252,12 +265,14 @@ impl Group {
             let first = state.segments.partition_point(|s| s.offset <= state.start_offset).saturating_sub(1);
             ((first..state.segments.len()).map(|at| found(&state, at)).collect(), state.start_offset)
         };
+
         let searched = segments.last().map_or(0, |open| open.end);
         let hit = move |stamp: &Stamp| {
             let serves = stamp.offset_end > stamp.offset.max(log_start);
             serves && stamp.max_timestamp >= timestamp_ms
         };
         let wanted = move |a: &Applied| hit(&a.stamp);
+
         for segment in segments {
             let start = move |index: &SparseIndex| index.position_of_time(timestamp_ms).unwrap_or(u64::MAX);
             match self.in_segment(For::Consumers, segment, start, wanted, 0).await {
@@ -271,6 +286,7 @@ impl Group {
                 Err(other) => return Err(super::io::damaged(other.to_string())),
             }
         }
+
         let state = self.shared.state();
         if state.first > searched {
             return Ok(None);
@@ -295,7 +311,10 @@ impl Group {
             if missing.as_ref() == Some(&path) {
                 return Ok(None);
             }
-            let (common, owner, file) = (self.core.common.clone(), self.shared.owner, path.clone());
+
+            let common = self.core.common.clone();
+            let owner = self.shared.owner;
+            let file = path.clone();
             let read = move || async move { checkpoint::read(&*common.disk, owner, &file).await };
             match self.core.readers.run(For::Replicas, read).await? {
                 // The file may be gone with its segment: look up again which segment is first. A second miss means that
@@ -326,15 +345,20 @@ fn plan(state: &State, offset: u64, bytes_max: usize) -> Result<Plan, ReadError>
     if offset >= state.offset {
         return Ok(Plan::Ready(Vec::new()));
     }
+
     let in_slots = state.slots.front().and_then(|slot| slot.stamp.as_ref()).is_some_and(|stamp| stamp.offset <= offset);
     if !in_slots {
         let last = state.segments.partition_point(|s| s.offset <= offset).saturating_sub(1);
         return Ok(Plan::Segments((last..state.segments.len()).map(|at| found(state, at)).collect()));
     }
+
     let stamped = state.slots.partition_point(|slot| slot.stamp.as_ref().is_some_and(|s| s.offset_end <= offset));
     let serving = state.slots.range(stamped..).map_while(|slot| Some((slot, slot.stamp.clone()?)));
     let mut serving = serving.filter(|(_, stamp)| stamp.offset_end > stamp.offset).peekable();
-    let (mut ready, mut colds, mut bytes) = (Vec::new(), Vec::new(), 0usize);
+
+    let mut ready = Vec::new();
+    let mut colds = Vec::new();
+    let mut bytes = 0usize;
     let cached = serving.peek().is_some_and(|(slot, _)| slot.payload.is_some());
     for (slot, stamp) in serving {
         if bytes > 0 && bytes + slot.head.len as usize > bytes_max {
@@ -353,6 +377,7 @@ fn plan(state: &State, offset: u64, bytes_max: usize) -> Result<Plan, ReadError>
             _ => break,
         }
     }
+
     Ok(if colds.is_empty() { Plan::Ready(ready) } else { Plan::Wal(colds) })
 }
 
@@ -403,17 +428,21 @@ async fn collect(
     if start == u64::MAX {
         return Ok(entries);
     }
+
     let mut cursor = Cursor::open(&*common.disk, owner, &found.segment, found.open, start).await?;
-    let (mut bytes, mut next) = (0, None);
+    let mut bytes = 0;
+    let mut next = None;
     while let Some((applied, _)) = cursor.next().await? {
         let index = applied.entry.index;
         if next.is_some_and(|next| next != index) || index >= found.end {
             return Err(super::io::damaged(format!("entry {index} stands where {next:?} should")));
         }
         next = Some(index + 1);
+
         if !wanted(&applied) {
             continue;
         }
+
         bytes += applied.entry.payload.len();
         if bytes > bytes_max && !entries.is_empty() {
             return Ok(entries);
@@ -425,9 +454,10 @@ async fn collect(
             return Ok(entries);
         }
     }
+
     let next = next.unwrap_or(found.segment.first);
     if next < found.end && !found.open {
-        Err(super::io::damaged(format!("it ends at entry {next}, {} are due", found.end)))
+        Err(super::io::damaged(format!("segment is truncated: ends at entry {next}, expected {}", found.end)))
     } else {
         Ok(entries)
     }

@@ -4,7 +4,7 @@
 //! ```text
 //!  magic u32 | version u16 | 0 ×2 | group u64 | replica u64 | checkpoint | crc u32
 //! ```
-//! A file is written under another name, synced and renamed, so it is there as a whole or not at all.
+//! A file is written under another name, synced and renamed, so it is replaced atomically.
 
 use super::{
     Checkpoint,

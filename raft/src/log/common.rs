@@ -73,7 +73,7 @@ pub struct Stats {
 }
 
 /// State of a data directory that its threads and handles share. It holds no sender of the threads' queues, since the
-/// threads end only when all senders are dropped.
+/// threads exit only when all senders are dropped.
 pub(super) struct Common {
     pub(super) id: DirectoryId,
     pub(super) disk: Arc<dyn Disk>,
@@ -105,7 +105,7 @@ impl Common {
         self.groups.lock()
     }
 
-    /// Stops the directory for good. Only the first storage error is kept.
+    /// Stops the directory permanently. Only the first storage error is kept.
     pub(super) fn fail(&self, error: &io::Error) {
         let first = self.failure.send_if_modified(|failure| {
             let first = failure.is_none();
@@ -114,7 +114,7 @@ impl Common {
         });
         // Logged last: the program's log may be on the disk that failed, too.
         if first {
-            tracing::error!(directory = %self.id, %error, "storage failed: the directory stops");
+            tracing::error!(directory = %self.id, %error, "storage failed: shutting down the data directory");
         }
     }
 
@@ -145,16 +145,16 @@ pub(super) struct Running(pub(super) Arc<Common>);
 impl Drop for Running {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.fail(&io::Error::other("a thread of the log has panicked"));
+            self.0.fail(&io::Error::other("a storage thread panicked"));
         }
     }
 }
 
-/// Gauges behind [`Stats`], and the clock of the flush in progress.
+/// Gauges that back [`Stats`], and the clock of the flush in progress.
 pub(super) struct Gauges {
     base: Instant,
     pub(super) sync_seq: AtomicU64,
-    /// Time at which the flush in progress began, in microseconds since `base` plus one; 0 when there is none.
+    /// Time at which the flush in progress started, in microseconds since `created_at` plus one; 0 when there is none.
     flush_began: AtomicU64,
     pub(super) free_bytes: AtomicU64,
     pub(super) stalls: AtomicU64,

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::{io, sync::Arc};
 use tokio::sync::{mpsc, oneshot};
 
-/// Senders to the threads of a data directory, shared by its handles. The threads end when the last handle is dropped.
+/// Senders to the threads of a data directory, shared by its handles. The threads exit when the last handle is dropped.
 pub(super) struct Core {
     pub(super) common: Arc<Common>,
     /// Queue of the WAL thread. It needs no bound of its own, because proposers hold permits from a byte budget for all
@@ -69,12 +69,12 @@ pub(super) enum Job {
     Forgotten(Owner),
     /// Creates a zero-filled spare file for the WAL to continue in, unless a spare is ready.
     Spare,
-    /// Answers when all earlier jobs are done.
+    /// Signals when all earlier jobs are done.
     Barrier(oneshot::Sender<()>),
 }
 
 impl Core {
-    /// Queues an operation. If the WAL thread has ended, `done` is called with an error at once: the caller must hold
+    /// Queues an operation. If the WAL thread has exited, `done` is called with an error at once: the caller must hold
     /// no lock.
     pub(super) fn submit(&self, body: Body, done: Done) {
         if let Err(refused) = self.queue(body, done) {
@@ -82,7 +82,7 @@ impl Core {
         }
     }
 
-    /// Queues an operation, or returns it, to be answered once the caller has released its locks.
+    /// Queues an operation, or returns it, to be failed once the caller has released its locks.
     pub(super) fn queue(&self, body: Body, done: Done) -> Result<(), Refused> {
         self.ops.send(Op { body, done }).map_err(|mpsc::error::SendError(op)| Refused {
             done: op.done,
@@ -98,7 +98,7 @@ impl Core {
     }
 }
 
-/// Operation that could not be queued, since the WAL thread has ended.
+/// Operation that could not be queued, since the WAL thread has exited.
 pub(super) struct Refused {
     done: Done,
     error: io::Error,

@@ -26,7 +26,8 @@ pub enum Health {
     Faulty(String),
 }
 
-/// Handle of a data directory. Clones share it; its threads end when the last clone and the last [`Group`] are dropped.
+/// Handle of a data directory. Clones share it; its threads exit when the last clone and the last [`Group`] are
+/// dropped.
 #[derive(Clone)]
 pub struct Directory {
     pub(super) inner: Arc<Inner>,
@@ -101,15 +102,18 @@ impl Directory {
                 Err(CreateError::Exists { group, existing, wanted: replica })
             };
         }
+
         let predecessor = self.faulty().get(&group).map(|(replica, _)| *replica);
         if predecessor == Some(replica) {
             return Err(CreateError::Dead { group, replica });
         }
+
         self.inner.core.write(Some(group), Record::Create(replica)).await?;
         self.faulty().remove(&group);
         if let Some(replica) = predecessor {
             self.job(Job::Forgotten(Owner { group, replica }));
         }
+
         let shared = Shared::new(Owner { group, replica }, State::empty());
         self.inner.core.common.groups().insert(group, shared.clone());
         Ok(Group::new(shared, self.inner.core.clone()))
@@ -145,7 +149,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Returns the value that `note` last stored under `key`.
+    /// Returns the value that `set_metadata` last stored under `key`.
     pub fn noted(&self, key: &str) -> Option<Bytes> {
         self.notes().get(key).cloned()
     }
@@ -175,7 +179,7 @@ impl Directory {
     /// Sets the callback that is given the duration of each flush, `fdatasync` included. It runs on the WAL thread. A
     /// second call panics.
     pub fn observe_flushes(&self, see: impl Fn(Duration) + Send + Sync + 'static) {
-        assert!(self.inner.core.common.gauges.observer.set(Box::new(see)).is_ok(), "flushes have one observer");
+        assert!(self.inner.core.common.gauges.observer.set(Box::new(see)).is_ok(), "flush observer is already set");
     }
 
     /// Whether free space is below [`Options::free_bytes_min`]. Reads one atomic, so it is cheap enough for every
@@ -187,8 +191,8 @@ impl Directory {
     /// Flushes, stops the WAL thread and waits for the background jobs of the recycler thread. Returns the storage
     /// error that stopped the directory, if there was one.
     pub async fn close(&self) -> Option<io::Error> {
-        // If storage fails during a `Close`, that `Close` gets no answer. The second one is answered once the failure
-        // is recorded.
+        // If storage fails during a `Close`, that `Close` never completes. The second one completes once the failure is
+        // recorded.
         for _ in 0..2 {
             let (done, wait) = waiter();
             self.inner.core.submit(Body::Close, done);

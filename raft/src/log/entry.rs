@@ -1,9 +1,9 @@
 //! Encoding of entries in records of the write-ahead log.
 //!
 //! ```text
-//!  len u32 | kind u8 | 0 ×3 | term u64 | index u64 | payload crc u32 | head crc u32 | payload
+//!  len u32 | kind u8 | 0 ×3 | term u64 | index u64 | payload crc u32 | header crc u32 | payload
 //! ```
-//! The head's CRC is seeded with group and replica: the bytes of another group's entry at a recycled position never
+//! The header's CRC is seeded with group and replica: the bytes of another group's entry at a recycled position never
 //! verify. All numbers of all files are little-endian, all CRCs are CRC-32C.
 
 use super::frame::same_crc;
@@ -11,7 +11,7 @@ use super::{Entry, LogId};
 use crate::{GroupId, Payload, ReplicaId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Size in bytes of an entry's head: the fixed fields before its payload.
+/// Size in bytes of an entry's header: the fixed fields before its payload.
 pub(super) const HEAD: usize = 32;
 /// Exclusive upper bound of indexes. No log reaches it, so a higher index means damage, and adding one to a valid index
 /// cannot overflow.
@@ -21,7 +21,7 @@ pub(super) const INDEX_END: u64 = 1 << 62;
 /// thousand.
 pub(super) const SHARE_FROM: usize = 16 << 10;
 
-/// Replica that an entry belongs to; seeds the CRC of the entry's head.
+/// Replica that an entry belongs to; seeds the CRC of the entry's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Owner {
     pub(super) group: GroupId,
@@ -34,7 +34,7 @@ impl Owner {
     }
 }
 
-/// Decoded head of an entry.
+/// Decoded header of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntryHead {
     pub(super) len: u32,
@@ -46,7 +46,7 @@ pub(super) struct EntryHead {
 impl EntryHead {
     pub(super) fn of(entry: &Entry) -> Self {
         Self {
-            len: u32::try_from(entry.payload.len()).expect("an entry is far below 4 GiB"),
+            len: u32::try_from(entry.payload.len()).expect("entry length fits in u32"),
             kind: entry.kind,
             id: LogId { term: entry.term, index: entry.index },
             payload_crc: payload_crc(&entry.payload),
@@ -65,7 +65,7 @@ impl EntryHead {
         into.put_u32_le(crc);
     }
 
-    /// Reads and verifies a head; `None` when it is damaged or does not belong to `owner`.
+    /// Reads and verifies a header; `None` when it is damaged or does not belong to `owner`.
     pub(super) fn parse(bytes: &[u8], owner: Owner) -> Option<Self> {
         let mut head = bytes.get(..HEAD)?;
         let crc = crc32c::crc32c_append(owner.seed(), &head[..HEAD - 4]);
@@ -77,13 +77,12 @@ impl EntryHead {
         (head.get_u32_le() == crc && id.index < INDEX_END).then_some(Self { len, kind, id, payload_crc })
     }
 
-    /// Returns the encoded size of the entry in bytes: head plus payload.
+    /// Returns the encoded size of the entry in bytes: header plus payload.
     pub(super) fn size(&self) -> u64 {
         HEAD as u64 + u64::from(self.len)
     }
 
-    /// Builds the entry from this head and its payload; `None` when the payload's length or CRC does not match the
-    /// head.
+    /// Builds the entry from this header and its payload; `None` when the payload's length or CRC does not match.
     pub(super) fn entry(&self, payload: Payload) -> Option<Entry> {
         let good = payload.len() == self.len as usize && same_crc(payload_crc(&payload), self.payload_crc);
         good.then_some(Entry { index: self.id.index, term: self.id.term, kind: self.kind, payload })
@@ -106,7 +105,7 @@ pub(super) struct EncodedEntry {
     pub(super) head: EntryHead,
     /// The entry's payload, which shares memory with the record.
     pub(super) payload: Payload,
-    /// Byte position of the entry's head in the record.
+    /// Byte position of the entry's header in the record.
     pub(super) at: u64,
 }
 
@@ -116,7 +115,8 @@ pub(super) fn encode(owner: Owner, entries: Vec<Entry>) -> Encoded {
     let small = |e: &Entry| if is_small(&e.payload) { e.payload.len() } else { 0 };
     let mut buffer = BytesMut::with_capacity(entries.iter().map(|e| HEAD + small(e)).sum());
     let mut out = Encoded { parts: Vec::new(), entries: Vec::with_capacity(entries.len()), len: 0 };
-    // Small payloads in the open part (entry, start, length); they become slices of it when it closes.
+
+    // Small payloads in the current part (entry, start, length); they become slices of it when it is finished.
     let mut open: Vec<(usize, usize, usize)> = Vec::new();
     for entry in entries {
         let head = EntryHead::of(&entry);
@@ -133,6 +133,7 @@ pub(super) fn encode(owner: Owner, entries: Vec<Entry>) -> Encoded {
             out.entries.push(EncodedEntry { head, payload: entry.payload, at });
         }
     }
+
     close(&mut buffer, &mut open, &mut out);
     out
 }
@@ -152,7 +153,7 @@ fn close(buffer: &mut BytesMut, open: &mut Vec<(usize, usize, usize)>, out: &mut
     out.parts.push(part);
 }
 
-/// Decodes a record into heads and their positions in it; `None` when anything does not verify.
+/// Decodes a record into entry headers and their positions in it; `None` when anything does not verify.
 pub(super) fn decode(owner: Owner, record: &Bytes) -> Option<Vec<(EntryHead, u64)>> {
     let mut at = 0usize;
     let mut heads = Vec::new();

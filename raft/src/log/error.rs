@@ -7,7 +7,7 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A disk operation failed.
-    #[error("data directory: {0}")]
+    #[error("failed to open data directory: {0}")]
     Io(#[from] io::Error),
     /// Data that all groups depend on cannot be read: the directory's identity or its whole write-ahead log.
     #[error("data directory: {file} is damaged: {why}")]
@@ -18,7 +18,7 @@ pub enum OpenError {
         why: String,
     },
     /// A file was written by a later release.
-    #[error("data directory: {file} has format version {found}, this release reads up to {known}")]
+    #[error("data directory: {file} has unsupported format version {found} (this release reads up to {known})")]
     Version {
         /// Name of the file with the newer format.
         file: String,
@@ -33,7 +33,7 @@ pub enum OpenError {
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
     /// The directory already holds another replica of the group.
-    #[error("group {group} is hosted here as replica {existing}, and replica {wanted} was to come")]
+    #[error("cannot create replica {wanted} of Raft group {group}: replica {existing} already exists on this node")]
     Exists {
         /// Group that was to be created.
         group: GroupId,
@@ -43,7 +43,7 @@ pub enum CreateError {
         wanted: ReplicaId,
     },
     /// The directory held this replica before and found it damaged; a replica id is never used again.
-    #[error("replica {replica} of group {group} had its life here and is faulty or gone")]
+    #[error("replica id {replica} of Raft group {group} was already used on this node and is faulty or removed")]
     Dead {
         /// Group that was to be created.
         group: GroupId,
@@ -51,7 +51,7 @@ pub enum CreateError {
         replica: ReplicaId,
     },
     /// A disk operation failed.
-    #[error("creating a group: {0}")]
+    #[error("failed to create Raft group: {0}")]
     Io(#[from] io::Error),
 }
 
@@ -59,7 +59,7 @@ pub enum CreateError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// Retention has removed the requested offset.
-    #[error("below the log start {start}")]
+    #[error("offset is below the log start offset {start}")]
     BelowStart {
         /// Log start: the first offset that retention has kept.
         start: u64,
@@ -73,6 +73,6 @@ pub enum ReadError {
         end: u64,
     },
     /// A disk operation failed.
-    #[error("reading the log: {0}")]
+    #[error("failed to read the log: {0}")]
     Io(#[from] io::Error),
 }

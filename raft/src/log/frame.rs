@@ -1,11 +1,11 @@
 //! Frames of the write-ahead log: one per flush.
 //!
 //! ```text
-//!  header   magic u32 | version u16 | flags u16 | sync_seq u64 | digest of the frame before u32 | count u32 | body len u64
+//!  header   magic u32 | version u16 | flags u16 | sync_seq u64 | previous digest u32 | count u32 | body len u64
 //!  directory  count × ( group u64 | first u64 | end u64 | len u64 | crc u32 | kind u8 | 0 ×3 )
 //!           crc u32 over header and directory
-//!  body     the records, one behind the other
-//!  footer   sync_seq u64 | digest of the frame before u32 | crc of the header u32 | crc u32
+//!  body     the records, concatenated
+//!  footer   sync_seq u64 | previous digest u32 | crc of the header u32 | crc u32
 //!  zeros to the next 4 KiB boundary
 //! ```
 //! Every CRC is seeded with the data directory's id and the sequence number *in the file's name*, so the old content of
@@ -81,19 +81,21 @@ pub(super) fn size(count: usize, body: u64) -> u64 {
     ((HEADER + count * ITEM + 4 + FOOTER) as u64 + body).next_multiple_of(ALIGN)
 }
 
-/// Encodes a frame with the records `pieces`; `before` is the previous frame's digest. A frame without records gets the
-/// flag `SEAL`.
+/// Encodes a frame with the records `records`; `prev_digest` is the previous frame's digest. A frame without records
+/// gets the flag `SEAL`.
 pub(super) fn encode(seed: Seed, sync_seq: u64, before: u32, pieces: &[Piece<'_>]) -> Encoded {
     let body: u64 = pieces.iter().map(|p| p.len).sum();
     let front = HEADER + pieces.len() * ITEM + 4;
+
     let mut head = BytesMut::with_capacity(front);
     head.put_u32_le(MAGIC);
     head.put_u16_le(VERSION);
     head.put_u16_le(if pieces.is_empty() { SEAL } else { 0 });
     head.put_u64_le(sync_seq);
     head.put_u32_le(before);
-    head.put_u32_le(u32::try_from(pieces.len()).expect("a flush takes some thousand records"));
+    head.put_u32_le(u32::try_from(pieces.len()).expect("record count fits in u32"));
     head.put_u64_le(body);
+
     let mut starts = Vec::with_capacity(pieces.len());
     let mut at = front as u64;
     for piece in pieces {
@@ -107,10 +109,12 @@ pub(super) fn encode(seed: Seed, sync_seq: u64, before: u32, pieces: &[Piece<'_>
     }
     let header_crc = seed.crc(&head);
     head.put_u32_le(header_crc);
+
     let (mut end, digest) = footer(seed, sync_seq, before, header_crc);
     let len = size(pieces.len(), body);
-    // The footer, and the padding behind it.
-    end.resize(usize::try_from(len - at).expect("less than a page and a footer"), 0);
+    // The footer, and the padding after it.
+    end.resize(usize::try_from(len - at).expect("footer and padding length fits in usize"), 0);
+
     let mut parts = vec![head.freeze()];
     parts.extend(pieces.iter().flat_map(|piece| piece.parts).cloned());
     parts.push(end.into());
@@ -173,10 +177,14 @@ pub(super) fn parse(seed: Seed, bytes: &[u8]) -> Front {
     if head.get_u32_le() != MAGIC {
         return Front::Bad;
     }
+
     let version = head.get_u16_le();
     let _flags = head.get_u16_le();
-    let (sync_seq, before) = (head.get_u64_le(), head.get_u32_le());
-    let (count, body) = (head.get_u32_le() as usize, head.get_u64_le());
+    let sync_seq = head.get_u64_le();
+    let before = head.get_u32_le();
+    let count = head.get_u32_le() as usize;
+    let body = head.get_u64_le();
+
     let covered = count.saturating_mul(ITEM).saturating_add(HEADER);
     let Some(mut crc) = bytes.get(covered..covered.saturating_add(4)) else { return Front::Bad };
     let crc = crc.get_u32_le();
@@ -186,17 +194,22 @@ pub(super) fn parse(seed: Seed, bytes: &[u8]) -> Front {
     if !(1..=VERSION).contains(&version) {
         return Front::Version(version);
     }
+
     let items: Vec<Item> = bytes[HEADER..covered].chunks_exact(ITEM).map(item).collect();
     let sum = items.iter().try_fold(0u64, |sum, i| sum.checked_add(i.len));
     if sum != Some(body) || body >= END || sync_seq >= END {
         return Front::Bad;
     }
+
     let (_, digest) = footer(seed, sync_seq, before, crc);
     Front::Good(Header { sync_seq, before, items, front: covered + 4, body, crc, digest })
 }
 
 fn item(mut bytes: &[u8]) -> Item {
-    let (group, first, end, len) = (bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u64_le(), bytes.get_u64_le());
+    let group = bytes.get_u64_le();
+    let first = bytes.get_u64_le();
+    let end = bytes.get_u64_le();
+    let len = bytes.get_u64_le();
     Item { group, first, end, len, crc: bytes.get_u32_le(), kind: bytes.get_u8() }
 }
 
@@ -205,7 +218,7 @@ impl Header {
     pub(super) fn size(&self) -> u64 {
         size(self.items.len(), self.body)
     }
-    /// Returns the frame's digest, which the next frame must carry in its `before` field.
+    /// Returns the frame's digest, which the next frame must carry in its `prev_digest` field.
     pub(super) fn digest(&self) -> u32 {
         self.digest
     }
@@ -232,7 +245,7 @@ pub(super) fn record_verifies(seed: Seed, item: &Item, bytes: &[u8]) -> bool {
     bytes.len() as u64 == item.len && same_crc(seed.crc(bytes), item.crc)
 }
 
-/// Whether a computed checksum matches the stored one; always true while the test bug `CrcIgnored` is switched on.
+/// Whether a computed checksum matches the stored one; always true while the bug `CrcIgnored` is injected.
 pub(super) fn same_crc(found: u32, written: u32) -> bool {
     found == written || Bug::CrcIgnored.is_injected()
 }
@@ -270,10 +283,12 @@ mod tests {
         let bytes = bytes_of(&encoded);
         assert_eq!(bytes.len() as u64, encoded.len);
         assert_eq!(encoded.len % ALIGN, 0);
+
         let shared = |body: &Bytes| encoded.parts.iter().any(|part| part.as_ptr() == body.as_ptr());
-        assert!(bodies.iter().all(shared), "the disk gathers them, once");
+        assert!(bodies.iter().all(shared), "encoding must not copy records");
+
         let seed = Seed::new(SEED.0, SEED.1);
-        let Front::Good(header) = parse(seed, &bytes) else { panic!("verifies") };
+        let Front::Good(header) = parse(seed, &bytes) else { panic!("expected a valid header") };
         assert_eq!((header.sync_seq, header.before, header.digest()), (5, 77, encoded.digest));
         assert!(header.footer_verifies(seed, &bytes));
         for ((item, start), body) in header.records().zip(&bodies) {
@@ -296,7 +311,7 @@ mod tests {
     fn each_flipped_bit_of_the_front_shows() {
         let bytes = bytes_of(&sample().0);
         let seed = Seed::new(SEED.0, SEED.1);
-        let Front::Good(header) = parse(seed, &bytes) else { panic!("verifies") };
+        let Front::Good(header) = parse(seed, &bytes) else { panic!("expected a valid header") };
         for bit in 0..header.front * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);

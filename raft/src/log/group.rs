@@ -78,15 +78,19 @@ impl Group {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return self.change(done, |_| Record::Truncate { next: u64::MAX });
         };
-        let (first, end) = (first.index, last.index + 1);
+
+        let first = first.index;
+        let end = last.index + 1;
         let encoded = entry::encode(self.shared.owner, entries);
         let at = encoded.entries.iter().map(|e| e.at).collect();
+
         let mut state = self.shared.state();
         if state.gone {
             drop(state);
             return done(Err(closed()));
         }
         state.push(encoded.entries);
+
         let append = Append {
             shared: self.shared.clone(),
             first,
@@ -97,6 +101,7 @@ impl Group {
             len: encoded.len,
             at,
         };
+
         // Queued under the lock, so that records reach the WAL in the order in which the state changed.
         let queued = self.core.queue(Body::Append(append), done);
         drop(state);
@@ -111,8 +116,9 @@ impl Group {
         let Some(applied) = self.shared.state().applied_from(next) else { return Ok(()) };
         let Owner { group, replica } = self.shared.owner;
         Err(io::Error::other(format!(
-            "replica {replica} of group {group} was told to cut its entries from {next} on, and had applied them up to {}: its peers \
-             have lost acknowledged records, as when a disk goes back to an older copy. It keeps what it has and stops",
+            "replica {replica} of Raft group {group} stopped to preserve its log: it was asked to truncate from entry \
+             {next} but has applied up to entry {}, so its peers have lost acknowledged records (for example after a \
+             disk was restored from an older copy)",
             applied.index
         )))
     }
@@ -158,7 +164,8 @@ impl Group {
     /// Wraps `done`, so that a success also queues `job` for the recycler thread, which does the log's background file
     /// work.
     fn and_then(&self, job: fn(Arc<Shared>, LogId) -> Job, id: LogId, done: Done) -> Done {
-        let (jobs, shared) = (self.core.jobs.clone(), self.shared.clone());
+        let jobs = self.core.jobs.clone();
+        let shared = self.shared.clone();
         Box::new(move |result| {
             let good = result.is_ok();
             done(result);
@@ -193,10 +200,12 @@ impl Group {
             if next >= to || (bytes >= bytes_max && !entries.is_empty()) {
                 return Ok(entries);
             }
+
             let more = self.read_some(next, to, bytes_max - bytes).await?;
             if more.is_empty() {
                 return Ok(entries);
             }
+
             for entry in more {
                 if bytes + entry.payload.len() > bytes_max && !entries.is_empty() {
                     return Ok(entries);
@@ -221,11 +230,15 @@ impl Group {
                 Plan::Segment => return self.read_segment(from, to, bytes_max).await,
             }
         }
-        Err(io::Error::other(format!("entry {from} of group {} moves faster than it can be read", self.id())))
+        Err(io::Error::other(format!(
+            "read retries exhausted: entry {from} of Raft group {} was relocated concurrently",
+            self.id()
+        )))
     }
 
     pub(super) async fn read_wal(&self, who: For, colds: Vec<Cold>) -> io::Result<Vec<Entry>> {
-        let (shared, common) = (self.shared.clone(), self.core.common.clone());
+        let shared = self.shared.clone();
+        let common = self.core.common.clone();
         let work = move || async move { reader::read_wal(&common, &shared, &colds).await };
         let read = self.core.readers.run(who, work).await?;
         read.inspect_err(|error| self.mark_faulty_if_damaged(error))
@@ -321,19 +334,22 @@ enum Plan {
 
 fn plan(state: &State, from: u64, to: u64, bytes_max: usize) -> io::Result<Plan> {
     if state.purged.is_some_and(|p| from <= p.index) {
-        let why = format!("entry {from} is purged, the log starts behind {:?}", state.purged);
+        let why = format!("entry {from} was purged: the log starts after {:?}", state.purged);
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
+
     let to = to.min(state.next());
     if from >= to {
         return Ok(Plan::Ready(Vec::new()));
     }
+
     let mut bytes = 0;
     let mut fits = |len: u32| {
         let first = bytes == 0;
         bytes += len as usize + 1;
         first || bytes <= bytes_max
     };
+
     let slots = (from..to).map_while(|index| state.slot(index));
     match state.slot(from) {
         None => Ok(Plan::Segment),

@@ -1,4 +1,4 @@
-//! The sparse index of a segment: one item (a *line*) per *block* of about 32 KiB of entries. It is derived data: an
+//! The sparse index of a segment: one point per *block* of about 32 KiB of entries. It is derived data: an
 //! index file that does not verify is rebuilt from the segment.
 //!
 //! ```text
@@ -12,14 +12,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 /// Size of a segment file's header in bytes, and so the position of its first entry.
 pub(super) const HEADER: u64 = 64;
 
-/// Distance between two lines, in bytes of the segment.
+/// Distance between two index points, in bytes of the segment.
 const EACH: u64 = 32 << 10;
 const MAGIC: u32 = 0x4953_5748;
 const VERSION: u16 = 1;
 const HEAD: usize = 32;
 const LINE: usize = 32;
 
-/// A line of the index: the first entry of a block, and the highest timestamp in the block.
+/// A point of the index: the first entry of a block, and the highest timestamp in the block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Line {
     pub(super) index: u64,
@@ -28,14 +28,14 @@ pub(super) struct Line {
     pub(super) position: u64,
 }
 
-/// The sparse index of one segment: its lines in ascending order.
+/// The sparse index of one segment: its points in ascending order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SparseIndex {
     pub(super) lines: Vec<Line>,
 }
 
 impl SparseIndex {
-    /// Adds the next entry, which stands at `position` of the segment.
+    /// Adds the next entry, which starts at `position` of the segment.
     pub(super) fn add(&mut self, stamp: &Stamp, position: u64) {
         match self.lines.last_mut() {
             Some(last) if position - last.position < EACH => {
@@ -55,7 +55,7 @@ impl SparseIndex {
         self.before(self.lines.partition_point(|line| line.index <= index))
     }
 
-    /// Returns the byte position in the segment from which to scan for a record offset. If lines share an offset the
+    /// Returns the byte position in the segment from which to scan for a record offset. If points share an offset the
     /// last is used: the entries between them have no records.
     pub(super) fn position_of_offset(&self, offset: u64) -> u64 {
         self.before(self.lines.partition_point(|line| line.offset <= offset))
@@ -78,14 +78,16 @@ impl SparseIndex {
         out.put_u16_le(0);
         out.put_u64_le(first);
         out.put_u64_le(bytes);
-        out.put_u32_le(u32::try_from(self.lines.len()).expect("a line per 32 KiB"));
+        out.put_u32_le(u32::try_from(self.lines.len()).expect("index point count fits in u32"));
         out.put_u32_le(0);
+
         for line in &self.lines {
             out.put_u64_le(line.index);
             out.put_u64_le(line.offset);
             out.put_i64_le(line.max_timestamp);
             out.put_u64_le(line.position);
         }
+
         let crc = crc32c::crc32c(&out);
         out.put_u32_le(crc);
         out.freeze()
@@ -98,6 +100,7 @@ impl SparseIndex {
         if (&bytes[body..]).get_u32_le() != crc32c::crc32c(&bytes[..body]) {
             return None;
         }
+
         let mut from = bytes.slice(..body);
         let known = from.try_get_u32_le().ok()? == MAGIC && from.try_get_u32_le().ok()? == u32::from(VERSION);
         let ours = from.try_get_u64_le().ok()? == first && from.try_get_u64_le().ok()? == segment_bytes;
@@ -105,6 +108,7 @@ impl SparseIndex {
         if !known || !ours || Some(from.len() as u64) != count.checked_mul(LINE as u64) {
             return None;
         }
+
         let lines = (0..count).map(|_| Line {
             index: from.get_u64_le(),
             offset: from.get_u64_le(),

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use std::io;
 use tokio::sync::oneshot;
 
-/// Name of the folder in the data directory that has one subfolder per replica.
+/// Name of the directory, within the data directory, that has one subdirectory per replica.
 pub(super) const GROUPS: &str = "groups";
 
-/// Writes a file durably and as a whole: after a crash all of it is there, or nothing.
+/// Writes a file durably and atomically: after a crash it is either complete or unchanged.
 pub(super) async fn write_whole(disk: &dyn Disk, folder: &str, path: &str, bytes: Bytes) -> io::Result<()> {
     let new = format!("{path}.new");
     let file = disk.open(&new, true).await?;

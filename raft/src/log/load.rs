@@ -16,7 +16,7 @@ use super::{
 use highwater_util::Bug;
 use std::{io, sync::Arc};
 
-/// Opens a group; the inner error says why it is faulty.
+/// Loads a group; the inner error says why it is faulty.
 pub(super) async fn load(common: &Common, owner: Owner, known: Replayed) -> io::Result<Result<Arc<Shared>, String>> {
     // Files from before an install may still be there.
     let from = known.installed.as_ref().map_or(0, |checkpoint| checkpoint.last.index + 1);
@@ -24,6 +24,7 @@ pub(super) async fn load(common: &Common, owner: Owner, known: Replayed) -> io::
         Ok(segments) => segments,
         Err(why) => return Ok(Err(why)),
     };
+
     // Deletions of segments below the purge point are not synced, so the files may be there again.
     let kept = segments.iter().rposition(|segment| segment.base <= known.hard.purged);
     let Some(kept) = kept.or_else(|| segments.first().filter(|segment| segment.first <= from).map(|_| 0)) else {
@@ -31,10 +32,12 @@ pub(super) async fn load(common: &Common, owner: Owner, known: Replayed) -> io::
         return Ok(Err(format!("the segment with entry {due} is missing")));
     };
     wal_recycler::remove_segments(common, owner, segments.drain(..kept)).await?;
+
     let mut state = state(known, segments);
     if let Err(why) = restart(common, owner, &mut state).await? {
         return Ok(Err(why));
     }
+
     let pending = state.installed.as_ref().map(|checkpoint| checkpoint.last);
     let shared = Shared::new(owner, state);
     if let Some(last) = pending {
@@ -56,6 +59,7 @@ async fn segments(
     let none = Moved::default();
     let moved_some = moved.is_some();
     let moved = moved.unwrap_or(&none);
+
     let mut segments = Vec::new();
     let mut open = None;
     for (name, found) in names.iter().filter_map(|name| Some((name, Segment::parse(name)?))) {
@@ -72,8 +76,9 @@ async fn segments(
             common.disk.remove(&format!("{folder}/{name}")).await?;
         }
     }
+
     let open = match open {
-        // A reader renamed it as a damaged sealed segment, but the process ended before the WAL recorded the seal.
+        // A reader renamed it as a damaged sealed segment, but the process exited before the WAL recorded the seal.
         Some(open) if open.damaged => {
             return Ok(Err(format!("the open segment from entry {} is damaged", open.first)));
         }
@@ -89,6 +94,7 @@ async fn segments(
         }
         None => Segment::behind(moved_some.then_some(moved.upto).filter(|_| moved.segment > 0), moved.segment_offset),
     };
+
     segments.push(open);
     Ok(Ok(segments))
 }
@@ -102,6 +108,7 @@ fn state(known: Replayed, segments: Vec<Segment>) -> State {
     state.applied_before = hard.applied;
     state.purged = hard.purged;
     state.terms.extend(hard.purged);
+
     let visible_from = hard.purged.map_or(0, |p| p.index + 1);
     if let Some(moved) = &hard.moved {
         state.moved = Some(moved.upto);
@@ -112,11 +119,13 @@ fn state(known: Replayed, segments: Vec<Segment>) -> State {
         state.moved_offset = moved.offset;
         state.recorded = Some(moved.upto);
     }
+
     let heads = entries.values().map(|known| known.head.id);
     for id in hard.moved.iter().flat_map(|m| m.terms.iter().copied()).chain(heads).filter(|id| id.index >= visible_from)
     {
         note_term(&mut state.terms, id);
     }
+
     for known in entries.into_values() {
         state.last = Some(known.head.id);
         let place = Place::Wal { file: known.file, position: known.position };
@@ -140,6 +149,7 @@ async fn restart(common: &Common, owner: Owner, state: &mut State) -> io::Result
         Err(why) => return Ok(Err(why)),
     };
     state.restart = found.into_iter().chain(state.installed.clone()).max_by_key(|checkpoint| checkpoint.last);
+
     let reaches = state.segments.iter().find(|segment| segment.base >= state.purged);
     if state.restart.as_ref().map(|c| c.last) < state.purged
         && let Some(segment) = reaches
@@ -150,6 +160,7 @@ async fn restart(common: &Common, owner: Owner, state: &mut State) -> io::Result
         };
         state.restart = base.or(state.restart.take());
     }
+
     let restart = state.restart.as_ref().map(|c| c.last);
     if restart < state.purged {
         return Ok(Err(format!("no checkpoint reaches the purge point {:?}", state.purged)));

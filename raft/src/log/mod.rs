@@ -10,18 +10,18 @@
 //!
 //! * **Invariant:** a `Done` fires with `Ok` only after `fdatasync` of the frame that holds its record and of all
 //!   before it.
-//! * **Invariant:** flush n+1 is not issued before flush n is synced; so a frame with a later frame behind it was
+//! * **Invariant:** flush n+1 is not issued before flush n is synced; so a frame followed by another frame was
 //!   synced.
 //! * **Invariant:** no page of a synced frame is written again (frames start on 4 KiB boundaries).
 //! * **Invariant:** an entry is in the WAL or in a synced segment, never in neither; segments hold applied entries
 //!   only.
 //! * **Invariant:** recovery writes to no old file, and what it could not prove flushed is in a new, synced file before
-//!   anybody sees it.
+//!   it becomes visible.
 //!
 //! A *frame* is the data of one flush in the write-ahead log (WAL). A flush is *sealed*, that is proven synced, by the
 //! next frame; after 50 ms of idleness an empty frame is written for that. A bit that flips in an unsealed flush cannot
-//! be told from a torn write: the flush is cut off. The group's *owner* (the replica code that uses its log) decides
-//! when to trim, what an entry means and who is leader.
+//! be distinguished from a torn write: the flush is discarded. The group's *owner* (the replica code that uses its log)
+//! decides when to trim, what an entry means and who is leader.
 
 mod applied;
 mod cache;

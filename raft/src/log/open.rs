@@ -1,6 +1,6 @@
 //! Opening a data directory: identity, recovery, the new WAL file, the groups, then the threads.
 //!
-//! A *note* is a small key-value pair of the directory, stored in the write-ahead log (WAL). A *frame* is the data of
+//! The directory's *metadata* are small key-value pairs, stored in the write-ahead log (WAL). A *frame* is the data of
 //! one flush.
 
 use super::{
@@ -36,7 +36,7 @@ const IDENTITY: &str = "directory";
 const MAGIC: u64 = 0x5249_445f_5257_4748;
 const VERSION: u16 = 1;
 
-/// Opened data directory with its faulty groups and notes.
+/// Opened data directory with its faulty groups and metadata.
 pub(super) struct Opened {
     pub(super) core: Arc<Core>,
     pub(super) faulty: Faulty,
@@ -48,24 +48,28 @@ pub(super) async fn open(disk: Arc<dyn Disk>, options: Options, env: Env) -> Res
     disk.create_directory(walfiles::FOLDER).await?;
     disk.create_directory(GROUPS).await?;
     disk.sync_directory("").await?;
+
     let stored = identity(&*disk).await?;
     let known = match stored {
         Some(id) => Some(id),
         None => nameless(&*disk).await?,
     };
     let id = known.unwrap_or_else(|| DirectoryId(env.random_u64()));
+
     let recovered = recover(&*disk, id, known.is_none(), &env).await?;
     let common = Arc::new(Common::new(id, disk, options, env));
     let (wal, recovered, jobs_rx) = first_file(&common, recovered).await?;
     if stored.is_none() {
         store_identity(&*common.disk, id).await?;
     }
+
     for path in &recovered.junk {
         common.disk.remove(path).await?;
     }
     if known.is_some() {
         remove_forgotten(&*common.disk, &recovered.replay.groups).await?;
     }
+
     let jobs = wal.jobs.clone();
     let (wal, faulty) = groups(&common, wal, recovered.replay.groups).await?;
     let notes = wal.notes.clone();
@@ -90,30 +94,34 @@ async fn nameless(disk: &dyn Disk) -> Result<Option<DirectoryId>, OpenError> {
         if let Some(sequence) = walfiles::sequence(&name).filter(|_| !used) {
             let file = disk.open(&walfiles::path(sequence), false).await?;
             let bytes = file.read_at(0, usize::try_from(file.len().await?).unwrap_or(usize::MAX)).await?;
-            let blocks = bytes.chunks(usize::try_from(BLOCK).expect("a page")).skip(1);
+            let blocks = bytes.chunks(usize::try_from(BLOCK).expect("block size fits in usize")).skip(1);
             used = blocks.into_iter().any(frame::looks_like_one);
         }
     }
     if !used {
         return Ok(None);
     }
+
     let Some((id, _)) = walfiles::noted(disk).await? else {
-        let why = "it is missing, and there are records: put it back, or move the folder away to begin with nothing";
+        let why = "the file is missing but the directory contains records: restore the file, or move the directory \
+                   away to start empty";
         return Err(OpenError::Damaged { file: IDENTITY.into(), why: why.into() });
     };
-    tracing::warn!(directory = %id, "the file {IDENTITY:?} was missing: it is made anew, as the write-ahead log says whose it is");
+    tracing::warn!(directory = %id, file = IDENTITY, "identity file is missing, recreating it from the WAL");
     Ok(Some(id))
 }
 
 pub(super) fn decode_identity(bytes: &Bytes) -> Result<DirectoryId, OpenError> {
     let damaged = |why: &str| OpenError::Damaged { file: IDENTITY.into(), why: why.into() };
     if bytes.len() != 22 {
-        return Err(damaged("its length is wrong"));
+        return Err(damaged("invalid length"));
     }
     let mut from = bytes.clone();
-    let (magic, version, id) = (from.get_u64_le(), from.get_u16_le(), from.get_u64_le());
+    let magic = from.get_u64_le();
+    let version = from.get_u16_le();
+    let id = from.get_u64_le();
     if from.get_u32_le() != crc32c::crc32c(&bytes[..18]) || magic != MAGIC {
-        return Err(damaged("its checksum does not match"));
+        return Err(damaged("checksum mismatch"));
     }
     if version != VERSION {
         return Err(OpenError::Version { file: IDENTITY.into(), found: version, known: VERSION });
@@ -135,12 +143,12 @@ async fn store_identity(disk: &dyn Disk, id: DirectoryId) -> io::Result<()> {
     write_whole(disk, "", IDENTITY, encode_identity(id)).await
 }
 
-/// Key of the note that counts the starts of the directory. The note is in each WAL file's first frame, so it is
-/// durable before the node answers anything. A peer that remembers a higher count, or the same count from another
-/// process, has seen data that this disk lost.
+/// Metadata key that counts the starts of the directory. The count is in each WAL file's first frame, so it is durable
+/// before the node serves any request. A peer that remembers a higher count, or the same count from another process,
+/// has seen data that this disk lost.
 const STARTS: &str = "log.starts";
 
-/// Returns how often the directory was opened, according to its `STARTS` note; 0 without that note.
+/// Returns how often the directory was opened, according to its metadata; 0 if no count is stored.
 pub(super) fn starts(notes: &BTreeMap<String, Bytes>) -> u64 {
     notes.get(STARTS).and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?))).unwrap_or(0)
 }
@@ -160,6 +168,7 @@ async fn first_file(common: &Arc<Common>, mut recovered: Recovered) -> io::Resul
     }
     let file = walfiles::create(&*common.disk, common.id, &common.spares, sequence).await?;
     common.files.insert(sequence, file.clone(), 0);
+
     let (jobs, jobs_rx) = mpsc::unbounded_channel();
     let replay = &recovered.replay;
     let mut wal = Wal {
@@ -178,22 +187,24 @@ async fn first_file(common: &Arc<Common>, mut recovered: Recovered) -> io::Resul
         fresh: common.options.wal_file_bytes,
         applying: BTreeMap::new(),
     };
+
     let starts = starts(&wal.notes) + 1;
     wal.notes.insert(STARTS.into(), Bytes::copy_from_slice(&starts.to_be_bytes()));
+
     let from = recovered.tail_file;
     let (was, raw) = recovered.take_tail();
-    let starts = wal.write_first(&raw).await?;
-    recovered.relocate(&was, from, sequence, &starts);
+    let positions = wal.write_first(&raw).await?;
+    recovered.relocate(&was, from, sequence, &positions);
     Ok((wal, recovered, jobs_rx))
 }
 
-/// Deletes the folders of replicas that were removed or replaced before a crash; those of faulty replicas stay.
+/// Deletes the directories of replicas that were removed or replaced before a crash; those of faulty replicas stay.
 async fn remove_forgotten(disk: &dyn Disk, replayed: &BTreeMap<GroupId, Replayed>) -> io::Result<()> {
     for name in disk.list(GROUPS).await? {
         let path = format!("{GROUPS}/{name}");
         let Some(Owner { group, replica }) = segment::owner(&path) else { continue };
         if replayed.get(&group).is_none_or(|known| known.hard.replica != replica) {
-            tracing::info!(%group, %replica, "the files of a replica that is gone are removed");
+            tracing::info!(%group, %replica, "deleting files of removed replica");
             disk.remove(&path).await?;
         }
     }
@@ -212,10 +223,11 @@ async fn groups(common: &Common, mut wal: Wal, replayed: BTreeMap<GroupId, Repla
             Some(why) => Err(why),
             None => load(common, owner, known).await?,
         };
+
         match loaded {
             Ok(shared) => drop(common.groups().insert(group, shared)),
             Err(why) => {
-                tracing::error!(%group, replica = %owner.replica, why, "the group is faulty");
+                tracing::error!(%group, replica = %owner.replica, why, "Raft group is faulty");
                 observe::faulty(group, owner.replica, &why);
                 if let Some(hard) = wal.groups.get_mut(&group) {
                     hard.faulty = Some(why.clone());

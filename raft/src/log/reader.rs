@@ -29,13 +29,13 @@ type Work = Box<dyn FnOnce() -> BoxFuture<'static, ()> + Send>;
 /// Purpose of a read, which selects the thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum For {
-    /// Reads by Raft, kept apart so that a replica that catches up or applies does not queue behind consumers of old
+    /// Reads by Raft, kept apart so that a replica that catches up or applies does not wait for consumers of old
     /// records.
     Replicas,
     Consumers,
 }
 
-/// Pool of reader threads, which end when it is dropped.
+/// Pool of reader threads, which exit when it is dropped.
 pub(super) struct Readers {
     threads: Vec<mpsc::UnboundedSender<Work>>,
     next: AtomicUsize,
@@ -90,19 +90,21 @@ pub(super) struct Cold {
 /// length in bytes.
 fn run(colds: &[Cold]) -> (usize, u64) {
     let first = colds[0];
-    let (mut count, mut end) = (1, first.position + first.head.size());
+    let mut count = 1;
+    let mut end = first.position + first.head.size();
     for cold in &colds[1..] {
         let next_end = cold.position + cold.head.size();
         let near = cold.file == first.file && cold.position >= end && next_end - first.position <= RUN_BYTES;
         if !near {
             break;
         }
-        (count, end) = (count + 1, next_end);
+        count += 1;
+        end = next_end;
     }
     (count, end - first.position)
 }
 
-/// Reads entries from WAL files. The error `NotFound` says that a file was recycled meanwhile: look up the places
+/// Reads entries from WAL files. The error `NotFound` says that a file was recycled meanwhile: look up the locations
 /// again.
 pub(super) async fn read_wal(common: &Common, shared: &Shared, colds: &[Cold]) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::with_capacity(colds.len());
@@ -111,12 +113,14 @@ pub(super) async fn read_wal(common: &Common, shared: &Shared, colds: &[Cold]) -
         let (count, len) = run(rest);
         let file = common.files.file(first.file).ok_or_else(|| moved_or_damaged(shared, &first, "is gone with it"))?;
         let len = usize::try_from(len).map_err(io::Error::other)?;
+
         let mut found = take_apart(&file.read_at(first.position, len).await?, shared.owner, &rest[..count]);
         if found.iter().any(Option::is_none) {
             // The page cache may hold wrong bytes: read again from the disk itself.
             file.forget().await?;
             found = take_apart(&file.read_at(first.position, len).await?, shared.owner, &rest[..count]);
         }
+
         for (entry, cold) in found.into_iter().zip(rest) {
             entries.push(entry.ok_or_else(|| moved_or_damaged(shared, cold, "does not verify"))?);
         }
@@ -125,7 +129,7 @@ pub(super) async fn read_wal(common: &Common, shared: &Shared, colds: &[Cold]) -
     Ok(entries)
 }
 
-/// Decodes the entries `colds` from `bytes`, which begin at the first entry's position; `None` for each entry that does
+/// Decodes `wal_entries` from `bytes`, which begin at the first entry's position; `None` for each entry that does
 /// not verify.
 fn take_apart(bytes: &Bytes, owner: Owner, colds: &[Cold]) -> Vec<Option<Entry>> {
     let entry = |cold: &Cold| {
@@ -137,7 +141,7 @@ fn take_apart(bytes: &Bytes, owner: Owner, colds: &[Cold]) -> Vec<Option<Entry>>
     colds.iter().map(entry).collect()
 }
 
-/// Makes the error for an entry that does not verify or whose file is gone: `NotFound` if the entry has moved
+/// Returns the error for an entry that does not verify or whose file is gone: `NotFound` if the entry has moved
 /// meanwhile, else damage. So a caller retries only with a new location, and never for ever.
 fn moved_or_damaged(shared: &Shared, cold: &Cold, what: &str) -> io::Error {
     let LogId { term, index } = cold.head.id;

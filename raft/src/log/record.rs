@@ -1,6 +1,6 @@
 //! Records of WAL frames, except appends, which are in `entry`.
 //!
-//! Records of a group are applied in WAL order to its [`Hard`] state. The WAL thread (for the table that starts the
+//! Records of a group are applied in WAL order to its [`HardState`]. The WAL thread (for the table that starts the
 //! next file) and recovery use the same function for that.
 //!
 //! A WAL file *retires* when its live entries have been moved elsewhere, so that it can be used again. The *purge
@@ -64,7 +64,7 @@ pub(super) enum Record {
     Table(Table),
     /// Marks the group as faulty, with the reason, so that later starts know it without the damaged file.
     Faulty(String),
-    /// Notes that the group has applied its entries up to this one, so they are committed.
+    /// Records that the group has applied its entries up to this one, so they are committed.
     Applied(LogId),
 }
 
@@ -146,7 +146,7 @@ impl Hard {
 }
 
 impl Moved {
-    /// Returns the `Moved` state of a log whose segments start afresh after `upto`, as after the install of a
+    /// Returns the progress of a log whose segments start afresh after `upto`, as after the install of a
     /// checkpoint.
     pub(super) fn restart(upto: LogId, offset: u64) -> Self {
         Self { upto, offset, segment: upto.index + 1, segment_len: 0, segment_offset: offset, terms: vec![upto] }
@@ -201,6 +201,7 @@ impl Record {
             return Some(Record::Vote(bytes));
         }
         let mut from = Take(bytes);
+
         let record = match kind {
             kind::TRUNCATE => Record::Truncate { next: from.u64()? },
             kind::PURGE => Record::Purge { upto: from.id()?, skip: from.u8()? != 0 },
@@ -225,7 +226,7 @@ fn put_id(out: &mut BytesMut, id: LogId) {
 }
 
 fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    out.put_u32_le(u32::try_from(bytes.len()).expect("a stored fact is far below 4 GiB"));
+    out.put_u32_le(u32::try_from(bytes.len()).expect("field length fits in u32"));
     out.extend_from_slice(bytes);
 }
 
@@ -237,7 +238,7 @@ fn put_option<T>(out: &mut BytesMut, value: Option<&T>, put: impl FnOnce(&mut By
 }
 
 fn put_count(out: &mut BytesMut, count: usize) {
-    out.put_u32_le(u32::try_from(count).expect("counts fit"));
+    out.put_u32_le(u32::try_from(count).expect("count fits in u32"));
 }
 
 fn put_moved(out: &mut BytesMut, moved: &Moved) {
@@ -251,13 +252,17 @@ fn put_moved(out: &mut BytesMut, moved: &Moved) {
 }
 
 fn take_moved(from: &mut Take) -> Option<Moved> {
-    let (upto, offset, segment) = (from.id()?, from.u64()?, from.u64()?);
-    let (segment_len, segment_offset, count) = (from.u64()?, from.u64()?, from.u32()?);
+    let upto = from.id()?;
+    let offset = from.u64()?;
+    let segment = from.u64()?;
+    let segment_len = from.u64()?;
+    let segment_offset = from.u64()?;
+    let count = from.u32()?;
     let terms = (0..count).map(|_| from.id()).collect::<Option<_>>()?;
     Some(Moved { upto, offset, segment, segment_len, segment_offset, terms })
 }
 
-/// Encodes a checkpoint as it stands in install records and checkpoint files.
+/// Encodes a checkpoint for install records and checkpoint files.
 pub(super) fn put_checkpoint(out: &mut BytesMut, checkpoint: &Checkpoint) {
     put_id(out, checkpoint.last);
     out.put_u64_le(checkpoint.offset);
@@ -277,6 +282,7 @@ fn put_table(out: &mut BytesMut, table: &Table) {
             out.put_u64_le(*position);
         }
     }
+
     put_count(out, table.groups.len());
     for (group, hard) in &table.groups {
         out.put_u64_le(group.0);
@@ -286,6 +292,7 @@ fn put_table(out: &mut BytesMut, table: &Table) {
         put_option(out, hard.purged.as_ref(), |out, id| put_id(out, *id));
         put_option(out, hard.moved.as_ref(), put_moved);
     }
+
     put_count(out, table.notes.len());
     for (key, value) in &table.notes {
         put_bytes(out, key.as_bytes());
@@ -294,16 +301,20 @@ fn put_table(out: &mut BytesMut, table: &Table) {
 }
 
 fn take_table(from: &mut Take) -> Option<Table> {
-    let (files, damages) = (from.pairs()?, from.pairs()?);
+    let files = from.pairs()?;
+    let damages = from.pairs()?;
+
     let mut groups = BTreeMap::new();
     for _ in 0..from.u32()? {
-        let (group, replica) = (GroupId(from.u64()?), ReplicaId(from.u64()?));
+        let group = GroupId(from.u64()?);
+        let replica = ReplicaId(from.u64()?);
         let vote = from.option(Take::bytes)?;
         let faulty = from.option(Take::text)?;
         let purged = from.option(Take::id)?;
         let moved = from.option(take_moved)?;
         groups.insert(group, Hard { replica, vote, faulty, purged, moved, applied: None });
     }
+
     let mut notes = BTreeMap::new();
     for _ in 0..from.u32()? {
         notes.insert(from.text()?, from.bytes()?);
@@ -311,7 +322,7 @@ fn take_table(from: &mut Take) -> Option<Table> {
     Some(Table { files, damages, groups, notes })
 }
 
-/// Reader of encoded fields; its methods give `None` when the bytes end too early.
+/// Reader of encoded fields; its methods return `None` when the bytes end too early.
 pub(super) struct Take(pub(super) Bytes);
 
 impl Take {
@@ -356,7 +367,11 @@ mod tests {
                 continue;
             }
             for cut in 0..bytes.len() {
-                assert_eq!(Record::decode(record.kind(), bytes.slice(..cut)), None, "{record:?} cut at {cut}");
+                assert_eq!(
+                    Record::decode(record.kind(), bytes.slice(..cut)),
+                    None,
+                    "{record:?} truncated to {cut} bytes"
+                );
             }
         }
     }

@@ -1,17 +1,17 @@
 //! Recovery of the write-ahead log at start.
 //!
 //! ```text
-//!  newest file whose first frame is a table ─▶ which older files count, and where each ends
-//!  older files, ascending ─▶ replay; what does not verify is damage: all of it was synced
-//!  newest file            ─▶ replay; its last frame, if it does not verify, is torn: cut
-//!                            if it verifies but nothing is behind it: maybe in memory only: what came of it goes to a new file
+//!  newest file whose first frame is a table ─▶ which older files are live, and where each ends
+//!  older files, ascending ─▶ replay; all of it was synced, so invalid data is damage
+//!  newest file            ─▶ replay; an invalid last frame is a torn write and is discarded
+//!                            a valid last frame may not be synced yet, so its effects are copied to a new file
 //! ```
 //! Old files are never appended to. The unproven last frame (the *tail*) is copied to the new file and then ignored in
 //! the old one.
 //!
 //! * **Invariant:** files after the newest one with a table hold nothing that was acknowledged. None of them may be
-//!   missing, up to the highest sequence in the folder or in `wal/newest`: a missing file may have held acknowledged
-//!   data.
+//!   missing, up to the highest sequence in the WAL directory or in `wal/newest`: a missing file may have held
+//!   acknowledged data.
 //!
 //! A *frame* is the data of one flush. A *table* is the record with the hard state of all groups that starts each file.
 //! A file's *sequence* is the number in its name.
@@ -54,7 +54,7 @@ pub(super) struct Recovered {
     pub(super) spares: Vec<String>,
 }
 
-/// Listing of the WAL's folder: the sequences of its WAL files, and the paths of spare files that wait for reuse.
+/// Listing of the WAL directory: the sequences of its WAL files, and the paths of spare files that wait for reuse.
 struct Names {
     sequences: Vec<u64>,
     spares: Vec<String>,
@@ -76,7 +76,8 @@ async fn names(disk: &dyn Disk) -> io::Result<Names> {
 /// Reads a whole WAL file and scans it for frames; returns the scan and the open file.
 async fn load(disk: &dyn Disk, id: DirectoryId, sequence: u64) -> Result<(Scan, Arc<dyn File>), OpenError> {
     let file = disk.open(&walfiles::path(sequence), false).await?;
-    let (seed, len) = (Seed::new(id, sequence), usize::try_from(file.len().await?).unwrap_or(usize::MAX));
+    let seed = Seed::new(id, sequence);
+    let len = usize::try_from(file.len().await?).unwrap_or(usize::MAX);
     let mut scanned = scan(seed, sequence, &file.read_at(0, len).await?);
     if !scanned.is_good() {
         // Torn or damaged, or only wrong in the page cache: read again from the disk itself.
@@ -89,7 +90,7 @@ async fn load(disk: &dyn Disk, id: DirectoryId, sequence: u64) -> Result<(Scan, 
     }
 }
 
-/// Replays the files in the WAL's folder. `fresh`: the directory was never used, so there is nothing to replay.
+/// Replays the files in the WAL directory. `is_new`: the data directory was never used, so there is nothing to replay.
 pub(super) async fn recover(disk: &dyn Disk, id: DirectoryId, fresh: bool, env: &Env) -> Result<Recovered, OpenError> {
     let Names { sequences, spares } = names(disk).await?;
     let mut out = Recovered {
@@ -103,23 +104,27 @@ pub(super) async fn recover(disk: &dyn Disk, id: DirectoryId, fresh: bool, env: 
         junk: Vec::new(),
         spares,
     };
+
     if fresh {
         out.junk = sequences.into_iter().map(walfiles::path).collect();
         return Ok(out);
     }
+
     let Some((mut scan, file, table)) = newest(disk, id, &sequences, &mut out.replay).await? else {
-        let why = format!("none of its {} files starts with a table", sequences.len());
+        let why = format!("none of its {} files starts with a valid state table", sequences.len());
         return Err(OpenError::Damaged { file: "the write-ahead log".into(), why });
     };
     out.older_files(disk, id, &sequences, &scan, &table).await?;
     out.newest_file(&mut scan, file);
-    // Each file's name was durable before the next file was made, so none may be missing up to the newest name.
+
+    // Each file's name was durable before the next file was created, so none may be missing up to the newest name.
     let noted = walfiles::newest(disk, id).await?;
     let top = noted.into_iter().chain(sequences.last().copied()).max().unwrap_or(0);
     if let Some(missing) = (scan.sequence + 1..=top).find(|sequence| sequences.binary_search(sequence).is_err()) {
         out.replay.damaged_directory(missing, 0, "the newest file is missing");
     }
     out.next_sequence = top + 1;
+
     let live: Vec<u64> = out.files.iter().map(|(sequence, ..)| *sequence).collect();
     out.junk = sequences.iter().filter(|s| !live.contains(s)).map(|s| walfiles::path(*s)).collect();
     out.replay.finish(|| DirectoryId(env.random_u64()));
@@ -139,6 +144,7 @@ async fn newest(
             Some(Element::Frame(frame)) if frame.at == 0 => frame.table(),
             _ => None,
         };
+
         match first {
             Some(Record::Table(table)) => {
                 // A first frame that is torn was never part of the log, table or not.
@@ -182,15 +188,21 @@ impl Recovered {
         if let Some(Element::Frame(frame)) = scan.elements.last()
             && !frame.is_good()
         {
-            tracing::info!(file = scan.sequence, at = frame.at, "a torn flush is cut: it was never acknowledged");
+            tracing::info!(
+                file = scan.sequence,
+                position = frame.at,
+                "discarding torn WAL frame, which was never acknowledged"
+            );
             self.sync_seq = frame.sync_seq;
             proven = Some(frame.at);
             scan.elements.pop();
         }
+
         self.replay.file(scan, None);
         let Some(Element::Frame(last)) = scan.elements.last() else { return };
         self.sync_seq = self.sync_seq.max(last.sync_seq);
         self.digest = last.digest;
+
         let end = proven.unwrap_or(if last.items.is_empty() { last.end } else { last.at });
         if end == last.at {
             self.tail = tail(last);
@@ -212,6 +224,7 @@ impl Recovered {
             let known = self.replay.groups.get(&GroupId(group)).filter(|known| known.hard.faulty.is_none());
             known.filter(|_| group != NO_GROUP)
         };
+
         let mut carried: Vec<((u64, u64, u64), Raw)> = Vec::new();
         for group in tail.iter().map(|(group, ..)| *group).collect::<BTreeSet<_>>() {
             let Some(known) = good(group) else { continue };
@@ -226,24 +239,29 @@ impl Recovered {
             }
             carried.extend(records.iter().map(|record| ((group, 0, 0), Raw::of(Some(GroupId(group)), record))));
         }
+
         for (group, start, len, raw) in &tail {
             let (Some(known), kind::APPEND | kind::CARRY) = (good(*group), raw.kind) else { continue };
             let here = |entry: &&Known| in_tail(entry) && (*start..start + len).contains(&entry.position);
             for run in runs(known.entries.values().filter(here)) {
-                let (first, last) = (run[0], run[run.len() - 1]);
+                let first = run[0];
+                let last = run[run.len() - 1];
                 let range = first.position..last.position + last.head.size();
-                let at = |position: u64| usize::try_from(position - start).expect("within a record in memory");
+                let at =
+                    |position: u64| usize::try_from(position - start).expect("position within a record fits in usize");
                 let parts = vec![raw.parts[0].slice(at(range.start)..at(range.end))];
-                let (first, end) = (first.head.id.index, last.head.id.index + 1);
+                let first = first.head.id.index;
+                let end = last.head.id.index + 1;
                 let raw = Raw { group: *group, kind: kind::CARRY, first, end, parts };
                 carried.push(((*group, range.start, range.end - range.start), raw));
             }
         }
+
         carried.into_iter().unzip()
     }
 
-    /// Updates entry locations after the tail was copied: the record at `was[i]` in file `from` is at `starts[i]` in
-    /// file `now`.
+    /// Updates entry locations after the tail was copied: the record at `old_locations[i]` in `old_file` is now at
+    /// `new_positions[i]` in `new_file`.
     pub(super) fn relocate(&mut self, was: &[(u64, u64, u64)], from: u64, now: u64, starts: &[u64]) {
         for ((group, start, len), to) in was.iter().zip(starts) {
             self.replay.relocate(GroupId(*group), (from, *start, *len), (now, *to));

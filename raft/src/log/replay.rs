@@ -1,4 +1,4 @@
-//! Replay of WAL records into the state of the groups and of the data directory's notes (small key-value pairs).
+//! Replay of WAL records into the state of the groups and of the data directory's metadata (small key-value pairs).
 //!
 //! A *frame* is the data of one flush. A *faulty* group has damaged data and is not opened.
 
@@ -11,12 +11,12 @@ use crate::{DirectoryId, GroupId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Key of the note that describes damage to the directory as a whole.
+/// Metadata key of the description of damage to the directory as a whole.
 pub(super) const DAMAGED: &str = "log.damaged";
-/// Key of the note with the id that the directory was given after it was found damaged as a whole.
+/// Metadata key of the id that the directory was given after it was found damaged as a whole.
 pub(super) const LIFE: &str = "log.life";
 
-/// State of groups and notes after the records replayed so far.
+/// State of groups and metadata after the records replayed so far.
 #[derive(Default)]
 pub(super) struct Replay {
     pub(super) groups: BTreeMap<GroupId, Replayed>,
@@ -37,7 +37,7 @@ pub(super) struct Replayed {
     pub(super) installed: Option<super::Checkpoint>,
 }
 
-/// Head and location of an entry that the replay found in a WAL file.
+/// Header and location of an entry that the replay found in a WAL file.
 #[derive(Clone, Copy)]
 pub(super) struct Known {
     pub(super) head: EntryHead,
@@ -48,7 +48,8 @@ pub(super) struct Known {
 impl Known {
     /// Whether `next` directly follows this entry, by index and by position in the same file.
     pub(super) fn is_before(&self, next: &Known) -> bool {
-        let (here, there) = (self.head.id.index + 1, self.position + self.head.size());
+        let here = self.head.id.index + 1;
+        let there = self.position + self.head.size();
         self.file == next.file && (here, there) == (next.head.id.index, next.position)
     }
 }
@@ -72,6 +73,7 @@ impl Replay {
                 }
             }
         }
+
         if let Some(limit) = limit
             && end != limit
         {
@@ -81,7 +83,7 @@ impl Replay {
 
     fn frame(&mut self, file: u64, frame: &Frame) {
         if !frame.footer {
-            tracing::warn!(file, at = frame.at, "a WAL frame's footer does not verify; its directory and records do");
+            tracing::warn!(file, position = frame.at, "WAL frame has an invalid footer but valid header and records");
         }
         for i in 0..frame.items.len() {
             self.record(file, frame, i);
@@ -97,10 +99,12 @@ impl Replay {
         let group = group_of(item);
         let replica = group.and_then(|g| self.groups.get(&g)).map(|g| g.hard.replica);
         let parsed = if frame.bad.contains(&i) { None } else { frame.parsed(i, replica) };
+
         if let (Some(group), None, Some(_)) = (group, replica, &self.all_faulty) {
             // The record that created the group may be in the damaged frame.
             self.groups.entry(group).or_default();
         }
+
         match (group, parsed) {
             (Some(group), Some(parsed)) => self.apply(group, parsed, file),
             (None, Some(Parsed::Record(record))) => self.apply_directory(record),
@@ -146,7 +150,8 @@ impl Replay {
             if known.hard.replica != hard.replica {
                 *known = Replayed::default();
             }
-            let (faulty, applied) = (known.hard.faulty.take(), known.hard.applied);
+            let faulty = known.hard.faulty.take();
+            let applied = known.hard.applied;
             known.hard = Hard { applied, ..hard };
             known.hard.faulty = known.hard.faulty.take().or(faulty);
             // An installed checkpoint above the purge point is of an earlier replica of the same id.
@@ -159,7 +164,7 @@ impl Replay {
         if self.known_damages.contains(&place) {
             return;
         }
-        tracing::error!(%group, why, "the group is faulty");
+        tracing::error!(%group, why, "Raft group is faulty");
         self.damages.push(place);
         let known = self.groups.entry(group).or_default();
         known.hard.faulty.get_or_insert(why);
@@ -168,14 +173,14 @@ impl Replay {
     /// Reports damage after which no group of the directory can be trusted.
     pub(super) fn damaged_directory(&mut self, file: u64, at: u64, what: &str) {
         if !self.known_damages.contains(&(file, at)) {
-            tracing::error!(file, at, what, "the directory's write-ahead log is damaged: all its groups are faulty");
+            tracing::error!(file, at, what, "WAL is damaged: all Raft groups in the data directory are faulty");
             self.damages.push((file, at));
             self.all_faulty.get_or_insert_with(|| format!("WAL file {file:016x} at {at}: {what}"));
         }
     }
 
-    /// Ends the replay and marks groups that must not be opened as faulty. After damage to the directory as a whole it
-    /// is unknown which replicas were created in it, so the directory gets a new id, which `life` returns.
+    /// Finishes the replay and marks groups that must not be opened as faulty. After damage to the directory as a whole
+    /// it is unknown which replicas were created in it, so the directory gets a new id, which `new_id` returns.
     pub(super) fn finish(&mut self, life: impl FnOnce() -> DirectoryId) {
         if let Some(why) = &self.all_faulty {
             self.notes.insert(DAMAGED.into(), why.clone().into());
@@ -191,12 +196,13 @@ impl Replay {
     }
 
     /// Updates the locations of a group's entries whose bytes `from..from + len` of `file` were copied to position `to`
-    /// of `file_now`.
+    /// of `new_file`.
     pub(super) fn relocate(&mut self, group: GroupId, (file, from, len): (u64, u64, u64), (file_now, to): (u64, u64)) {
         let Some(known) = self.groups.get_mut(&group) else { return };
         for entry in known.entries.values_mut() {
             if entry.file == file && (from..from + len).contains(&entry.position) {
-                (entry.file, entry.position) = (file_now, to + (entry.position - from));
+                entry.file = file_now;
+                entry.position = to + (entry.position - from);
             }
         }
     }

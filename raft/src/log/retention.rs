@@ -14,15 +14,20 @@ impl Group {
         if keeps(&first.entry) {
             return Ok(Some(first.stamp.offset));
         }
+
         let end = self.applied().map_or(0, |applied| applied.index + 1);
-        // `keeps` rejects entries up to `old`. Entries from `found` on are accepted or have no records.
-        let (mut old, mut found, mut kept, mut step) = (first.entry.index, end, None, 1);
+        // `keeps` rejects entries up to `low`. Entries from `high` on are accepted or have no records.
+        let mut old = first.entry.index;
+        let mut found = end;
+        let mut kept = None;
+        let mut step = 1;
         while old + 1 < found {
             let probe = if kept.is_none() && found == end { old + step } else { old + (found - old) / 2 };
             let probe = probe.min(found - 1);
             match self.serving(probe, found).await? {
                 Some(applied) if !keeps(&applied.entry) => {
-                    (old, step) = (applied.entry.index, step * 2);
+                    old = applied.entry.index;
+                    step *= 2;
                 }
                 applied => {
                     kept = applied.map(|applied| applied.stamp.offset).or(kept);
@@ -86,7 +91,8 @@ impl Group {
         if segment.len > 0 || segment.damaged {
             return Ok(segment.len);
         }
-        let (common, path) = (self.core.common.clone(), segment.path(self.shared.owner));
+        let common = self.core.common.clone();
+        let path = segment.path(self.shared.owner);
         let read = move || async move { common.disk.open(&path, false).await?.len().await };
         let len = match self.core.readers.run(For::Consumers, read).await? {
             // The file was deleted, or renamed as damaged, meanwhile.

@@ -38,12 +38,12 @@ pub(super) struct Frame {
     pub(super) sync_seq: u64,
     pub(super) digest: u32,
     pub(super) items: Vec<(Item, u64)>,
-    /// Indexes into `items` of the records that do not verify.
+    /// Indexes into `descriptors` of the records that do not verify.
     pub(super) bad: Vec<usize>,
     pub(super) footer: bool,
-    /// Bytes of the records that hold no entries (votes, truncations and so on), by their index in `items`.
+    /// Bytes of the records that hold no entries (votes, truncations and so on), by their index in `descriptors`.
     pub(super) bytes: BTreeMap<usize, Bytes>,
-    /// Bytes of the records that hold entries, by their index in `items`.
+    /// Bytes of the records that hold entries, by their index in `descriptors`.
     pub(super) entries: BTreeMap<usize, Bytes>,
 }
 
@@ -69,6 +69,7 @@ pub(super) fn scan(seed: Seed, sequence: u64, bytes: &Bytes) -> Scan {
     let mut scan = Scan { sequence, ..Scan::default() };
     let mut at = 0usize;
     let mut before: Option<(u64, u32)> = None;
+
     while at < bytes.len() {
         match frame::parse(seed, &bytes[at..]) {
             Front::Good(header) if continues(before, &header) => {
@@ -98,9 +99,9 @@ fn continues(before: Option<(u64, u32)>, header: &Header) -> bool {
     before.is_none_or(|(sync_seq, digest)| header.sync_seq == sync_seq + 1 && header.before == digest)
 }
 
-/// Finds the position of the next frame past position `at` whose flush number (`sync_seq`) is above `after`.
+/// Finds the next frame past `position` whose flush number (`sync_seq`) is above `last_sync_seq`.
 fn later_frame(seed: Seed, bytes: &Bytes, at: usize, after: u64) -> Option<usize> {
-    let step = usize::try_from(ALIGN).expect("a page");
+    let step = usize::try_from(ALIGN).expect("frame alignment fits in usize");
     let mut probe = at + step;
     while probe < bytes.len() {
         match frame::parse(seed, &bytes[probe..]) {
@@ -123,6 +124,7 @@ fn read(seed: Seed, at: u64, header: &Header, whole: &Bytes) -> Frame {
         bytes: BTreeMap::new(),
         entries: BTreeMap::new(),
     };
+
     for (i, (item, start)) in frame.items.iter().enumerate() {
         let range = usize::try_from(*start).ok().zip(usize::try_from(start + item.len).ok());
         let record = range.filter(|(_, end)| *end <= whole.len()).map(|(start, end)| whole.slice(start..end));
@@ -131,7 +133,7 @@ fn read(seed: Seed, at: u64, header: &Header, whole: &Bytes) -> Frame {
                 if matches!(item.kind, kind::APPEND | kind::CARRY) {
                     frame.entries.insert(i, record);
                 } else {
-                    // Copied: votes, notes and checkpoints stay in memory and must not keep the whole file there.
+                    // Copied: votes, metadata and checkpoints stay in memory and must not keep the whole file there.
                     frame.bytes.insert(i, Bytes::copy_from_slice(&record));
                 }
             }
@@ -144,7 +146,7 @@ fn read(seed: Seed, at: u64, header: &Header, whole: &Bytes) -> Frame {
 /// Decoded WAL record: either appended entries or any other kind of record.
 #[derive(Debug)]
 pub(super) enum Parsed {
-    /// Heads of entries, with their positions in the file.
+    /// Headers of entries, with their positions in the file.
     Entries {
         carry: bool,
         entries: Vec<(EntryHead, u64)>,

@@ -5,7 +5,8 @@
 //!  <first index>-<offset>-<term before>.seg, three times 16 hex digits, in groups/<group>-<replica>/
 //!  header  magic u32 | version u16 | 0 ×2 | group u64 | replica u64 | first u64 | offset u64 | crc u32 | 0 ×20
 //!  entry   len u32 | note len u32 | kind u8 | 0 ×7 | term u64 | index u64 | offset u64 | offset_end u64
-//!          | max_timestamp i64 | payload crc u32 | head crc u32 (over head and note, seeded by the owner) | note | payload
+//!          | max_timestamp i64 | payload crc u32 | header crc u32 (over header and note, seeded by the owner)
+//!          | note | payload
 //! ```
 //! Each write starts on a 4 KiB boundary, so an entry begins either where the previous one ended or at the next block.
 //! Files of version 1 have no such gaps, unless a later release appended to them.
@@ -13,7 +14,7 @@
 //! is derived data: if it is missing or does not verify, the index is rebuilt from the segment.
 //!
 //! * **Invariant:** no block of a segment is written again once it was synced: the entries in it may be the only copy.
-//! * **Invariant:** a segment is never truncated below its recorded length; bytes behind that do not count.
+//! * **Invariant:** a segment is never truncated below its recorded length; bytes past that length are ignored.
 //! * **Invariant:** boundaries come from the apply loop, so they are equal on all replicas.
 
 use super::{
@@ -57,12 +58,12 @@ pub(super) struct Segment {
     pub(super) damaged: bool,
 }
 
-/// Folder of a replica's files.
+/// Directory of a replica's files.
 pub(super) fn folder(owner: Owner) -> String {
     format!("{GROUPS}/{:016x}-{:016x}", owner.group.0, owner.replica.0)
 }
 
-/// Parses the path of a replica's folder; `None` for other paths.
+/// Parses the path of a replica's directory; `None` for other paths.
 pub(super) fn owner(path: &str) -> Option<Owner> {
     let (group, replica) = path.strip_prefix(GROUPS)?.strip_prefix('/')?.split_once('-')?;
     let number = |digits| u64::from_str_radix(digits, 16).ok();
@@ -95,7 +96,9 @@ impl Segment {
     pub(super) fn parse(name: &str) -> Option<Self> {
         let (name, damaged) = name.strip_suffix(ASIDE).map_or((name, false), |name| (name, true));
         let mut parts = name.strip_suffix(".seg")?.split('-').map(|part| u64::from_str_radix(part, 16).ok());
-        let (first, offset, term) = (parts.next()??, parts.next()??, parts.next()??);
+        let first = parts.next()??;
+        let offset = parts.next()??;
+        let term = parts.next()??;
         let base = first.checked_sub(1).map(|index| LogId { term, index });
         parts.next().is_none().then_some(Self { first, base, offset, len: 0, index: None, damaged })
     }
@@ -103,7 +106,8 @@ impl Segment {
     /// Whether `entries` are exactly the content of this segment, given the segment `next` that follows it: their
     /// indexes, terms and offsets must lead without a gap from the start of this segment to the start of `next`.
     pub(super) fn is_whole(&self, next: &Segment, entries: &[Applied]) -> bool {
-        let (mut last, mut offset) = (self.base, self.offset);
+        let mut last = self.base;
+        let mut offset = self.offset;
         for Applied { entry, stamp } in entries {
             let index = last.map_or(0, |last| last.index + 1);
             let continues = (entry.index, stamp.index, stamp.offset) == (index, index, offset)
@@ -112,7 +116,8 @@ impl Segment {
             if !continues {
                 return false;
             }
-            (last, offset) = (Some(LogId { term: entry.term, index }), stamp.offset_end);
+            last = Some(LogId { term: entry.term, index });
+            offset = stamp.offset_end;
         }
         !entries.is_empty() && (last, offset) == (next.base, next.offset)
     }
@@ -148,17 +153,17 @@ fn check_header(bytes: &[u8], owner: Owner, segment: &Segment, path: &str) -> io
     )))
 }
 
-/// Appends an encoded applied entry to `parts`: its head with the note, then the payload's parts. Returns the encoded
+/// Appends an encoded applied entry to `parts`: its header with the note, then the payload's parts. Returns the encoded
 /// length in bytes.
 pub(super) fn encode(owner: Owner, applied: &Applied, parts: &mut Vec<Bytes>) -> u64 {
     encode_with(owner, applied, payload_crc(&applied.entry.payload), parts)
 }
 
-/// Encodes an applied entry as `encode` does, but with the CRC that its payload had when it was appended, so that
+/// Encodes an applied entry as `encode_entry` does, but with the CRC that its payload had when it was appended, so that
 /// damage in memory since then is detected on reading.
 pub(super) fn encode_with(owner: Owner, applied: &Applied, payload_crc: u32, parts: &mut Vec<Bytes>) -> u64 {
     let Applied { entry, stamp } = applied;
-    let len = |bytes: usize| u32::try_from(bytes).expect("an entry is far below 4 GiB");
+    let len = |bytes: usize| u32::try_from(bytes).expect("entry length fits in u32");
     let mut out = BytesMut::with_capacity(ENTRY + stamp.note.len());
     out.put_u32_le(len(entry.payload.len()));
     out.put_u32_le(len(stamp.note.len()));
@@ -170,9 +175,11 @@ pub(super) fn encode_with(owner: Owner, applied: &Applied, payload_crc: u32, par
     out.put_u64_le(stamp.offset_end);
     out.put_i64_le(stamp.max_timestamp);
     out.put_u32_le(payload_crc);
+
     let crc = crc32c::crc32c_append(crc32c::crc32c_append(owner.seed(), &out), &stamp.note);
     out.put_u32_le(crc);
     out.extend_from_slice(&stamp.note);
+
     parts.push(out.freeze());
     parts.extend(entry.payload.parts().iter().cloned());
     (ENTRY + stamp.note.len() + entry.payload.len()) as u64
@@ -193,7 +200,7 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// Opens a cursor at the byte `position` of an entry (0: the first entry). If the segment is `open`, only its
+    /// Opens a cursor at the byte `position` of an entry (0: the first entry). If the segment is open, only its
     /// synced length is read.
     pub(super) async fn open(
         disk: &dyn Disk,
@@ -207,11 +214,13 @@ impl Cursor {
             io::ErrorKind::NotFound => damaged(format!("{path} is missing")),
             _ => error,
         })?;
+
         let len = file.len().await?;
         if open && len < segment.len {
             return Err(damaged(format!("{path} has {len} bytes, {} were synced", segment.len)));
         }
         let end = if open { segment.len } else { len };
+
         check_header(&file.read_at(0, 64).await?, owner, segment, &path)?;
         let position = position.max(HEADER);
         Ok(Self { file, owner, path, position, end, sealed: !open, buffer: Bytes::new(), last: None })
@@ -234,7 +243,8 @@ impl Cursor {
 
     /// Returns the unverified payload length of the next entry, without reading the payload; 0 at the end.
     pub(super) async fn peek_len(&self) -> io::Result<usize> {
-        let gap = usize::try_from(self.position.next_multiple_of(BLOCK) - self.position).expect("below a block");
+        let gap = usize::try_from(self.position.next_multiple_of(BLOCK) - self.position)
+            .expect("padding is shorter than a block");
         let need = gap + size_of::<u32>();
         let mut head = match self.buffer.len() < need && self.position < self.end {
             true => self.file.read_at(self.position, need).await?,
@@ -269,13 +279,15 @@ impl Cursor {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
             other => return other.map(Some),
         };
+
         let next = self.position.next_multiple_of(BLOCK);
         let Some(last) = self.last.filter(|_| next > self.position) else { return Err(error) };
         if next >= self.end {
             // A sealed segment may end with padding. The caller checks that no entry is missing.
             return if self.sealed { Ok(None) } else { Err(error) };
         }
-        let gap = usize::try_from(next - self.position).expect("below a block");
+
+        let gap = usize::try_from(next - self.position).expect("padding is shorter than a block");
         self.buffer.advance(gap.min(self.buffer.len()));
         self.position = next;
         match self.entry().await {
@@ -288,26 +300,33 @@ impl Cursor {
     async fn entry(&mut self) -> io::Result<(Applied, u64)> {
         self.fill(ENTRY).await?;
         let mut head = self.buffer.slice(..ENTRY);
-        let (len, note) = (head.get_u32_le() as usize, head.get_u32_le() as usize);
+        let len = head.get_u32_le() as usize;
+        let note = head.get_u32_le() as usize;
         self.fill(ENTRY.saturating_add(note)).await?;
+
         let crc = crc32c::crc32c_append(self.owner.seed(), &self.buffer[..ENTRY - 4]);
         let crc = crc32c::crc32c_append(crc, &self.buffer[ENTRY..ENTRY + note]);
         if (&self.buffer[ENTRY - 4..ENTRY]).get_u32_le() != crc {
             return Err(self.bad("does not verify"));
         }
+
         self.fill((ENTRY + note).saturating_add(len)).await?;
         let kind = head.get_u8();
         head.advance(7);
-        let (term, index, offset, offset_end) =
-            (head.get_u64_le(), head.get_u64_le(), head.get_u64_le(), head.get_u64_le());
+        let term = head.get_u64_le();
+        let index = head.get_u64_le();
+        let offset = head.get_u64_le();
+        let offset_end = head.get_u64_le();
         let max_timestamp = head.get_i64_le();
         if index >= INDEX_END {
             return Err(self.bad("has an index that no log has"));
         }
+
         let payload = self.buffer.slice(ENTRY + note..ENTRY + note + len).into();
         if !same_crc(head.get_u32_le(), payload_crc(&payload)) {
             return Err(self.bad("has a payload that does not verify"));
         }
+
         let note_bytes = self.buffer.slice(ENTRY..ENTRY + note);
         let start = self.position;
         self.position += (ENTRY + note + len) as u64;

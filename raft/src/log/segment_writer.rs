@@ -1,10 +1,10 @@
 //! Moves applied entries from the write-ahead log (WAL) into segments, and records that in the WAL.
 //!
 //! ```text
-//!  applied, not moved ─▶ bytes (memory, else WAL) ─▶ segment file, synced ─▶ slots: Segment ─▶ Moved record, synced
+//!  applied, not moved ─▶ bytes (memory, else WAL) ─▶ segment file, synced ─▶ slots: Segment ─▶ WAL record, synced
 //!                                       at a boundary: base checkpoint of the next segment ─┘
 //! ```
-//! * **Invariant:** a `Moved` record is queued only after the entries that it names are synced in segments.
+//! * **Invariant:** a `MovedToSegments` record is queued only after the entries that it names are synced in segments.
 //! * **Invariant:** no segment goes past a boundary whose base checkpoint is not written.
 //!
 //! A *slot* is an entry's state in memory, with its location. A segment's *base checkpoint* is the state machine's
@@ -78,10 +78,12 @@ fn next_batch(state: &State) -> Option<Batch> {
     if state.gone {
         return None;
     }
+
     let from = state.moved.map_or(0, |m| m.index + 1);
     let applied = state.applied.map_or(0, |a| a.index + 1);
     let boundary = state.seals.front();
     let end = boundary.map_or(applied, |b| applied.min(b.last.index + 1));
+
     let mut items = Vec::new();
     let mut bytes = 0;
     let slots = (from..end).map_while(|index| state.slot(index));
@@ -93,6 +95,7 @@ fn next_batch(state: &State) -> Option<Batch> {
         }
         items.push(item(slot, stamp, file, position));
     }
+
     let upto = from + items.len() as u64;
     let seal = boundary.filter(|b| b.last.index + 1 == upto).cloned();
     let segment = state.segments.last().cloned()?;
@@ -112,7 +115,7 @@ async fn fill(common: &Common, shared: &Shared, batch: &mut Batch) -> io::Result
     let colds: Vec<Cold> = batch.items.iter().filter_map(|item| item.cold).collect();
     let mut read = reader::read_wal(common, shared, &colds).await?.into_iter();
     for item in batch.items.iter_mut().filter(|item| item.cold.is_some()) {
-        item.applied.entry = read.next().expect("one entry for each place");
+        item.applied.entry = read.next().expect("one entry is read per WAL location");
     }
     Ok(())
 }
@@ -128,9 +131,11 @@ async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()>
         common.disk.sync_directory(GROUPS).await?;
     }
     let file = common.disk.open(&path, true).await?;
+
     // Synced blocks are never written again: a write that fails half-way would damage the entries in them.
     let start = segment.len.next_multiple_of(BLOCK);
-    let (mut parts, mut position) = (Vec::new(), start);
+    let mut parts = Vec::new();
+    let mut position = start;
     if new {
         parts.push(segment::header(shared.owner, &segment));
         position = HEADER;
@@ -140,14 +145,16 @@ async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()>
         added.push((item.applied.stamp.clone(), position));
         position += segment::encode_with(shared.owner, &item.applied, item.payload_crc, &mut parts);
     }
+
     let len = if parts.is_empty() { segment.len } else { position };
     if !parts.is_empty() {
         // Written with direct I/O: entries that are read soon are in the log's own cache.
         parts.push(padding(position));
         file.write_blocks(start, &parts).await?;
     }
+
     // An earlier process may have written further without recording it. A sealed segment ends with its file, so
-    // whole surplus blocks are cut off.
+    // whole surplus blocks are truncated.
     let is_cut = seal.is_some() && file.len().await? > len.next_multiple_of(BLOCK);
     if is_cut {
         file.set_len(len.next_multiple_of(BLOCK)).await?;
@@ -155,9 +162,11 @@ async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()>
     if is_cut || !parts.is_empty() {
         file.sync().await?;
     }
+
     if new {
         common.disk.sync_directory(&segment::folder(shared.owner)).await?;
     }
+
     publish(shared, restarts, len, &added);
     match seal {
         Some(base) => close(common, shared, restarts, base, file.len().await?).await,
@@ -168,7 +177,7 @@ async fn write(common: &Common, shared: &Shared, batch: Batch) -> io::Result<()>
 /// Returns the zeros that pad a write from `position` to the end of its disk block.
 fn padding(position: u64) -> Bytes {
     let len = position.next_multiple_of(BLOCK) - position;
-    vec![0; usize::try_from(len).expect("below a block")].into()
+    vec![0; usize::try_from(len).expect("padding is shorter than a block")].into()
 }
 
 fn publish(shared: &Shared, restarts: u32, len: u64, added: &[(Stamp, u64)]) {
@@ -176,12 +185,13 @@ fn publish(shared: &Shared, restarts: u32, len: u64, added: &[(Stamp, u64)]) {
     if state.restarts != restarts {
         return;
     }
-    let open = state.segments.last_mut().expect("one is open");
+    let open = state.segments.last_mut().expect("a log always has an open segment");
     open.len = len;
     if let Some(index) = &mut open.index {
         let index: &mut SparseIndex = Arc::make_mut(index);
         added.iter().for_each(|(stamp, position)| index.add(stamp, *position));
     }
+
     for (stamp, _) in added {
         if let Some(slot) = state.slot_mut(stamp.index) {
             slot.place = Place::Segment;
@@ -198,14 +208,17 @@ fn publish(shared: &Shared, restarts: u32, len: u64, added: &[(Stamp, u64)]) {
 async fn close(common: &Common, shared: &Shared, restarts: u32, base: Checkpoint, bytes: u64) -> io::Result<()> {
     let next = Segment::behind(Some(base.last), base.offset);
     checkpoint::write(&*common.disk, shared.owner, &next.base_path(shared.owner), &base).await?;
+
     let closed = {
         let state = shared.state();
         if state.restarts != restarts {
             return Ok(());
         }
-        state.segments.last().cloned().expect("one is open")
+        state.segments.last().cloned().expect("a log always has an open segment")
     };
-    let (folder, path) = (segment::folder(shared.owner), closed.index_path(shared.owner));
+
+    let folder = segment::folder(shared.owner);
+    let path = closed.index_path(shared.owner);
     match &closed.index {
         // Derived data: after a crash the file may be missing, but never incomplete.
         Some(index) => write_whole(&*common.disk, &folder, &path, index.encode(closed.first, bytes)).await?,
@@ -215,6 +228,7 @@ async fn close(common: &Common, shared: &Shared, restarts: u32, base: Checkpoint
             common.disk.sync_directory(&folder).await?;
         }
     }
+
     let mut state = shared.state();
     if state.restarts == restarts {
         state.seals.pop_front();
@@ -234,7 +248,7 @@ async fn record(core: &Core, shared: &Shared) -> io::Result<()> {
         let state = shared.state();
         let (Some(upto), false) = (state.moved, state.gone) else { return Ok(()) };
         recorded = upto;
-        let open = state.segments.last().expect("one is open");
+        let open = state.segments.last().expect("a log always has an open segment");
         let moved = Moved {
             upto,
             offset: state.moved_offset,
@@ -245,6 +259,7 @@ async fn record(core: &Core, shared: &Shared) -> io::Result<()> {
         };
         core.queue(Body::Record(Some(shared.owner.group), Record::Moved(moved)), done)
     };
+
     match queued {
         Ok(()) => {
             wait.await.unwrap_or_else(|_| Err(super::io::closed()))?;

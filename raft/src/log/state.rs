@@ -1,4 +1,4 @@
-//! State of one group in memory: place, stamp and cached payload of each entry.
+//! State of one group in memory: location, stamp and cached payload of each entry.
 //!
 //! ```text
 //!   segments (on disk)      slots (one per entry)
@@ -49,7 +49,7 @@ impl Shared {
         let mut state = self.state();
         if state.fault.is_none() {
             let Owner { group, replica } = self.owner;
-            tracing::error!(%group, %replica, why, "the replica is faulty");
+            tracing::error!(%group, %replica, why, "replica is faulty");
             observe::faulty(group, replica, &why);
             state.fault = Some(why);
         }
@@ -170,12 +170,13 @@ impl State {
     pub(super) fn push(&mut self, entries: Vec<EncodedEntry>) {
         for entry in entries {
             let id = entry.head.id;
-            assert_eq!(id.index, self.next(), "entries continue the log");
+            assert_eq!(id.index, self.next(), "appended entries must be contiguous");
             assert!(
                 self.last.is_none_or(|last| last.term <= id.term),
-                "terms never fall: {id:?} behind {:?}",
+                "terms must not decrease: {id:?} appended after {:?}",
                 self.last
             );
+
             if self.terms.last().is_none_or(|t| t.term < id.term) {
                 self.terms.push(id);
             }
@@ -200,14 +201,14 @@ impl State {
     pub(super) fn truncate(&mut self, next: u64) {
         assert!(
             self.applied.is_none_or(|a| a.index < next),
-            "what is applied is never truncated: {next}, {:?}",
+            "applied entries must not be truncated: truncating from {next}, applied {:?}",
             self.applied
         );
         if next >= self.next() {
             return;
         }
         self.epoch += 1;
-        self.slots.truncate(usize::try_from(next.saturating_sub(self.first)).expect("as many as there are slots"));
+        self.slots.truncate(usize::try_from(next.saturating_sub(self.first)).expect("slot count fits in usize"));
         self.terms.retain(|id| id.index < next || self.purged == Some(*id));
         self.last = next.checked_sub(1).and_then(|index| self.id_of(index)).or(self.purged);
     }
@@ -220,6 +221,7 @@ impl State {
         self.purged = Some(upto);
         self.terms.retain(|id| id.index > upto.index);
         self.terms.insert(0, upto);
+
         let skip = self.applied.is_none_or(|a| a.index < upto.index);
         if skip {
             self.epoch += 1;
@@ -267,8 +269,9 @@ impl State {
         self.segments = vec![Segment::behind(Some(last), offset)];
     }
 
-    /// Stores the WAL locations of flushed entries from index `first` on: `at` has their positions in `file`, relative
-    /// to `base`. `carried_from` is the retiring file from which they were copied; `None` for new entries.
+    /// Stores the WAL locations of flushed entries from index `first` on: `entry_positions` has their positions in
+    /// `file`, relative to `base`. `carried_from` is the retiring file from which they were copied; `None` for new
+    /// entries.
     pub(super) fn place(
         &mut self,
         first: u64,
@@ -318,14 +321,14 @@ impl State {
                 continue;
             }
             let expected = self.applied.map_or(0, |a| a.index + 1);
-            assert_eq!(stamp.index, expected, "each applied index is noted once, ascending");
+            assert_eq!(stamp.index, expected, "entries must be applied in index order without gaps");
             assert!(
                 stamp.offset <= stamp.offset_end && stamp.offset == self.offset,
-                "offsets continue: {stamp:?}, {}",
+                "offsets must be contiguous: got {stamp:?}, expected offset {}",
                 self.offset
             );
             self.offset = stamp.offset_end;
-            let slot = self.slot_mut(stamp.index).expect("what is applied is in the log");
+            let slot = self.slot_mut(stamp.index).expect("applied entry must be in the log");
             let id = slot.head.id;
             slot.stamp = Some(stamp);
             self.applied = Some(id);

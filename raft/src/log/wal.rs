@@ -1,8 +1,8 @@
 //! The WAL thread: the only writer of WAL files.
 //!
 //! ```text
-//!  wait ─▶ take all that waits ─▶ (rotate) ─▶ one frame ─▶ write ─▶ fdatasync ─▶ places, `Done`s in order ─▶ wait
-//!    └─ idle for `seal_after` with an unsealed flush ─▶ a frame of what was applied since, or of nothing, synced
+//!  wait ─▶ drain queue ─▶ (rotate) ─▶ one frame ─▶ write ─▶ fdatasync ─▶ set locations, `Done`s in order ─▶ wait
+//!    └─ idle for `seal_after` with an unsealed flush ─▶ a synced frame with new `Applied` records, or an empty one
 //! ```
 //! Operations that arrive during a flush form the next frame. There is no batching timer, so a lone append is written
 //! at once.
@@ -33,9 +33,9 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Maximum size of a frame's appends in bytes, unless a single one is larger. `FRAME_RECORDS` limits the number of its
-/// records.
+/// Maximum size of a frame's appends in bytes, unless a single one is larger.
 const FRAME_BYTES: u64 = 8 << 20;
+/// Maximum number of records in a frame.
 const FRAME_RECORDS: usize = 4096;
 /// Number of the newest full files that are not retired yet, since they hold most of the unapplied entries.
 const KEEP_FULL: usize = 1;
@@ -59,7 +59,7 @@ pub(super) struct Wal {
     pub(super) groups: BTreeMap<GroupId, Hard>,
     pub(super) notes: BTreeMap<String, Bytes>,
     pub(super) damages: Vec<(u64, u64)>,
-    /// Sequence below which all files are retired. The last retired file may still be in `common.files` for a moment.
+    /// Sequence below which all files are retired. The last retired file may still be in `context.files` for a moment.
     pub(super) retired: u64,
     pub(super) cache: Cache,
     /// Bytes written since the recycler was last asked to free files, excluding the recycler's own records.
@@ -111,7 +111,8 @@ impl Wal {
         if let Some(error) = &error {
             self.common.fail(error);
         }
-        // Operations that wait or still arrive are answered.
+
+        // Fail the operations that are pending or still arrive.
         loop {
             for op in waiting.drain(..) {
                 (op.done)(Err(error.as_ref().map_or_else(closed, again)));
@@ -127,8 +128,9 @@ impl Wal {
     }
 
     async fn serve(&mut self, ops: &mut mpsc::UnboundedReceiver<Op>, waiting: &mut VecDeque<Op>) -> io::Result<()> {
-        // The first frame was written at the opening and is not sealed yet.
-        let (mut seal_at, mut sealed) = (Some(clock::now() + self.common.options.seal_after), false);
+        // The first frame was written when the directory was opened and is not sealed yet.
+        let mut seal_at = Some(clock::now() + self.common.options.seal_after);
+        let mut sealed = false;
         let mut taken = Vec::new();
         loop {
             if waiting.is_empty() {
@@ -147,15 +149,19 @@ impl Wal {
                 }
                 waiting.extend(taken.drain(..));
             }
+
             self.slow_down().await;
             while let Ok(op) = ops.try_recv() {
                 waiting.push_back(op);
             }
+
             let (batch, end) = take_frame(waiting);
             if !batch.is_empty() {
                 self.flush(batch).await?;
-                (seal_at, sealed) = (Some(clock::now() + self.common.options.seal_after), false);
+                seal_at = Some(clock::now() + self.common.options.seal_after);
+                sealed = false;
             }
+
             match end {
                 None => {}
                 Some(Op { body: Body::Fail(error), done }) => {
@@ -203,11 +209,13 @@ impl Wal {
         let encoded: Vec<Option<Bytes>> = batch.iter().map(encode).collect();
         let mut pieces: Vec<Piece<'_>> =
             batch.iter().zip(&encoded).filter_map(|(op, bytes)| piece(&op.body, bytes.as_ref())).collect();
+
         let body: u64 = pieces.iter().map(|p| p.len).sum();
         let full = self.position + frame::size(pieces.len(), body) > self.common.options.wal_file_bytes;
         let rotated = full && self.position > 0;
         let head = if rotated { self.rotate().await? } else { Vec::new() };
         pieces.splice(0..0, head.iter().map(Raw::piece));
+
         let mut starts = self.write_frame(&pieces).await?;
         starts.drain(..head.len());
         Ok((starts, rotated))
@@ -220,21 +228,24 @@ impl Wal {
         let frame = frame::encode(seed, self.sync_seq + 1, self.digest, pieces);
         self.file.write_blocks(self.position, &frame.parts).await?;
         self.file.sync().await?;
+
         self.sync_seq += 1;
         self.digest = frame.digest;
         let start = self.position;
         self.position += frame.len;
         self.fresh += self.fresh_in(pieces, frame.len);
+
         self.common.files.extend(self.sequence, self.position);
         self.common.gauges.flush_ended(self.sync_seq);
         if self.sync_seq.is_multiple_of(MEASURE_EACH) {
             self.common.measure();
         }
+
         Ok(frame.starts.into_iter().map(|at| start + at).collect())
     }
 
-    /// Writes the first frame of a file: the records of `head`, then those in `raw`. Returns the file position of each
-    /// record in `raw`.
+    /// Writes the first frame of a file: the preamble, then the records in `tail`. Returns the file position of each
+    /// record in `tail`.
     pub(super) async fn write_first(&mut self, raw: &[Raw]) -> io::Result<Vec<u64>> {
         let head = self.head();
         let pieces: Vec<_> = head.iter().chain(raw).map(Raw::piece).collect();
@@ -251,7 +262,7 @@ impl Wal {
             return Ok(());
         }
         self.common.gauges.flush_begins();
-        let body = raw.iter().map(|raw| raw.piece().len).sum();
+        let body = raw.iter().map(|record| record.piece().len).sum();
         let full = self.position + frame::size(raw.len(), body) > self.common.options.wal_file_bytes;
         let rotated = full && self.position > 0;
         if rotated {
@@ -264,9 +275,10 @@ impl Wal {
     }
 
     /// Returns an `Applied` record for each group that has applied entries since its last such record, so that later
-    /// starts refuse to truncate those entries.
+    /// starts reject a truncation of those entries.
     fn applied(&mut self) -> Vec<Raw> {
-        let (mut news, groups) = (Vec::new(), &mut self.groups);
+        let mut news = Vec::new();
+        let groups = &mut self.groups;
         self.applying.retain(|group, shared| {
             let (Some(shared), Some(hard)) = (shared.upgrade(), groups.get_mut(group)) else { return false };
             let (applied, last, gone) = {
@@ -298,7 +310,9 @@ impl Wal {
         let file = walfiles::create(&*self.common.disk, self.common.id, &self.common.spares, next).await?;
         let head = self.head();
         self.common.files.insert(next, file.clone(), 0);
-        (self.sequence, self.file, self.position) = (next, file, 0);
+        self.sequence = next;
+        self.file = file;
+        self.position = 0;
         Ok(head)
     }
 
@@ -328,9 +342,9 @@ impl Wal {
         }
     }
 
-    /// Returns how many of a frame's `len` bytes count towards `fresh`, which triggers the recycler's next round. The
-    /// recycler's own records, and seals that follow only those, do not count: otherwise each round would trigger the
-    /// next, and a long run of unapplied entries would be copied for ever.
+    /// Returns how many of a frame's `len` bytes count towards `bytes_since_retire`, which triggers the recycler's next
+    /// round. The recycler's own records, and seals that follow only those, do not count: otherwise each round would
+    /// trigger the next, and a long run of unapplied entries would be copied for ever.
     fn fresh_in(&self, pieces: &[Piece<'_>], len: u64) -> u64 {
         if pieces.is_empty() {
             return if self.fresh > 0 { len } else { 0 };
@@ -354,7 +368,7 @@ impl Wal {
                     self.take(group, &record);
                     (op.done)(Ok(()));
                 }
-                Body::Close | Body::Fail(_) => unreachable!("ends a frame, is not in one"),
+                Body::Close | Body::Fail(_) => unreachable!("`Close` and `Fail` are never part of a batch"),
             }
         }
         self.cache.shrink();
@@ -400,7 +414,8 @@ fn piece<'a>(body: &'a Body, encoded: Option<&'a Bytes>) -> Option<Piece<'a>> {
         }
         (Body::Record(group, record), Some(bytes)) => {
             let (first, end) = range(record);
-            let (group, parts) = (group.map_or(NO_GROUP, |g| g.0), std::slice::from_ref(bytes));
+            let group = group.map_or(NO_GROUP, |g| g.0);
+            let parts = std::slice::from_ref(bytes);
             Some(Piece { group, kind: record.kind(), first, end, parts, len: bytes.len() as u64 })
         }
         _ => None,
@@ -411,6 +426,7 @@ fn piece<'a>(body: &'a Body, encoded: Option<&'a Bytes>) -> Option<Piece<'a>> {
 fn take_frame(waiting: &mut VecDeque<Op>) -> (Vec<Op>, Option<Op>) {
     let mut batch = Vec::with_capacity(waiting.len().min(FRAME_RECORDS));
     let mut bytes = 0;
+
     while let Some(op) = waiting.pop_front() {
         if matches!(op.body, Body::Close | Body::Fail(_)) {
             return (batch, Some(op));
@@ -422,6 +438,7 @@ fn take_frame(waiting: &mut VecDeque<Op>) -> (Vec<Op>, Option<Op>) {
                 break;
             }
         }
+
         batch.push(op);
         if batch.len() == FRAME_RECORDS {
             break;

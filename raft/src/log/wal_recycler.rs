@@ -33,7 +33,7 @@ use tokio::sync::{mpsc, oneshot};
 /// Time limit for a group's owner to supply a restart checkpoint. A missing checkpoint only makes the next start
 /// slower.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(5);
-/// Pause before an owner whose checkpoint timed out is asked again. Otherwise each WAL file, which all groups share,
+/// Delay before an owner whose checkpoint timed out is asked again. Otherwise each WAL file, which all groups share,
 /// would wait for that owner.
 const SILENT: Duration = Duration::from_secs(60);
 /// Maximum payload bytes that are carried forward in one WAL record, unless a single entry is larger.
@@ -108,9 +108,10 @@ impl WalRecycler {
         for (file, end) in files.iter().filter(|(file, _)| *file <= upto) {
             let core = self.core.upgrade().ok_or_else(closed)?;
             let Some(carried) = self.empty(&core, *file).await? else {
-                tracing::warn!(file, "a WAL file could not be emptied; it stays");
+                tracing::warn!(file, "WAL file still has live entries, postponing recycling");
                 return Ok(());
             };
+
             core.write(None, Record::Retired { next: file + 1 }).await?;
             self.common.files.remove(*file);
             walfiles::recycle(&*self.common.disk, &self.common.spares, *file, *end > usual).await?;
@@ -148,7 +149,9 @@ impl WalRecycler {
         if note_fault(core, shared).await? {
             return Ok(Some(0));
         }
-        let (mut carried, mut rounds) = (0, 0);
+
+        let mut carried = 0;
+        let mut rounds = 0;
         while holds(shared, file) {
             rounds += 1;
             if rounds > ROUNDS {
@@ -169,21 +172,16 @@ impl WalRecycler {
     /// newer than the saved one and all entries that it covers are in segments.
     async fn checkpointed(&self, core: &Core, shared: &Shared) -> io::Result<()> {
         let found = ask(shared).await;
-        if Bug::CheckpointAhead.is_injected()
-            && let Some(found) = &found
-        {
-            self.common.disk.create_directory(&segment::folder(shared.owner)).await?;
-            self.common.disk.sync_directory(super::io::GROUPS).await?;
-            let path = checkpoint::restart_path(shared.owner);
-            checkpoint::write(&*self.common.disk, shared.owner, &path, found).await?;
-        }
+        inject_checkpoint_ahead(&self.common, shared.owner, found.as_ref()).await?;
         move_applied(&self.common, core, shared).await?;
+
         let Some(found) = found else { return Ok(()) };
         let fits = {
             let state = shared.state();
             let newer = state.restart.as_ref().is_none_or(|known| known.last < found.last);
             newer && state.installed.is_none() && !state.gone && state.moved >= Some(found.last)
         };
+
         if fits {
             checkpoint::write(&*self.common.disk, shared.owner, &checkpoint::restart_path(shared.owner), &found)
                 .await?;
@@ -228,13 +226,21 @@ impl WalRecycler {
     }
 }
 
+/// With the injected bug `CheckpointAhead`, saves the restart checkpoint before the entries that it covers are durable.
+async fn inject_checkpoint_ahead(common: &Common, owner: Owner, candidate: Option<&Checkpoint>) -> io::Result<()> {
+    let (true, Some(candidate)) = (Bug::CheckpointAhead.is_injected(), candidate) else { return Ok(()) };
+    common.disk.create_directory(&segment::folder(owner)).await?;
+    common.disk.sync_directory(super::io::GROUPS).await?;
+    checkpoint::write(&*common.disk, owner, &checkpoint::restart_path(owner), candidate).await
+}
+
 /// Returns whether a replica is faulty. If so, records that in the WAL, so that the next start knows it without the
 /// damaged file.
 async fn note_fault(core: &Core, shared: &Shared) -> io::Result<bool> {
     let written = {
         let state = shared.state();
         let Some(why) = state.fault.clone() else { return Ok(false) };
-        // Queued under the lock: behind the replica's removal, the record would mark its successor.
+        // Queued under the lock: after the replica's removal, the record would mark its successor.
         (!state.fault_noted && !state.gone).then(|| core.write(Some(shared.owner.group), Record::Faulty(why)))
     };
     if let Some(written) = written {
@@ -267,7 +273,7 @@ fn holds(shared: &Shared, file: u64) -> bool {
 }
 
 /// Asks the owner for a restart checkpoint, and waits until the log knows that the entries covered by it are applied.
-/// Returns `None` if the owner gives none in time.
+/// Returns `None` if the owner supplies none in time.
 async fn ask(shared: &Shared) -> Option<Checkpoint> {
     let ask = {
         let state = shared.state();
@@ -276,6 +282,7 @@ async fn ask(shared: &Shared) -> Option<Checkpoint> {
         }
         state.checkpointer.clone()?
     };
+
     let (tx, rx) = oneshot::channel();
     ask(tx);
     let wait = async {
@@ -288,6 +295,7 @@ async fn ask(shared: &Shared) -> Option<Checkpoint> {
             moved.await;
         }
     };
+
     let answer = tokio::time::timeout(CHECKPOINT_WAIT, wait).await;
     shared.state().silent_until = answer.is_err().then(|| clock::now() + SILENT);
     answer.ok().flatten()
@@ -322,9 +330,11 @@ async fn queue_carry(
     colds: &[Cold],
     entries: Vec<Entry>,
 ) -> io::Result<()> {
-    let (first, end) = (colds[0].head.id.index, colds[0].head.id.index + colds.len() as u64);
+    let first = colds[0].head.id.index;
+    let end = first + colds.len() as u64;
     let encoded = entry::encode(shared.owner, entries);
     let (done, wait) = waiter();
+
     let queued = {
         let state = shared.state();
         let same = |cold: &Cold| {
@@ -335,6 +345,7 @@ async fn queue_carry(
         if state.gone || !colds.iter().all(same) {
             return Ok(());
         }
+
         let append = Append {
             shared: shared.clone(),
             first,
@@ -348,6 +359,7 @@ async fn queue_carry(
         // Queued under the lock, so that no truncation comes between the check and the record.
         core.queue(Body::Append(append), done)
     };
+
     if let Err(refused) = queued {
         refused.answer();
     }
@@ -365,15 +377,18 @@ pub(super) async fn installed(common: &Common, shared: &Shared, last: LogId) -> 
         };
         (checkpoint, state.restart.as_ref().is_some_and(|restart| restart.last > last))
     };
+
     let owner = shared.owner;
     let folder = segment::folder(owner);
     common.disk.create_directory(&folder).await?;
     common.disk.sync_directory(super::io::GROUPS).await?;
+
     let first = Segment::behind(Some(checkpoint.last), checkpoint.offset);
     checkpoint::write(&*common.disk, owner, &first.base_path(owner), &checkpoint).await?;
     if !newer {
         checkpoint::write(&*common.disk, owner, &checkpoint::restart_path(owner), &checkpoint).await?;
     }
+
     remove_below(common, owner, first.first).await?;
     let mut state = shared.state();
     if state.installed.as_ref() == Some(&checkpoint) {
@@ -391,6 +406,7 @@ async fn remove_below(common: &Common, owner: Owner, first: u64) -> io::Result<(
             common.disk.remove(&format!("{folder}/{name}")).await?;
         }
     }
-    // Synced here: once the WAL file with the install record is gone, nothing else tells old files from new ones.
+    // Synced here: once the WAL file with the install record is gone, nothing else distinguishes old files from new
+    // ones.
     common.disk.sync_directory(&folder).await
 }

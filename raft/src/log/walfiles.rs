@@ -124,7 +124,7 @@ pub(super) async fn newest(disk: &dyn Disk, id: DirectoryId) -> io::Result<Optio
     let noted = noted(disk).await?;
     let ours = noted.filter(|(of, _)| *of == id).map(|(_, sequence)| sequence);
     if ours.is_none() {
-        tracing::warn!("{NEWEST} does not verify: a missing newest file would go unnoticed this time");
+        tracing::warn!(path = NEWEST, "file is missing or invalid: cannot check whether the newest WAL file was lost");
     }
     Ok(ours)
 }
@@ -138,7 +138,8 @@ pub(super) async fn noted(disk: &dyn Disk) -> io::Result<Option<(DirectoryId, u6
     };
     let bytes = file.read_at(0, 64).await?;
     let number = |at: usize| bytes.get(at..at + 8).map_or(0, |mut part| part.get_u64_le());
-    let (id, sequence) = (DirectoryId(number(8)), number(16));
+    let id = DirectoryId(number(8));
+    let sequence = number(16);
     Ok((bytes == encode_newest(id, sequence) && sequence < SEQUENCE_END).then_some((id, sequence)))
 }
 

@@ -1,13 +1,13 @@
-//! Errors of group operations, one type per operation.
+//! Errors of Raft group operations, one type per operation.
 
 use crate::{GroupId, NodeId, ReplicaId};
 use std::time::Duration;
 
-/// Why a group was not opened.
+/// Why a Raft group could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// This node already hosts the group.
-    #[error("group {group} is already open as replica {replica}")]
+    #[error("Raft group {group} is already open as replica {replica}")]
     AlreadyOpen {
         /// The group that was to be opened.
         group: GroupId,
@@ -15,7 +15,7 @@ pub enum OpenError {
         replica: ReplicaId,
     },
     /// The log cannot be opened: another live replica of this group is on this node, or its data is damaged.
-    #[error("group {group}: {source}")]
+    #[error("failed to open the log of Raft group {group}: {source}")]
     Log {
         /// The group that was to be opened.
         group: GroupId,
@@ -23,7 +23,7 @@ pub enum OpenError {
         source: crate::log::CreateError,
     },
     /// The state machine rejected its checkpoint, or Raft its log.
-    #[error("group {group} cannot start: {why}")]
+    #[error("failed to start Raft group {group}: {why}")]
     Start {
         /// The group that was to be opened.
         group: GroupId,
@@ -35,20 +35,20 @@ pub enum OpenError {
 /// Why a read barrier (a quorum's confirmation that this replica still leads) failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BarrierError {
-    /// This replica is not the leader; ask the replica named in `hint`.
-    #[error("this replica does not lead (leader: {hint:?})")]
+    /// This replica is not the leader; retry on the replica named in `hint`.
+    #[error("this replica is not the leader (leader: {hint:?})")]
     NotLeader {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
-    /// No quorum answered in time.
-    #[error("no quorum answered in {after:?}")]
+    /// No quorum responded in time.
+    #[error("timed out after {after:?} waiting for a quorum")]
     NoQuorum {
         /// How long the operation waited.
         after: Duration,
     },
     /// This replica has failed or was closed.
-    #[error("replica is gone: {why}")]
+    #[error("replica is unavailable: {why}")]
     Gone {
         /// Description of the failure.
         why: String,
@@ -58,14 +58,14 @@ pub enum BarrierError {
 /// Why the membership did not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// This replica is not the leader; ask the replica named in `hint`.
-    #[error("this replica does not lead (leader: {hint:?})")]
+    /// This replica is not the leader; retry on the replica named in `hint`.
+    #[error("this replica is not the leader (leader: {hint:?})")]
     NotLeader {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
     /// Another membership change is not committed yet.
-    #[error("another change of this group is under way")]
+    #[error("another membership change of this Raft group is in progress")]
     InProgress,
     /// The requested change is invalid.
     #[error("{why}")]
@@ -74,24 +74,24 @@ pub enum ChangeError {
         why: String,
     },
     /// The change was proposed, but not seen applied in time: it may or may not happen.
-    #[error("not applied after {after:?}")]
+    #[error("membership change timed out after {after:?} and may still be applied")]
     TimedOut {
         /// How long the operation waited.
         after: Duration,
     },
     /// This replica has failed or was closed.
-    #[error("replica is gone: {why}")]
+    #[error("replica is unavailable: {why}")]
     Gone {
         /// Description of the failure.
         why: String,
     },
 }
 
-/// Why leadership was not handed over.
+/// Why a leadership transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// This replica is not the leader; ask the replica named in `hint`.
-    #[error("this replica does not lead (leader: {hint:?})")]
+    /// This replica is not the leader; retry on the replica named in `hint`.
+    #[error("this replica is not the leader (leader: {hint:?})")]
     NotLeader {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
@@ -103,7 +103,7 @@ pub enum TransferError {
         to: ReplicaId,
     },
     /// The failure detector suspects the target's node, or the target's log is too far behind the leader's.
-    #[error("replica {to} is not ready to lead: {why}")]
+    #[error("replica {to} is not ready to become leader: {why}")]
     NotReady {
         /// The target of the transfer.
         to: ReplicaId,
@@ -111,7 +111,7 @@ pub enum TransferError {
         why: String,
     },
     /// The target did not take over in time; the other voters were asked to start an election.
-    #[error("replica {to} did not take over within {after:?}; the others elect")]
+    #[error("leadership transfer to replica {to} timed out after {after:?}; the other voters will elect a leader")]
     TimedOut {
         /// The target of the transfer.
         to: ReplicaId,
@@ -119,14 +119,14 @@ pub enum TransferError {
         after: Duration,
     },
     /// This replica has failed or was closed.
-    #[error("replica is gone: {why}")]
+    #[error("replica is unavailable: {why}")]
     Gone {
         /// Description of the failure.
         why: String,
     },
 }
 
-/// Why a request to another node has no answer.
+/// Why a request to another node got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The request was not sent.
@@ -136,7 +136,7 @@ pub enum RequestError {
         node: NodeId,
     },
     /// The request timed out, and may have been served.
-    #[error("node {node} did not answer within {after:?}")]
+    #[error("request to node {node} timed out after {after:?}")]
     TimedOut {
         /// The node that the request was for.
         node: NodeId,
@@ -144,7 +144,7 @@ pub enum RequestError {
         after: Duration,
     },
     /// The connection broke, or the other side dropped the request; the request may have been served.
-    #[error("node {node} gave no answer: {why}")]
+    #[error("no response from node {node}: {why}")]
     Lost {
         /// The node that the request was for.
         node: NodeId,

@@ -22,19 +22,20 @@ pub trait Owner: Send + Sync + 'static {
 /// An event of a Raft group.
 #[derive(Debug)]
 pub enum Event {
-    /// Committed entries, to be applied in order and answered with one stamp each. Dropping `done` fails this replica.
+    /// Committed entries, to be applied in order and acknowledged with one stamp each. Dropping `done` fails this
+    /// replica.
     Committed {
         /// Consecutive entries, bounded in bytes.
         entries: Vec<Committed>,
-        /// Whether a log segment ends with the last entry. If so, the answer must include the machine's state after
+        /// Whether a log segment ends with the last entry. If so, the response must include the machine's state after
         /// that entry.
         checkpoint_after: bool,
-        /// Channel for the answer.
+        /// Channel for the response.
         done: oneshot::Sender<AppliedAnswer>,
     },
     /// A request for a checkpoint: the machine's state at the last applied entry.
     Checkpoint {
-        /// Channel for the answer; dropping it only skips this checkpoint.
+        /// Channel for the response; dropping it only skips this checkpoint.
         reply: oneshot::Sender<MachineState>,
     },
     /// A request to replace the state machine with a checkpoint.
@@ -45,7 +46,7 @@ pub enum Event {
         offset: u64,
         /// The last entry that the checkpoint includes.
         last: LogId,
-        /// Channel for the answer; sending an error or dropping the channel fails this replica.
+        /// Channel for the response; sending an error or dropping the channel fails this replica.
         done: oneshot::Sender<Result<(), Damaged>>,
     },
     /// A proposal got its log index and was passed to the log's writer; it may not be on disk yet.
@@ -64,7 +65,7 @@ pub enum Event {
     Refused {
         /// The `proposal` number that was passed to `Group::propose`.
         proposal: u64,
-        /// Why the proposal was refused, which also tells whether it may still be applied.
+        /// Why the proposal was rejected, which also determines whether it may still be applied.
         why: Refusal,
     },
     /// Role, term, leader, readiness or membership changed.
@@ -87,7 +88,7 @@ pub struct Committed {
     pub payload: Payload,
 }
 
-/// The answer to [`Event::Committed`].
+/// The response to [`Event::Committed`].
 #[derive(Clone, Debug, Default)]
 pub struct AppliedAnswer {
     /// The stamp (record offsets and highest timestamp) of each entry, in order.
@@ -105,7 +106,7 @@ pub struct MachineState {
     pub offset: u64,
 }
 
-/// The reason why a proposal was refused, or has an unknown outcome.
+/// The reason why a proposal was rejected, or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The proposal is in no log: this replica does not lead, or not in the proposal's term.
@@ -113,7 +114,7 @@ pub enum Refusal {
         /// The leader, if known.
         hint: Option<(ReplicaId, NodeId)>,
     },
-    /// The proposal is in no log: this replica leads, but its leader lease has run out or it is handing over
+    /// The proposal is in no log: this replica leads, but its leader lease has expired or it is transferring
     /// leadership. Propose again after [`super::Group::barrier`].
     NotNow,
     /// The proposal was in the log of a leader that lost its role: it may or may not be applied later.

@@ -50,7 +50,7 @@ impl Group {
     }
 
     /// Makes this replica campaign at once, while the other voters wait for the length of a leader lease. Meant for a
-    /// group that was just [founded](super::RaftHost::found), where no lease can exist.
+    /// group that was just [bootstrapped](super::RaftHost::bootstrap), where no lease can exist.
     pub fn stand_first(&self) {
         self.replica.stand_first();
     }
@@ -66,8 +66,8 @@ impl Group {
         self.replica.set_voters(voters, remove_others).await
     }
 
-    /// Hands leadership to another voter. If `to` has not taken over within `Timing::transfer`, the other voters are
-    /// asked to start an election.
+    /// Transfers leadership to another voter. If `to` has not taken over within `Timing::transfer`, the other voters
+    /// are asked to start an election.
     pub async fn transfer(&self, to: ReplicaId) -> Result<(), TransferError> {
         self.replica.transfer(to).await
     }

@@ -34,9 +34,9 @@ pub struct HostOptions {
     pub boot: BootId,
     /// Timing of heartbeats, elections and failure detection.
     pub timing: Timing,
-    /// Maximum number of unanswered append requests to one follower.
+    /// Maximum number of in-flight append requests to one follower.
     pub append_window: usize,
-    /// Maximum bytes of unanswered append requests to one follower.
+    /// Maximum bytes of in-flight append requests to one follower.
     pub append_window_bytes: usize,
     /// Maximum time for which a new commit index is held back, so that it can travel with the next entry. Zero sends it
     /// at once, which costs a lone entry a second round trip. Under load, 1 append in 100 carries only a commit index
@@ -76,11 +76,11 @@ impl HostOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Heartbeat interval of a group that is not idle; also how long a campaign, or a request to start an election,
-    /// waits for its answers.
+    /// waits for its responses.
     pub heartbeat: Duration,
-    /// Time after a follower's answer during which the leader sends that follower no heartbeat.
+    /// Time after a follower's response during which the leader sends that follower no heartbeat.
     pub heartbeat_min: Duration,
-    /// Lower bound of the random part of Raft's own election timeout; also caps the pause between election attempts.
+    /// Lower bound of the random part of Raft's own election timeout; also caps the delay between election attempts.
     pub election_min: Duration,
     /// Upper bound of the random part of Raft's own election timeout; also the length of the leader lease.
     pub election_max: Duration,
@@ -89,7 +89,7 @@ pub struct Timing {
     /// Delay between the first election attempts of two successive live voters: voters campaign one after the other, in
     /// a fixed order.
     pub rank_step: Duration,
-    /// Initial pause between election attempts while no leader is known; it doubles with each attempt.
+    /// Initial delay between election attempts while no leader is known; it doubles with each attempt.
     pub retry: Duration,
     /// Time without a leader after which Raft's own election timer is switched on for the group.
     pub backstop: Duration,
@@ -127,7 +127,7 @@ impl Default for Timing {
 
 /// The handler of requests that brokers send to this node with `RaftHost::request`.
 pub trait Server: Send + Sync + 'static {
-    /// Answers one request. Called on the network's thread: the future is spawned there.
+    /// Handles one request. Called on the network's thread: the future is spawned there.
     fn request(&self, from: NodeId, body: Payload) -> Pin<Box<dyn Future<Output = Payload> + Send>>;
 }
 
@@ -164,8 +164,8 @@ impl RaftHost {
     }
 
     /// Opens a group on the current runtime, where all its tasks then live. Creates the group's log if it is not there.
-    /// If the log has a checkpoint, `owner` first gets [`super::Event::Restore`], and must answer it while this call
-    /// waits.
+    /// If the log has a checkpoint, `owner` first gets [`super::Event::Restore`], and must respond to it while this
+    /// call waits.
     pub fn open(
         &self,
         group: GroupId,
@@ -179,7 +179,7 @@ impl RaftHost {
         )
     }
 
-    /// Closes the group and removes its log for ever.
+    /// Closes the group and removes its log permanently.
     pub async fn remove(&self, group: GroupId) -> io::Result<()> {
         self.node.remove(group).await
     }
@@ -217,23 +217,24 @@ impl RaftHost {
         self.node.net.rpc.serve(BROKER, Arc::new(Requests { server, env: self.node.env.clone() }));
     }
 
-    /// Drops the registered `Server` and stops serving. The server may hold this host, so a node that ended without a
+    /// Drops the registered `Server` and stops serving. The server may hold this host, so a node that stopped without a
     /// shutdown would otherwise leak both.
     pub fn let_go(&self) {
         self.server.lock().take();
         self.node.net.rpc.close();
     }
 
-    /// Sends a request to a node's [`Server`] and waits for the answer; a request to this node bypasses the network.
+    /// Sends a request to a node's [`Server`] and waits for the response; a request to this node bypasses the network.
     pub async fn request(&self, to: NodeId, body: Payload, deadline: Duration) -> Result<Payload, RequestError> {
         if to == self.node.net.node {
             let server = self.server.lock().clone();
             let Some(server) = server else {
-                return Err(RequestError::Lost { node: to, why: "nobody serves requests yet".into() });
+                return Err(RequestError::Lost { node: to, why: "no request handler is registered".into() });
             };
             let answer = tokio::time::timeout(deadline, server.request(to, body));
             return answer.await.map_err(|_| RequestError::TimedOut { node: to, after: deadline });
         }
+
         let answer = self.node.net.rpc.call(to, Lane::Data, REQUESTS, BROKER, body, deadline);
         answer.await.map_err(|error| match error {
             CallError::NotSent(_) => RequestError::Unreachable { node: to },

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! **Invariant:** `Committed` comes in index order, one batch at a time: the next only after the previous batch's
-//! `done` is answered.
+//! `done` has been sent.
 //! **Invariant:** `HandedOver` and `Refused` of one group come in the order of its proposals.
-//! **Invariant:** a refused proposal is in no log, unless its refusal says [`Refusal::Unknown`].
+//! **Invariant:** a rejected proposal is in no log, unless the reason is [`Refusal::Unknown`].
 //! **Invariant:** all tasks of a group run on the runtime on which [`RaftHost::open`] was called.
 
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! openraft's state machine: hands committed entries to the owner, and gives the log the resulting stamps and
 //! checkpoints.
 //!
-//! **Invariant:** one `Committed` at a time: the next is sent after the answer to the one before.
+//! **Invariant:** one `Committed` at a time: the next is sent after the response to the previous one.
 //! **Invariant:** segment boundaries depend on the log alone, so they are the same on every replica: a segment ends
 //! with the entry that brings the payload bytes since the last boundary to the log's limit.
 //! **Invariant:** a checkpoint is taken between two applies, so machine, membership and applied id belong together.
@@ -56,21 +56,23 @@ impl Applier {
         let (done, restored) = oneshot::channel();
         let log::Checkpoint { last, offset, machine, .. } = checkpoint;
         self.shared.owner.event(Event::Restore { machine, offset, last, done });
+
         match restored.await {
             Ok(Ok(())) => {}
             Ok(Err(damaged)) => {
                 self.shared.log.mark_faulty(damaged.to_string());
                 return Err(io::Error::other(damaged));
             }
-            Err(_) => return Err(io::Error::other("the owner dropped a checkpoint")),
+            Err(_) => return Err(io::Error::other("the state machine dropped the request to restore a checkpoint")),
         }
+
         self.beside = beside;
         self.advance(last);
         Ok(())
     }
 
     /// Takes a checkpoint at the last applied entry; `None` if no entry is applied yet, or if the owner does not
-    /// answer.
+    /// respond.
     pub(super) async fn checkpoint(&self) -> Option<log::Checkpoint> {
         let last = own_id(self.applied.as_ref()?);
         let (reply, state) = oneshot::channel();
@@ -90,7 +92,7 @@ impl Applier {
         while from < end {
             let entries = self.shared.log.read(from, end, self.shared.options.apply_bytes).await?;
             if entries.first().is_none_or(|entry| entry.index != from) {
-                return Err(io::Error::other(format!("committed entry {from} is not readable")));
+                return Err(io::Error::other(format!("failed to read committed entry {from}")));
             }
             let mut rest = entries.into_iter().peekable();
             while rest.peek().is_some() {
@@ -103,17 +105,19 @@ impl Applier {
     }
 
     /// Takes entries up to and including the next segment boundary, and records their bytes and memberships in
-    /// `self.beside`. Also returns whether a boundary was reached.
+    /// `self.metadata`. Also returns whether a boundary was reached.
     fn chunk(&mut self, entries: &mut impl Iterator<Item = log::Entry>) -> io::Result<(Vec<Committed>, bool)> {
         let limit = self.shared.log.boundary_bytes();
         let mut chunk = Vec::new();
         for entry in entries {
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             self.beside.since_boundary += u64::try_from(entry.payload.len()).unwrap_or(u64::MAX);
             let boundary = self.beside.since_boundary >= limit;
             if boundary {
                 self.beside.since_boundary = 0;
             }
+
             if entry.kind == MEMBERSHIP {
                 let entry = from_log(entry).map_err(io::Error::other)?;
                 if let Content::Membership(membership) = entry.payload {
@@ -125,6 +129,7 @@ impl Applier {
             } else {
                 chunk.push(Committed { index, term, payload: entry.payload });
             }
+
             if boundary {
                 return Ok((chunk, true));
             }
@@ -136,24 +141,35 @@ impl Applier {
         let Some(last) = entries.last().map(|entry| log::LogId { term: entry.term, index: entry.index }) else {
             return Ok(());
         };
+
         let count = entries.len();
         let (done, answer) = oneshot::channel();
         self.shared.owner.event(Event::Committed { entries, checkpoint_after: boundary, done });
-        let AppliedAnswer { stamps, machine } = answer
-            .await
-            .map_err(|_| io::Error::other(format!("the owner did not apply the entries up to {}", last.index)))?;
+        let AppliedAnswer { stamps, machine } = answer.await.map_err(|_| {
+            io::Error::other(format!("the state machine did not apply entries up to index {}", last.index))
+        })?;
+
         let as_expected = stamps.len() == count && stamps.last().is_some_and(|stamp| stamp.index == last.index);
         if !as_expected {
-            return Err(io::Error::other(format!("{} stamps for {count} entries up to {}", stamps.len(), last.index)));
+            return Err(io::Error::other(format!(
+                "the state machine returned {} stamps that do not match the {count} entries up to index {}",
+                stamps.len(),
+                last.index
+            )));
         }
+
         self.shared.log.note_applied(stamps);
         if boundary {
             let Some(state) = machine else {
-                return Err(io::Error::other(format!("the owner gave no checkpoint at the boundary {}", last.index)));
+                return Err(io::Error::other(format!(
+                    "the state machine returned no checkpoint for the segment boundary at index {}",
+                    last.index
+                )));
             };
             let membership = self.beside.encode();
             self.shared.log.seal(log::Checkpoint { last, offset: state.offset, membership, machine: state.machine });
         }
+
         self.advance(last);
         Ok(())
     }
@@ -179,6 +195,7 @@ impl RaftStateMachine<Types> for Applier {
             range = Some((range.map_or(index, |(from, _)| from), index + 1));
             waiting.extend(responder);
         }
+
         let Some((from, end)) = range else { return Ok(()) };
         self.apply_range(from, end).await?;
         waiting.into_iter().for_each(|responder| responder.send(()));
@@ -192,14 +209,16 @@ impl RaftStateMachine<Types> for Applier {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, checkpoint: log::Checkpoint) -> io::Result<()> {
         if meta.last_log_id != Some(log_id(checkpoint.last)) {
             return Err(io::Error::other(format!(
-                "checkpoint of {:?} announced as {:?}",
+                "checkpoint ends at {:?}, but its snapshot metadata specifies {:?}",
                 checkpoint.last, meta.last_log_id
             )));
         }
+
         let (done, installed) = oneshot::channel();
         // Local entries after the checkpoint stay: openraft has already truncated any that conflict with it.
         self.shared.log.install(checkpoint.clone(), Box::new(move |result| drop(done.send(result))));
-        installed.await.unwrap_or_else(|_| Err(io::Error::other("the log has stopped")))?;
+        installed.await.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))?;
+
         observe::reached("checkpoint installed");
         self.restore(checkpoint).await
     }
@@ -218,7 +237,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let base = self.0.log.base_checkpoint().await?;
-        snapshot(base.ok_or_else(|| io::Error::other("a purged log has no base checkpoint"))?)
+        snapshot(base.ok_or_else(|| io::Error::other("purged log is missing its base checkpoint"))?)
     }
 }
 

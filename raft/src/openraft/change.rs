@@ -24,9 +24,9 @@ use std::{
 
 /// Maximum lag, in entries, of the target of a leadership transfer; it takes over once it has caught up.
 const TRANSFER_BEHIND_MAX: u64 = 1_024;
-/// Deadline of a membership change, which may need two entries committed (joint consensus).
+/// Timeout of a membership change, which may need two entries committed (joint consensus).
 const CHANGE: Duration = Duration::from_secs(10);
-/// Deadline for openraft's snapshot during compaction. No state is serialized: the snapshot is a checkpoint that the
+/// Timeout for openraft's snapshot during compaction. No state is serialized: the snapshot is a checkpoint that the
 /// log already has.
 const COMPACT: Duration = Duration::from_secs(10);
 
@@ -38,6 +38,7 @@ impl Replica {
         if self.is_silent() {
             return Err(BarrierError::NoQuorum { after: Duration::ZERO });
         }
+
         let no_quorum = BarrierError::NoQuorum { after };
         let linearizer = match tokio::time::timeout(after, self.raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
             Ok(Ok(linearizer)) => linearizer,
@@ -47,6 +48,7 @@ impl Replica {
             Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => return Err(no_quorum),
             Ok(Err(RaftError::Fatal(fatal))) => return Err(BarrierError::Gone { why: fatal.to_string() }),
         };
+
         let index = linearizer.read_log_id().index();
         let mut applied = self.shared.applied.subscribe();
         let reached = applied.wait_for(|applied| applied.is_some_and(|applied| applied.index >= index));
@@ -74,12 +76,13 @@ impl Replica {
         &self,
         change: impl Future<Output = Result<T, RaftError<Types, ClientWriteError<Types>>>>,
     ) -> Result<(), ChangeError> {
-        // The barrier renews the leader lease, which lapses in an idle group; without a lease a change is refused.
+        // The barrier renews the leader lease, which expires in an idle group; without a lease a change is rejected.
         match self.barrier().await {
             Ok(_) | Err(BarrierError::NoQuorum { .. }) => {}
             Err(BarrierError::NotLeader { hint }) => return Err(ChangeError::NotLeader { hint }),
             Err(BarrierError::Gone { why }) => return Err(ChangeError::Gone { why }),
         }
+
         self.stirred.send_replace(clock::now());
         match tokio::time::timeout(CHANGE, change).await {
             Ok(Ok(_)) => Ok(()),
@@ -97,19 +100,25 @@ impl Replica {
         if to == self.shared.replica {
             return Ok(());
         }
+
         let Some(member) = role.members.get(&to).filter(|member| member.voter) else {
             return Err(TransferError::NotVoter { to });
         };
         if self.shared.net.is_suspected(member.node) {
-            return Err(TransferError::NotReady { to, why: format!("node {} is suspected", member.node) });
+            return Err(TransferError::NotReady { to, why: format!("node {} is suspected to be down", member.node) });
         }
+
         let matching = self.progress().and_then(|progress| progress.get(&to).copied().flatten());
         let behind =
             self.shared.log.last().map_or(0, |last| last.index).saturating_sub(matching.map_or(0, |id| id.index));
         if behind > TRANSFER_BEHIND_MAX {
-            return Err(TransferError::NotReady { to, why: format!("its log reaches to {matching:?}") });
+            return Err(TransferError::NotReady {
+                to,
+                why: format!("its log lags too far behind (last replicated entry: {matching:?})"),
+            });
         }
-        tracing::debug!(group = %self.shared.group, term = role.term, %to, "hands over");
+
+        tracing::debug!(group = %self.shared.group, term = role.term, %to, "transferring leadership");
         let mut roles = self.role.subscribe();
         let mut begun = Begun { replica: self, term: role.term, ended: false };
         self.raft
@@ -117,10 +126,12 @@ impl Replica {
             .transfer_leader(to)
             .await
             .map_err(|fatal| TransferError::Gone { why: fatal.to_string() })?;
+
         let after = self.shared.options.timing.transfer;
         let moved = roles.wait_for(|now| now.term > role.term && now.leader.is_some());
         let moved = tokio::time::timeout(after, moved).await;
         begun.ended = moved.is_ok();
+
         match moved {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(TransferError::Gone { why: "replica has stopped".into() }),
@@ -146,6 +157,7 @@ impl Replica {
         if self.progress().is_some_and(|progress| progress.values().any(behind)) {
             observe::reached("trim past a follower");
         }
+
         self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         let mut metrics = self.raft.data_metrics();
         let covered = async {
@@ -161,17 +173,18 @@ impl Replica {
             Err(_) => {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    format!("no checkpoint of {upto:?} after {COMPACT:?}"),
+                    format!("timed out after {COMPACT:?} waiting for a checkpoint at {upto:?}"),
                 ));
             }
         }
+
         self.raft.trigger().purge_log(upto.index).await.map_err(io::Error::other)
     }
 }
 
-/// Guard of a leadership transfer in progress; dropped before the transfer has ended, it asks the other voters to start
-/// an election. openraft never cancels a transfer: after a failed or abandoned one, the leader accepts no write and no
-/// read barrier in its term.
+/// Guard of a leadership transfer in progress; dropped before the transfer has finished, it asks the other voters to
+/// start an election. openraft never cancels a transfer: after a failed or abandoned one, the leader accepts no write
+/// and no read barrier in its term.
 struct Begun<'r> {
     replica: &'r Replica,
     term: u64,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! message:  version u8 │ kind u8 │ group u64 │ from u64 │ to u64 │ body (see Request)
-//! entry:    term u64 │ kind u8 │ len u32; the contents of all entries lie behind all heads, in order
+//! entry:    term u64 │ kind u8 │ len u32; the contents of all entries follow all headers, in order
 //! ```
 //! Payloads are never copied: they become parts of an outgoing message, and are slices of an incoming one.
 
@@ -56,8 +56,8 @@ const ROUTE_BYTES: usize = 26;
 /// A request between replicas.
 #[derive(Debug)]
 pub(super) enum Request {
-    /// An append, with the number of its stream (the leader's pipeline to one follower). Each new stream of a sender
-    /// has a new number.
+    /// An append, with the id of its stream (the leader's pipeline to one follower). Each new stream of a sender has a
+    /// new id.
     Append {
         stream: u64,
         append: AppendEntriesRequest<Types>,
@@ -85,12 +85,12 @@ pub(super) enum Reply {
     UnknownReplica,
     /// The target replica has failed or stopped.
     Stopped,
-    /// The append stream ended before this request; the sender must start a new one.
+    /// The append stream was closed before this request; the sender must start a new one.
     StreamEnded,
     Append(StreamAppendResult<Types>),
     Vote(VoteResponse<Types>),
     Snapshot(Vote),
-    /// The answer to `Transfer` or `Elect`: whether the request was accepted.
+    /// The reply to `Transfer` or `Elect`: whether the request was accepted.
     Transfer(bool),
 }
 
@@ -115,6 +115,7 @@ impl Request {
         head.put_u64_le(route.group.0);
         head.put_u64_le(route.from.0);
         head.put_u64_le(route.to.0);
+
         match self {
             Request::Append { stream, append } => {
                 head.put_u64_le(*stream);
@@ -147,11 +148,14 @@ impl Request {
 
     /// Decodes only the route, which is enough to find the replica.
     pub(super) fn route(message: &Payload) -> Result<Route, Malformed> {
-        let Some(mut head) = message.slice(0..ROUTE_BYTES) else { return malformed("shorter than its route") };
+        let Some(mut head) = message.slice(0..ROUTE_BYTES) else {
+            return malformed("message is shorter than its routing header");
+        };
         let version = head.try_get_u8()?;
         if version != VERSION {
-            return malformed(format!("version {version}, expected {VERSION}"));
+            return malformed(format!("unsupported message version {version}, expected {VERSION}"));
         }
+
         head.advance(1);
         Ok(Route {
             group: GroupId(head.try_get_u64_le()?),
@@ -166,6 +170,7 @@ impl Request {
         body.advance(1);
         let kind = body.try_get_u8()?;
         body.advance(ROUTE_BYTES - 2);
+
         let request = match kind {
             1 => Request::Append { stream: body.try_get_u64_le()?, append: take_append(&mut body)? },
             2 => Request::Heartbeat(take_append(&mut body)?),
@@ -185,7 +190,7 @@ impl Request {
             }
             7 => Request::Elect { term: body.try_get_u64_le()? },
             8 => Request::Greet,
-            _ => return malformed(format!("unknown kind {kind}")),
+            _ => return malformed(format!("unknown request kind {kind}")),
         };
         Ok((route, request))
     }
@@ -237,7 +242,7 @@ impl Reply {
             3 => Reply::Append(Ok(take_log_id(&mut body)?)),
             4 => match take_log_id(&mut body)? {
                 Some(at) => Reply::Append(Err(StreamAppendError::Conflict(at))),
-                None => return malformed("a conflict before the first entry"),
+                None => return malformed("conflict reply has no log id"),
             },
             5 => Reply::Append(Err(StreamAppendError::HigherVote(take_vote(&mut body)?))),
             6 => {
@@ -247,7 +252,7 @@ impl Reply {
             }
             7 => Reply::Snapshot(take_vote(&mut body)?),
             8 => Reply::Transfer(body.try_get_u8()? != 0),
-            kind => return malformed(format!("unknown kind {kind}")),
+            kind => return malformed(format!("unknown reply kind {kind}")),
         })
     }
 }
@@ -285,7 +290,7 @@ impl Beside {
     pub(super) fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
         let version = bytes.try_get_u8()?;
         if version != VERSION {
-            return malformed(format!("version {version}, expected {VERSION}"));
+            return malformed(format!("unsupported checkpoint metadata version {version}, expected {VERSION}"));
         }
         let since_boundary = bytes.try_get_u64_le()?;
         let at = take_log_id(&mut bytes)?;
@@ -322,7 +327,7 @@ fn from_content(kind: u8, payload: Payload) -> Result<Content, Malformed> {
         BLANK => Content::Blank,
         COMMAND => Content::Normal(Proposal { payload, id: None }),
         MEMBERSHIP => Content::Membership(take_membership(&mut payload.contiguous())?),
-        _ => return malformed(format!("an entry of unknown kind {kind}")),
+        _ => return malformed(format!("unknown entry kind {kind}")),
     })
 }
 
@@ -332,6 +337,7 @@ fn with_entries(mut head: BytesMut, append: &AppendEntriesRequest<Types>) -> Pay
     put_log_id(&mut head, append.leader_commit.as_ref());
     head.put_u32_le(len32(append.entries.len()));
     head.reserve(append.entries.len() * 13);
+
     let mut contents = Vec::with_capacity(append.entries.len());
     for entry in &append.entries {
         let (kind, payload) = to_content(&entry.payload);
@@ -340,6 +346,7 @@ fn with_entries(mut head: BytesMut, append: &AppendEntriesRequest<Types>) -> Pay
         head.put_u32_le(len32(payload.len()));
         contents.push(payload);
     }
+
     let parts = contents.iter().flat_map(|payload| payload.parts().iter().cloned());
     Payload::new(std::iter::once(head.freeze()).chain(parts))
 }
@@ -348,19 +355,22 @@ fn take_append(body: &mut Bytes) -> Result<AppendEntriesRequest<Types>, Malforme
     let vote = take_vote(body)?;
     let prev_log_id = take_log_id(body)?;
     let leader_commit = take_log_id(body)?;
+
     let count = body.try_get_u32_le()? as usize;
     if count.saturating_mul(13) > body.remaining() {
-        return malformed(format!("{count} entries in {} bytes", body.remaining()));
+        return malformed(format!("entry count {count} is too large for the remaining {} bytes", body.remaining()));
     }
+
     let first = prev_log_id.as_ref().map_or(0, |prev| prev.index + 1);
     let mut heads = Vec::with_capacity(count);
     for _ in 0..count {
         heads.push((take_term(body)?, body.try_get_u8()?, body.try_get_u32_le()? as usize));
     }
+
     let mut entries = Vec::with_capacity(count);
     for (index, (term, kind, len)) in (first..).zip(heads) {
         if len > body.remaining() {
-            return malformed("an entry is cut off");
+            return malformed("truncated entry");
         }
         let payload = from_content(kind, body.split_to(len).into())?;
         entries.push(Entry { log_id: log_id(log::LogId { term, index }), payload });
@@ -381,7 +391,8 @@ fn put_vote(out: &mut BytesMut, vote: &Vote) {
 }
 
 fn take_vote(body: &mut Bytes) -> Result<Vote, Malformed> {
-    let (term, voted_for) = (take_term(body)?, ReplicaId(body.try_get_u64_le()?));
+    let term = take_term(body)?;
+    let voted_for = ReplicaId(body.try_get_u64_le()?);
     Ok(match body.try_get_u8()? {
         0 => Vote::new(term, voted_for),
         _ => Vote::new_committed(term, voted_for),
@@ -409,7 +420,7 @@ fn take_log_id(body: &mut Bytes) -> Result<Option<LogId>, Malformed> {
 fn take_id(body: &mut Bytes) -> Result<log::LogId, Malformed> {
     let id = log::LogId { term: take_term(body)?, index: body.try_get_u64_le()? };
     if id.index > INDEX_MAX {
-        return malformed(format!("no log has an entry {id:?}"));
+        return malformed(format!("index of entry {id:?} exceeds the maximum of {INDEX_MAX}"));
     }
     Ok(id)
 }
@@ -417,7 +428,7 @@ fn take_id(body: &mut Bytes) -> Result<log::LogId, Malformed> {
 fn take_term(body: &mut Bytes) -> Result<u64, Malformed> {
     let term = body.try_get_u64_le()?;
     if term > TERM_MAX {
-        return malformed(format!("term {term} is above {TERM_MAX}"));
+        return malformed(format!("term {term} exceeds the maximum of {TERM_MAX}"));
     }
     Ok(term)
 }
@@ -429,6 +440,7 @@ fn put_membership(out: &mut BytesMut, membership: &Membership) {
         out.put_u32_le(len32(config.len()));
         config.iter().for_each(|replica| out.put_u64_le(replica.0));
     }
+
     let nodes: Vec<_> = membership.nodes().collect();
     out.put_u32_le(len32(nodes.len()));
     for (replica, node) in nodes {
@@ -446,10 +458,12 @@ fn take_membership(body: &mut Bytes) -> Result<Membership, Malformed> {
         }
         configs.push(config);
     }
+
     let mut nodes = BTreeMap::new();
     for _ in 0..body.try_get_u32_le()? {
         nodes.insert(ReplicaId(body.try_get_u64_le()?), NodeId(body.try_get_u32_le()?));
     }
+
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -459,7 +473,7 @@ fn take_membership(body: &mut Bytes) -> Result<Membership, Malformed> {
 fn take_bytes(body: &mut Bytes) -> Result<Bytes, Malformed> {
     let len = body.try_get_u32_le()? as usize;
     if len > body.remaining() {
-        return malformed(format!("{len} bytes announced, {} there", body.remaining()));
+        return malformed(format!("truncated field: expected {len} bytes, found {}", body.remaining()));
     }
     Ok(body.split_to(len))
 }
@@ -500,13 +514,15 @@ mod tests {
             let bytes = Request::Append { stream, append }.encode(ROUTE).contiguous();
             Request::decode(&bytes.into()).map(drop).map_err(|Malformed(why)| why)
         };
+
         append(|append| append.prev_log_id = Some(LogId::new_term_index(2, INDEX_MAX))).unwrap();
         let why = append(|append| append.prev_log_id = Some(LogId::new_term_index(2, u64::MAX))).unwrap_err();
-        assert!(why.starts_with("no log has an entry"), "{why}");
+        assert!(why.starts_with("index of entry"), "{why}");
         append(|append| append.leader_commit = Some(LogId::new_term_index(2, INDEX_MAX + 1))).unwrap_err();
+
         append(|append| append.entries[0].log_id = LogId::new_term_index(TERM_MAX, 5)).unwrap();
         let why = append(|append| append.entries[0].log_id = LogId::new_term_index(TERM_MAX + 1, 5)).unwrap_err();
-        assert!(why.starts_with("term 2147483648 is above"), "{why}");
+        assert!(why.starts_with("term 2147483648 exceeds the maximum"), "{why}");
         append(|append| append.vote = Vote::new_committed(TERM_MAX + 1, ReplicaId(7))).unwrap_err();
     }
 
@@ -515,21 +531,25 @@ mod tests {
     fn bytes_are_what_they_were() {
         use crate::testing::golden;
         let Samples { requests, replies, entries, beside, vote } = samples();
+
         for request in &requests {
             let bytes = request.encode(ROUTE).contiguous();
             golden(&format!("peers/raft-request-{}-v{VERSION}.hex", request.kind()), &bytes);
             let (route, read) = Request::decode(&bytes.clone().into()).unwrap();
             assert_eq!((route, read.encode(ROUTE).contiguous()), (ROUTE, bytes));
         }
+
         for reply in &replies {
             let bytes = reply.encode().contiguous();
             golden(&format!("peers/raft-reply-{}.hex", bytes[0]), &bytes);
             assert_eq!(Reply::decode(&bytes.clone().into()).unwrap().encode().contiguous(), bytes);
         }
+
         for entry in entries {
             let log::Entry { kind, payload, .. } = to_log(entry);
             golden(&format!("log/entry-{kind}.hex"), &payload.contiguous());
         }
+
         golden("log/vote.hex", &encode_vote(&vote));
         golden(&format!("log/beside-checkpoint-v{VERSION}.hex"), &beside.encode());
     }
@@ -538,15 +558,18 @@ mod tests {
     #[test]
     fn there_is_a_sample_of_every_kind() {
         fn read<T>(decode: impl Fn(u8) -> Result<T, Malformed>) -> Vec<u8> {
-            let unknown = |Malformed(why): Malformed| why.contains("unknown kind");
+            let unknown = |Malformed(why): Malformed| why.starts_with("unknown ") && why.contains(" kind ");
             (0..=u8::MAX).filter(|kind| !decode(*kind).is_err_and(unknown)).collect()
         }
+
         let Samples { requests, replies, entries, .. } = samples();
         let head = Request::Greet.encode(ROUTE).contiguous();
         let request = |kind| Request::decode(&Bytes::from([&[VERSION, kind], &head[2..]].concat()).into());
         assert_eq!(read(request), requests.iter().map(Request::kind).collect::<Vec<_>>());
+
         let reply = |kind| Reply::decode(&Bytes::from(vec![kind]).into());
         assert_eq!(read(reply), replies.iter().map(|reply| reply.encode().contiguous()[0]).collect::<Vec<_>>());
+
         let entry = |kind| from_content(kind, Payload::default());
         assert_eq!(read(entry), entries.into_iter().map(|entry| to_log(entry).kind).collect::<Vec<_>>());
     }
@@ -566,7 +589,7 @@ mod tests {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
         #[test]
-        fn any_bytes_decode_or_are_refused(kind in 0u8..10, bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_do_not_panic(kind in 0u8..10, bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let mut message = Request::Elect { term: 0 }.encode(ROUTE).contiguous().to_vec();
             message[1] = kind;
             message.truncate(ROUTE_BYTES);

@@ -35,18 +35,20 @@ impl Completions {
         {
             return CompletionSender(sender);
         }
+
         let (sender, mut completed) = mpsc::unbounded_channel::<Completed>();
         let vital = env.clone();
-        env.spawn_vital("way back from the log", async move {
+        env.spawn_vital("log completion dispatcher", async move {
             let mut taken = Vec::new();
             while completed.recv_many(&mut taken, AT_ONCE).await > 0 {
                 for (done, result) in taken.drain(..) {
                     // A panicking callback fails the node, but the remaining callbacks still run.
-                    vital.attempt("way back from the log", || done(result));
+                    vital.attempt("log completion callback", || done(result));
                 }
             }
             Ok(())
         });
+
         way.insert_entry(sender.downgrade());
         CompletionSender(sender)
     }
@@ -74,8 +76,10 @@ mod tests {
         let completions = Completions::default();
         let way = completions.here(&Env::real());
         let other = completions.here(&Env::real());
-        assert!(way.0.same_channel(&other.0), "one way per runtime");
-        let (here, taken) = (thread::current().id(), Arc::new(Mutex::new(Vec::new())));
+        assert!(way.0.same_channel(&other.0), "expected one channel per runtime");
+
+        let here = thread::current().id();
+        let taken = Arc::new(Mutex::new(Vec::new()));
         let (all, done) = oneshot::channel();
         let mut waiting: Vec<Done> = Vec::new();
         for n in 0..3 * AT_ONCE {
@@ -84,6 +88,7 @@ mod tests {
             waiting.push(way.back(move |result| taken.lock().push((thread::current().id(), n, result.is_ok()))));
         }
         waiting.push(way.back(move |_| all.send(()).unwrap()));
+
         let complete = move || {
             for (n, done) in waiting.into_iter().enumerate() {
                 done(if n % 5 == 0 { Err(io::ErrorKind::Other.into()) } else { Ok(()) });
@@ -91,6 +96,7 @@ mod tests {
         };
         Env::real().spawn_thread("test-log", move || Box::pin(async move { complete() })).unwrap();
         done.await.unwrap();
+
         let expected: Vec<_> = (0..3 * AT_ONCE).map(|n| (here, n, n % 5 != 0)).collect();
         assert!(*taken.lock() == expected);
     }
@@ -100,17 +106,19 @@ mod tests {
         let env = Env::real();
         let way = Completions::default().here(&env);
         let (told, heard) = oneshot::channel();
-        way.back(|_| panic!("of one group"))(Ok(()));
+        way.back(|_| panic!("injected panic"))(Ok(()));
         way.back(move |_| told.send(()).unwrap())(Ok(()));
         heard.await.unwrap();
-        assert_eq!(env.failed().await, "the way back from the log ended: of one group");
+        assert_eq!(env.failed().await, "log completion callback panicked: injected panic");
     }
 
     #[test]
     fn a_runtime_that_is_gone_is_told_nothing_and_the_next_one_has_its_own_way() {
         let completions = Completions::default();
         let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let late = runtime().block_on(async { completions.here(&Env::real()).back(|_| panic!("nobody is there")) });
+        let late = runtime().block_on(async {
+            completions.here(&Env::real()).back(|_| panic!("callback ran after its runtime was dropped"))
+        });
         late(Ok(()));
         runtime().block_on(async {
             let (told, heard) = oneshot::channel();

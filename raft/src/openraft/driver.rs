@@ -2,18 +2,18 @@
 //! follower's elections.
 //!
 //! A leader sends heartbeats while it has recent proposals or uncommitted entries; otherwise the group is idle and its
-//! lease lapses. A follower starts elections when its leader's node is suspected or has restarted, when its leader has
+//! lease expires. A follower starts elections when its leader's node is suspected or has restarted, when its leader has
 //! left the group, when no leader is known, or when it is asked to. Live voters campaign by rank: rank k waits k times
-//! `rank_step` after the lease that it granted ends, and retries until a leader is known. In a newly founded group one
-//! replica campaigns first; the others wait out a lease.
+//! `rank_step` after the lease that it granted ends, and retries until a leader is known. In a newly bootstrapped group
+//! one replica campaigns first; the others wait out a lease.
 //!
-//! **Invariant:** a group with a live quorum is not leaderless for ever: after `Timing::backstop`, openraft's own
+//! **Invariant:** a group with a live quorum does not stay leaderless: after `Timing::backstop`, openraft's own
 //! election timer is on.
 //! **Invariant:** the heartbeat timers of all groups of a node are aligned, so that their heartbeats leave together.
 //!
-//! A lease is the time (`Timing::election_max`) after hearing a leader during which a follower refuses other
+//! A lease is the time (`Timing::election_max`) after a message from a leader during which a follower rejects other
 //! candidates. A voter's rank is the number of live voters that campaign before it. A node is suspected when the
-//! failure detector takes it for dead.
+//! failure detector considers it down.
 
 use super::{
     codec::Request,
@@ -33,7 +33,7 @@ use crate::{
 };
 use ::openraft::ServerState;
 use futures_util::future::OptionFuture;
-use highwater_util::Bug;
+use highwater_util::{Backoff, Bug};
 use openraft_rt::{Instant as _, WatchReceiver};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -63,7 +63,7 @@ pub(super) enum Command {
     StandFirst,
 }
 
-/// Number of election attempts after which the pauses between attempts get random jitter.
+/// Number of election attempts after which the delays between attempts get random jitter.
 const TRIES_APART: u32 = 4;
 /// Time for which a stopped leader keeps asking the voters to start an election. A voter that is unreachable for longer
 /// notices the loss of the leader in other ways.
@@ -91,17 +91,18 @@ struct Driver {
     ticking: bool,
     /// The term for which this replica has already done the set-up of a new leader.
     leads: Option<u64>,
-    /// The time at which the leader last began to send heartbeats, after being idle or silent; `None` while it is idle
-    /// or does not lead.
+    /// The time at which the leader last started to send heartbeats, after being idle or paused; `None` while it is
+    /// idle or does not lead.
     active_since: Option<Instant>,
-    /// Number of the heartbeat interval, counted from the node's `Net::epoch`, in which the last heartbeat was sent.
+    /// Number of the heartbeat interval, counted from the node's `NodeNetwork::heartbeat_epoch`, in which the last
+    /// heartbeat was sent.
     sent: Option<u32>,
     /// Send times of the latest heartbeats, as many as fit in a lease.
     beats_sent: VecDeque<Instant>,
     greeted: Lives,
-    /// Replicas that sent `Greet` since the previous step.
+    /// Replicas that sent `FindLeader` since the previous step.
     newcomers: Vec<ReplicaId>,
-    /// The time at which this replica last sent `Greet` to find the leader.
+    /// The time at which this replica last sent `FindLeader`.
     asked: Option<Instant>,
 }
 
@@ -116,8 +117,8 @@ struct Leaderless {
     next: Option<Instant>,
     /// The term before the last election attempt.
     before: Option<u64>,
-    /// Number of election attempts so far. The pause doubles with each, so that the vote requests of many groups never
-    /// crowd out the answers.
+    /// Number of election attempts so far. The delay doubles with each, so that the vote requests of many groups never
+    /// crowd out the responses.
     tries: u32,
 }
 
@@ -143,11 +144,13 @@ pub(super) async fn drive(replica: Arc<Replica>, mut commands: mpsc::UnboundedRe
         newcomers: Vec::new(),
         asked: None,
     };
+
     loop {
         let role = roles.borrow_and_update().clone();
         let seen = lives.borrow_and_update().clone();
         stirred.borrow_and_update();
         let next = driver.step(clock::now(), &role, seen).await;
+
         let idle = role.leading && next.is_none();
         tokio::select! {
             biased;
@@ -182,6 +185,7 @@ impl Driver {
     async fn step(&mut self, now: Instant, role: &Role, lives: Lives) -> Option<Instant> {
         let applied = self.replica.shared.applied.borrow().map(|applied| applied.term);
         self.patience.look(now, role.term, applied);
+
         let next = if role.leading {
             self.first = false;
             self.end_election();
@@ -193,6 +197,7 @@ impl Driver {
             self.replica.end_silence();
             self.follow(now, role, &lives).await
         };
+
         self.seen_term = Some(role.term);
         self.greeted = lives;
         self.newcomers.clear();
@@ -202,34 +207,38 @@ impl Driver {
     async fn lead(&mut self, now: Instant, role: &Role, lives: &Lives) -> Option<Instant> {
         if self.leads != Some(role.term) {
             self.leads = Some(role.term);
-            // A quorum has just elected this replica, so an earlier silence has no reason any more.
+            // A quorum has just elected this replica, so an earlier heartbeat pause no longer applies.
             self.replica.end_silence();
-            tracing::debug!(group = %self.replica.shared.group, term = role.term, "leads");
+            tracing::debug!(group = %self.replica.shared.group, term = role.term, "became leader");
             observe::leads(self.replica.shared.group, self.replica.shared.replica, role.term);
             self.replica.stirred.send_if_modified(|last| {
                 *last = now;
                 false
             });
         }
+
         let mut back = self.came_back(role, lives);
         back.append(&mut self.newcomers);
         let beat = !back.is_empty();
         if beat {
-            // Returning replicas may not know the leader, and replication to them may be in a long back-off.
+            // Returning replicas may not know the leader, and replication to them may be in a long backoff.
             let _ = self.replica.raft.trigger().reset_backoff(back).await;
         }
+
         if self.abandoned == Some(role.term) {
-            // Replication goes on: a candidate that lacks entries of this replica would not get its vote.
+            // Replication continues: a candidate that lacks entries of this replica would not get its vote.
             if beat {
                 observe::reached("leader that gave up goes on sending");
             }
             ask_to_elect(&self.replica);
             return Some(now + self.timing().transfer);
         }
+
         let active = now - *self.replica.stirred.borrow() < self.timing().idle || self.has_uncommitted();
         if active && self.active_since.is_none() {
             // The first heartbeat waits for the next period, to leave with those of all other groups.
-            (self.active_since, self.sent) = (Some(now), Some(self.beats(now)));
+            self.active_since = Some(now);
+            self.sent = Some(self.beats(now));
             self.beats_sent.clear();
         } else if !active {
             self.active_since = None;
@@ -237,11 +246,11 @@ impl Driver {
         if let Some(until) = self.silence(now, role) {
             return Some(until);
         }
-        let due = match Bug::LateLeaderGivesUp.is_injected() {
-            true => self.on_beat(now),
-            // One heartbeat per period, however late in it this replica runs.
-            false => self.sent != Some(self.beats(now)),
-        };
+
+        // One heartbeat per period, however late in it this replica runs.
+        let next = self.next_beat(now);
+        let due = self.sent != Some(self.beats(now));
+        let due = if Bug::LateLeaderGivesUp.is_injected() { next - now > self.timing().heartbeat * 7 / 8 } else { due };
         if beat || (active && due) {
             if due {
                 self.sent = Some(self.beats(now));
@@ -249,15 +258,17 @@ impl Driver {
             }
             let _ = self.replica.raft.trigger().heartbeat().await;
         }
-        active.then(|| self.next_beat(now))
+
+        active.then_some(next)
     }
 
-    /// Stops the heartbeats of a leader that no quorum answers, and returns when that silence ends. Followers that
-    /// still heard the leader would refuse other candidates for ever. The leader is silent for two leases, then sends
-    /// heartbeats for one lease to probe for a quorum.
+    /// Pauses the heartbeats of a leader that gets no responses from a quorum, and returns when the pause ends.
+    /// Followers that still received them would reject other candidates forever. The pause lasts two leases; the leader
+    /// then sends heartbeats for one lease to probe for a quorum.
     fn silence(&mut self, now: Instant, role: &Role) -> Option<Instant> {
         let lease = self.timing().election_max;
         let patience = self.patience.stretch(lease);
+
         let mut silent = self.replica.silent_until.lock();
         if let Some(until) = silent.filter(|until| now < *until) {
             return Some(until);
@@ -266,16 +277,19 @@ impl Driver {
             self.active_since = self.active_since.map(|_| now);
             self.beats_sent.clear();
         }
+
         let active_since = self.active_since?;
         if role.members.values().filter(|member| member.voter).count() < 2 || now - active_since <= patience {
             return None;
         }
-        // Time since the sending of the newest message that a quorum has answered.
+
+        // Time since the sending of the newest message that a quorum has acknowledged.
         let acked = self.replica.raft.data_metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed());
         if acked.is_some_and(|acked| acked <= patience) {
             return None;
         }
-        // A leader that was stalled itself has sent fewer heartbeats since, or has not read the answers yet.
+
+        // A leader that was stalled itself has sent fewer heartbeats since, or has not read the responses yet.
         let in_lease = patience.as_nanos().div_ceil(self.timing().heartbeat.as_nanos().max(1));
         let in_lease = usize::try_from(in_lease).unwrap_or(usize::MAX);
         while self.beats_sent.len() > in_lease {
@@ -286,11 +300,16 @@ impl Driver {
         if !in_vain && !Bug::LateLeaderGivesUp.is_injected() {
             return None;
         }
+
         let until = now + 2 * lease;
         *silent = Some(until);
         drop(silent);
         self.patience.lose(now);
-        tracing::warn!(group = %self.replica.shared.group, term = role.term, "no quorum answers: leaving the group to others");
+        tracing::warn!(
+            group = %self.replica.shared.group,
+            term = role.term,
+            "leader lost its quorum; pausing heartbeats so that other replicas can elect a leader"
+        );
         ask_to_elect(&self.replica);
         Some(until)
     }
@@ -314,13 +333,6 @@ impl Driver {
         u32::try_from(beats).unwrap_or(u32::MAX)
     }
 
-    /// Whether `now` is in the first eighth of a heartbeat interval. Used only by `Bug::LateLeaderGivesUp`, a bug that
-    /// tests switch on.
-    fn on_beat(&self, now: Instant) -> bool {
-        let beat = self.replica.shared.net.epoch + self.timing().heartbeat * self.beats(now);
-        now - beat < self.timing().heartbeat / 8
-    }
-
     fn next_beat(&self, now: Instant) -> Instant {
         self.replica.shared.net.epoch + self.timing().heartbeat * (self.beats(now) + 1)
     }
@@ -330,6 +342,7 @@ impl Driver {
             self.end_election();
             return None;
         }
+
         let wait = match self.leader_is(now, role, lives) {
             Leader::Alive => {
                 self.first = false;
@@ -351,10 +364,12 @@ impl Driver {
             Leader::Dead if self.first => Duration::ZERO,
             Leader::Dead => self.rank(role, lives) * self.patience.stretch(self.timing().rank_step),
         };
+
         let lease = self.timing().election_max;
         let waits = self.is_new() && !self.first;
         let unknown = if waits { self.opened + lease } else { self.opened };
         let lease_end = self.replica.shared.contact().map_or(unknown, |contact| contact.at + lease);
+
         let campaigning = self.replica.raft.server_metrics().borrow_watched().state == ServerState::Candidate;
         // A new term without a leader means that another replica campaigns, most likely the target of a leadership
         // transfer. It has passed a pre-vote, and campaigning against it now would end its term.
@@ -362,7 +377,8 @@ impl Driver {
         let request = self.patience.stretch(self.timing().heartbeat);
         let head_start = if another { request } else { Duration::ZERO };
         let base = now.max(lease_end) + head_start;
-        let backstop = self.patience.stretch(self.timing().backstop);
+
+        let fallback_delay = self.patience.stretch(self.timing().backstop);
         let standing = self.leaderless.get_or_insert(Leaderless {
             since: base,
             base,
@@ -375,19 +391,21 @@ impl Driver {
             standing.term = role.term;
             standing.base = now + head_start;
         }
-        // A running campaign gets one request's time before the next begins.
+
+        // A running campaign gets one request timeout before the next starts.
         let mut due = standing.base + if campaigning { request } else { wait };
-        let backstop = standing.since + backstop;
+        let backstop = standing.since + fallback_delay;
         due = standing.next.map_or(due, |next| due.max(next));
         if now >= due {
-            // The term rises only after a majority said that it would vote.
+            // The term rises only after a majority has granted a pre-vote.
             if campaigning && standing.before.is_some_and(|term| term < role.term) {
                 observe::reached("split vote");
             }
             standing.before = Some(role.term);
+
             let timing = &self.replica.shared.options.timing;
             let most = self.patience.stretch(timing.election_min);
-            let pause = (timing.retry * (1 << standing.tries.min(8))).min(most);
+            let pause = Backoff::new(timing.retry, most).delay(standing.tries.min(8));
             // Jitter keeps two candidates from splitting the vote repeatedly. The first attempts need none: they meet
             // unexpired leases.
             let apart = if standing.tries < TRIES_APART { Duration::ZERO } else { pause };
@@ -395,14 +413,26 @@ impl Driver {
             due = now + pause + Duration::from_micros(self.replica.env.random_below(spread));
             standing.next = Some(due);
             standing.tries = standing.tries.saturating_add(1);
-            tracing::debug!(group = %self.replica.shared.group, term = role.term, tries = standing.tries, "tries to be elected");
+
+            tracing::debug!(
+                group = %self.replica.shared.group,
+                term = role.term,
+                attempt = standing.tries,
+                "starting election"
+            );
             let _ = self.replica.raft.trigger().elect(true).await;
         }
+
         if now >= backstop && !self.ticking {
-            tracing::warn!(group = %self.replica.shared.group, term = role.term, "no leader: Raft's own timer is on");
+            tracing::warn!(
+                group = %self.replica.shared.group,
+                term = role.term,
+                "Raft group has no leader; enabling the fallback election timer"
+            );
             self.replica.raft.runtime_config().tick(true);
             self.ticking = true;
         }
+
         // Wake up in time to switch openraft's own timer on, even if this replica's next attempt is later.
         Some(if self.ticking { due } else { due.min(backstop) })
     }
@@ -421,10 +451,11 @@ impl Driver {
         if self.deposed.is_some_and(|deposed| role.term <= deposed) {
             return Leader::Dead;
         }
+
         let grace = self.opened + self.timing().suspicion;
         let heard = self.replica.shared.contact().filter(|contact| contact.term == role.term);
         match (role.leader, heard) {
-            // This replica has just started: a live leader will answer `Greet` with a heartbeat.
+            // This replica has just started: a live leader will respond to `FindLeader` with a heartbeat.
             (_, None)
                 if now < grace && role.members.values().filter(|member| member.voter).count() > 1 && !self.is_new() =>
             {
@@ -489,14 +520,14 @@ enum Leader {
     Leaving {
         until: Instant,
     },
-    /// This replica has just started and has not heard from a leader yet.
+    /// This replica has just started and has received no message from a leader yet.
     Unheard {
         until: Instant,
     },
     Dead,
 }
 
-/// Whether a node has restarted or recovered since the last check, even from a suspicion that began and ended in
+/// Whether a node has restarted or recovered since the last check, even from a suspicion that started and ended in
 /// between.
 fn is_back(before: Option<&Life>, now: Option<&Life>) -> bool {
     match (before, now) {
@@ -513,25 +544,28 @@ fn is_suspected(lives: &Lives, node: NodeId) -> bool {
     lives.get(&node).is_some_and(|life| matches!(life.state, State::Suspected(_)))
 }
 
-/// Asks all other voters to start an election, because the leader of the current term cannot go on.
+/// Asks all other voters to start an election, because the leader of the current term cannot continue.
 pub(super) fn ask_to_elect(replica: &Replica) {
     let role = replica.role.borrow().clone();
     tell_voters(replica, &role, &Request::Elect { term: role.term });
 }
 
-/// Asks the other voters to start an election, retrying until each has answered or `ASKED_AT_MOST` has passed. Used
-/// when a leading replica stops: its node lives on, so the failure detector would not tell the voters.
+/// Asks the other voters to start an election, retrying until each has responded or `ELECTION_REQUEST_RETRY_MAX` has
+/// passed. Used when a leading replica stops: its node stays up, so the failure detector would not alert the voters.
 pub(super) fn ask_until_heard(replica: &Replica) {
     let role = replica.role.borrow().clone();
     let timing = &replica.shared.options.timing;
-    let (deadline, pause) = (timing.heartbeat, timing.transfer);
+    let timeout = timing.heartbeat;
+    let retry_delay = timing.transfer;
+
     for (node, route) in other_voters(&replica.shared, &role) {
-        let (net, request) = (replica.shared.net.clone(), Request::Elect { term: role.term }.encode(route));
+        let net = replica.shared.net.clone();
+        let request = Request::Elect { term: role.term }.encode(route);
         replica.env.spawn(async move {
             let tried_until = clock::now() + ASKED_AT_MOST;
-            let ask = || net.rpc.call(node, Lane::Control, route.group.0, ELECT, request.clone(), deadline);
+            let ask = || net.rpc.call(node, Lane::Control, route.group.0, ELECT, request.clone(), timeout);
             while ask().await.is_err() && clock::now() < tried_until {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(retry_delay).await;
             }
         });
     }
@@ -584,7 +618,7 @@ mod tests {
     #[test]
     fn the_dead_take_no_turn() {
         let but = |dead: u32| move |node: NodeId| node != NodeId(dead);
-        assert_eq!(ranks(0, 4, but(1)), [0, 0, 1], "who asks is alive, whatever is said of its node");
+        assert_eq!(ranks(0, 4, but(1)), [0, 0, 1], "a replica has a rank even if its own node is considered dead");
         assert_eq!(ranks(1, 4, but(3))[..2], [1, 0]);
         assert_eq!(ranks(0, 6, |node| node.0 > 3)[3..], [0, 1]);
     }
@@ -593,12 +627,14 @@ mod tests {
     fn a_node_is_back_also_for_who_looks_late() {
         let life = |boot, state, suspicions| Life { boot: Some(BootId(boot)), state, suspicions };
         let suspected = State::Suspected(Suspicion::Silent);
-        let (was, is) = (life(1, State::Alive, 4), |now: Life| is_back(Some(&life(1, State::Alive, 4)), Some(&now)));
-        assert!(!is(was) && !is(life(1, suspected, 5)));
-        assert!(is(life(1, State::Alive, 5)), "it was suspected meanwhile, and what is sent to it waits long");
-        assert!(is(life(2, State::Alive, 4)));
-        assert!(is_back(Some(&life(1, suspected, 5)), Some(&life(1, State::Alive, 5))) && is_back(None, Some(&was)));
-        assert!(!is_back(Some(&was), None));
+        let alive = life(1, State::Alive, 4);
+        let returned = |now: Life| is_back(Some(&life(1, State::Alive, 4)), Some(&now));
+
+        assert!(!returned(alive) && !returned(life(1, suspected, 5)));
+        assert!(returned(life(1, State::Alive, 5)), "a suspicion between two checks must reset the backoff");
+        assert!(returned(life(2, State::Alive, 4)));
+        assert!(is_back(Some(&life(1, suspected, 5)), Some(&life(1, State::Alive, 5))) && is_back(None, Some(&alive)));
+        assert!(!is_back(Some(&alive), None));
     }
 
     #[test]

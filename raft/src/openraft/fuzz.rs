@@ -9,39 +9,40 @@ use ::openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRe
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Decodes `data` with the decoder that `what` selects, and checks that a decoded value survives another encoding and
-/// decoding.
+/// Decodes `data` with the decoder that `selector` selects, and checks that a decoded value survives another encoding
+/// and decoding.
 pub(crate) fn message(what: u8, data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let payload = Payload::from(bytes.clone());
+
     match what {
         0 => {
             let again = |payload: &Payload| Request::decode(payload).map(|(route, request)| request.encode(route));
             let Ok(first) = again(&payload) else { return };
             assert_eq!(Request::route(&payload).ok(), Request::route(&first).ok());
-            assert!(first.len() <= payload.len(), "{} bytes of {}", first.len(), payload.len());
-            assert_eq!(again(&first).expect("what was encoded decodes"), first);
+            assert!(first.len() <= payload.len(), "re-encoded {} bytes from {}", first.len(), payload.len());
+            assert_eq!(again(&first).expect("an encoded value must decode"), first);
         }
         1 => {
             let again = |payload: &Payload| Reply::decode(payload).map(|reply| reply.encode());
             let Ok(first) = again(&payload) else { return };
-            assert_eq!(again(&first).expect("what was encoded decodes"), first);
+            assert_eq!(again(&first).expect("an encoded value must decode"), first);
         }
         2 => {
             let Ok(beside) = Beside::decode(bytes) else { return };
-            assert_eq!(Beside::decode(beside.encode()).expect("what was encoded decodes"), beside);
+            assert_eq!(Beside::decode(beside.encode()).expect("an encoded value must decode"), beside);
         }
         3 => {
             let Ok(vote) = codec::decode_vote(bytes) else { return };
-            assert_eq!(codec::decode_vote(codec::encode_vote(&vote)).expect("what was encoded decodes"), vote);
+            assert_eq!(codec::decode_vote(codec::encode_vote(&vote)).expect("an encoded value must decode"), vote);
         }
         kind => {
             let kind = if kind == 4 { MEMBERSHIP } else { data.first().copied().unwrap_or(COMMAND) };
             let stored = log::Entry { index: 7, term: 3, kind, payload };
             let Ok(entry) = codec::from_log(stored) else { return };
-            let again = codec::from_log(codec::to_log(entry.clone())).expect("what was encoded decodes");
+            let decoded = codec::from_log(codec::to_log(entry.clone())).expect("an encoded value must decode");
             // A blank entry decodes without content, whatever bytes were stored in it.
-            assert_eq!(again, entry);
+            assert_eq!(decoded, entry);
             assert!(kind == BLANK || matches!(entry.payload, Content::Normal(_) | Content::Membership(_)));
         }
     }
@@ -62,13 +63,16 @@ pub(super) struct Samples {
 pub(super) fn samples() -> Samples {
     let nodes = BTreeMap::from([(ReplicaId(7), NodeId(1)), (ReplicaId(9), NodeId(2))]);
     let joint = vec![BTreeSet::from([ReplicaId(7)]), BTreeSet::from([ReplicaId(7), ReplicaId(9)])];
-    let membership = Membership::new(joint, nodes).expect("all voters are nodes");
-    let (vote, at) = (Vote::new_committed(3, ReplicaId(7)), LogId::new_term_index(2, 4));
+    let membership = Membership::new(joint, nodes).expect("every voter has a node");
+    let vote = Vote::new_committed(3, ReplicaId(7));
+    let at = LogId::new_term_index(2, 4);
+
     let payload = Payload::new(["ab", "cd"].map(|part| Bytes::from_static(part.as_bytes())));
     let contents =
         [Content::Blank, Content::Normal(Proposal { payload, id: None }), Content::Membership(membership.clone())];
     let entry = |(index, payload)| Entry { log_id: LogId::new_term_index(3, index), payload };
     let entries: Vec<_> = (5..).zip(contents).map(entry).collect();
+
     let leader_commit = Some(LogId::new_term_index(1, 2));
     let append = |entries| AppendEntriesRequest { vote, prev_log_id: Some(at), entries, leader_commit };
     let asked = |leadership_transfer| VoteRequest { vote, last_log_id: Some(at), leadership_transfer };
@@ -88,6 +92,7 @@ pub(super) fn samples() -> Samples {
         Request::Elect { term: 3 },
         Request::Greet,
     ];
+
     let replies = vec![
         Reply::UnknownReplica,
         Reply::Stopped,
@@ -99,6 +104,7 @@ pub(super) fn samples() -> Samples {
         Reply::Snapshot(vote),
         Reply::Transfer(true),
     ];
+
     let beside = Beside { since_boundary: 17, membership: StoredMembership::new(Some(at), membership) };
     Samples { requests, replies, entries, beside, vote }
 }
@@ -106,6 +112,7 @@ pub(super) fn samples() -> Samples {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let Samples { requests, replies, entries, beside, vote } = samples();
     let of = |what: u8, bytes: &[u8]| [&[what], bytes].concat();
+
     let mut seeds: Vec<_> = requests.iter().map(|request| of(0, &request.encode(ROUTE).contiguous())).collect();
     seeds.extend(replies.iter().map(|reply| of(1, &reply.encode().contiguous())));
     seeds.push(of(2, &beside.encode()));
@@ -114,6 +121,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         let stored = codec::to_log(entry);
         of(if stored.kind == MEMBERSHIP { 4 } else { 5 }, &stored.payload.contiguous())
     }));
+
     seeds.extend(crate::transport::quic::fuzz_seeds().iter().map(|bytes| of(6, bytes)));
     seeds.extend(crate::transport::rpc::fuzz_seeds().iter().map(|bytes| of(7, bytes)));
     let heartbeat = crate::testing::fuzz::HEARTBEAT;

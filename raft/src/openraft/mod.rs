@@ -2,9 +2,9 @@
 //! module decides when to elect, how appends are sent and how state is stored.
 //!
 //! ```text
-//!     RaftHost ─▶ Node ─┬─ Replica ─ proposer ─▶ ╔══════════╗ ─▶ Store   ─▶ log::Group
-//!                       │   │        driver   ─▶ ║ openraft ║ ─▶ Applier ─▶ Owner
-//!  transport::Rpc ─▶ Demux ─┴─ inbound ────────▶ ╚══════════╝ ─▶ Client  ─▶ transport::Rpc
+//! RaftHost ─▶ RaftNode ─┬─ Replica ─ proposer ─▶ ╔══════════╗ ─▶ LogStore      ─▶ log::Group
+//!                       │   │        driver   ─▶ ║ openraft ║ ─▶ Applier       ─▶ Owner
+//!  transport::Rpc ─▶ Demux ─┴─ inbound ────────▶ ╚══════════╝ ─▶ ReplicaClient ─▶ transport::Rpc
 //! ```
 //!
 //! **Invariant:** openraft's node id is a [`ReplicaId`](crate::ReplicaId); its node is the [`NodeId`](crate::NodeId)

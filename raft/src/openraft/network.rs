@@ -30,14 +30,17 @@ use ::openraft::{
 use futures_util::{Stream, StreamExt};
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
-/// Deadline for sending and installing an empty checkpoint; `time_for_checkpoint` adds time in proportion to the size.
+/// Timeout for sending and installing an empty checkpoint; `checkpoint_timeout` adds time in proportion to the size.
 const CHECKPOINT: Duration = Duration::from_secs(60);
-/// Lowest transfer rate, in bytes per second, that a checkpoint's deadline allows for: a slower transfer would restart
-/// for ever.
+/// Lowest transfer rate, in bytes per second, that a checkpoint's timeout allows for: a slower transfer would restart
+/// forever.
 const CHECKPOINT_BYTES_PER_S: usize = 64 << 10;
 
-/// Pause before retrying a checkpoint that was too large to send; it may be smaller by then.
+/// Delay before retrying a checkpoint that was too large to send; it may be smaller by then.
 const TOO_LARGE_AGAIN: Duration = Duration::from_secs(30);
+/// Delays before replication to a follower is retried.
+const REPLICATION_BACKOFF: highwater_util::Backoff =
+    highwater_util::Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The factory of one replica's RPC clients.
 pub(super) struct Factory(pub(super) Arc<Shared>);
@@ -62,24 +65,24 @@ impl RaftNetworkFactory<Types> for Factory {
     }
 }
 
-/// Why a message brought no usable answer.
+/// Why a request to another replica got no usable response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AskError {
     #[error(transparent)]
     Call(#[from] CallError),
-    #[error("node {node} is suspected")]
+    #[error("node {node} is suspected to be down")]
     Suspected { node: NodeId },
-    #[error("replica {target} is not hosted at node {node}")]
+    #[error("replica {target} not found on node {node}")]
     UnknownReplica { target: ReplicaId, node: NodeId },
     #[error("replica {target} has stopped")]
     Stopped { target: ReplicaId },
-    #[error("the stream has ended at replica {target}")]
+    #[error("append stream closed by replica {target}")]
     StreamEnded { target: ReplicaId },
-    #[error("an answer that does not decode: {0}")]
+    #[error("failed to decode response: {0}")]
     Malformed(#[from] Malformed),
-    #[error("replica {target} denies what it acknowledged before")]
+    #[error("replica {target} lost entries that it had acknowledged")]
     WentBack { target: ReplicaId },
-    #[error("an answer to something else")]
+    #[error("response type does not match the request")]
     Mismatch,
 }
 
@@ -100,7 +103,7 @@ impl Client {
         Route { group: self.shared.group, from: self.shared.replica, to: self.target }
     }
 
-    /// Sends a request at once; the returned future waits for the answer.
+    /// Sends a request at once; the returned future waits for the response.
     pub(super) fn send(
         &self,
         lane: Lane,
@@ -108,7 +111,8 @@ impl Client {
         request: &Request,
         deadline: Duration,
     ) -> Result<impl Future<Output = Result<Payload, CallError>> + Send + use<>, SendError> {
-        let (to, key) = (self.node, self.shared.group.0);
+        let to = self.node;
+        let key = self.shared.group.0;
         self.shared.net.rpc.try_call(to, lane, key, service, request.encode(self.route()), deadline)
     }
 
@@ -126,8 +130,8 @@ impl Client {
         }
     }
 
-    /// Rejects an answer in which a follower lacks entries that it acknowledged before: openraft would resend the same
-    /// entries for ever, and panic in debug builds.
+    /// Rejects a response in which a follower lacks entries that it acknowledged before: openraft would resend the same
+    /// entries forever, and panic in debug builds.
     pub(super) fn check(
         &self,
         term: u64,
@@ -136,7 +140,12 @@ impl Client {
         if self.shared.plausible(self.target, term, &answer) {
             return Ok(answer);
         }
-        tracing::error!(group = %self.shared.group, replica = %self.target, node = %self.node, "its log went back: it must not go on under this id");
+        tracing::error!(
+            group = %self.shared.group,
+            replica = %self.target,
+            node = %self.node,
+            "follower lost acknowledged entries; it must not continue under this replica id"
+        );
         Err(AskError::WentBack { target: self.target })
     }
 
@@ -185,6 +194,7 @@ impl RaftNetworkV2<Types> for Client {
             if !self.heartbeats {
                 return Ok(Box::pin(Pipeline::new(self, input)) as Answers<'s>);
             }
+
             let Some(append) = input.next().await else {
                 return Ok(Box::pin(futures_util::stream::empty()) as Answers<'s>);
             };
@@ -226,18 +236,26 @@ impl RaftNetworkV2<Types> for Client {
             tokio::time::sleep(net.pace.book(bytes)).await;
             self.ask(Lane::Bulk, SNAPSHOT, Request::Snapshot { vote, checkpoint }, time_for_checkpoint(bytes)).await
         };
+
         let reply = async {
             let reply = sent.await;
             if let Err(AskError::Call(CallError::NotSent(error @ SendError::TooLarge { .. }))) = &reply {
-                tracing::error!(group = %self.shared.group, replica = %self.target, node = %self.node, %error, "the checkpoint cannot be sent: this replica stays behind");
+                tracing::error!(
+                    group = %self.shared.group,
+                    replica = %self.target,
+                    node = %self.node,
+                    %error,
+                    "checkpoint too large to send; the follower cannot catch up"
+                );
                 tokio::time::sleep(TOO_LARGE_AGAIN).await;
             }
             if reply.is_err() {
-                // Wait here rather than in openraft's back-off, which nothing cuts short when the node is back.
+                // Wait here rather than in openraft's backoff, which nothing cuts short when the node is back.
                 net.until_trusted(self.node).await;
             }
             reply
         };
+
         let reply = tokio::select! {
             biased;
             closed = cancel => return Err(closed.into()),
@@ -265,16 +283,16 @@ impl RaftNetworkV2<Types> for Client {
     fn backoff(&self) -> Option<Backoff> {
         let shared = self.shared.clone();
         let node = self.node;
-        let mut delay = Duration::from_millis(10);
-        // The election driver resets this back-off when the node is back.
+        let mut backoff = REPLICATION_BACKOFF;
+        // The election driver resets this backoff when the node is back.
         Some(Backoff::new(std::iter::from_fn(move || {
-            delay = (delay * 2).min(Duration::from_secs(1));
+            let delay = backoff.next_delay();
             Some(if shared.net.is_suspected(node) { Duration::from_secs(30) } else { delay })
         })))
     }
 }
 
-/// Returns the deadline for sending a checkpoint of `bytes` bytes. It can be long, since a call to an unreachable node
+/// Returns the timeout for sending a checkpoint of `bytes` bytes. It can be long, since a call to an unreachable node
 /// fails much earlier.
 fn time_for_checkpoint(bytes: usize) -> Duration {
     CHECKPOINT + Duration::from_secs(u64::try_from(bytes / CHECKPOINT_BYTES_PER_S).unwrap_or(u64::MAX))

@@ -1,6 +1,6 @@
 //! State shared by the replicas of a node.
 //!
-//! A node is suspected when the failure detector takes it for dead.
+//! A node is suspected when the failure detector considers it down.
 
 use super::{
     codec::to_log,
@@ -49,7 +49,7 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    /// Returns a new number for an append stream (a leader's pipeline to one follower). Numbers count up from a random
+    /// Returns a new id for an append stream (a leader's pipeline to one follower). Ids count up from a random
     /// start, so that they do not repeat after a restart.
     pub(super) fn next_stream(&self) -> u64 {
         self.streams.fetch_add(1, Relaxed)
@@ -68,7 +68,7 @@ impl Net {
         let _ = self.lives.clone().wait_for(trusted).await;
     }
 
-    /// Whether the heartbeats of `node` report that a flush of its disk hangs.
+    /// Whether the heartbeats of `node` report that a flush of its disk is stalled.
     pub(super) fn hangs(&self, node: NodeId) -> bool {
         self.lives.borrow().get(&node).is_some_and(|life| life.state == State::Suspected(Suspicion::Disk))
     }
@@ -104,6 +104,7 @@ impl Node {
         env: Env,
     ) -> io::Result<Arc<Node>> {
         let rpc = Rpc::new(network, env.clone());
+
         let suspicion = options.timing.suspicion;
         let timing = detector::Timing {
             suspicion,
@@ -112,7 +113,8 @@ impl Node {
             ..detector::Timing::default()
         };
         let vouch = {
-            let (directory, arbiters) = (directory.clone(), options.arbiters.clone());
+            let directory = directory.clone();
+            let arbiters = options.arbiters.clone();
             Arc::new(move || {
                 let flush = directory.stats().flush_age_ms;
                 Vouched {
@@ -122,10 +124,12 @@ impl Node {
             })
         };
         let detector = Detector::start(detector::Options { boot: options.boot, timing, vouch }, &rpc, &env)?;
+
         let demux = Arc::new(Demux::default());
         for service in [rpc::APPEND, rpc::VOTE, rpc::SNAPSHOT, rpc::ELECT] {
             rpc.serve(service, demux.clone());
         }
+
         let net = Arc::new(Net {
             node: options.node,
             rpc,
@@ -203,6 +207,7 @@ impl Node {
         let mut opening = self.begin(group, replica)?;
         let log = self.log_of(group, replica).await?;
         self.settle(group, &log).await.map_err(|source| OpenError::Log { group, source: source.into() })?;
+
         let messages = self.demux.add(group, replica);
         let started = Replica::start(
             group,
@@ -292,7 +297,7 @@ impl Node {
 async fn flushed(log: &log::Group, entries: Vec<log::Entry>) -> io::Result<()> {
     let (done, flushed) = oneshot::channel();
     log.append(entries, Box::new(move |result| drop(done.send(result))));
-    flushed.await.unwrap_or_else(|_| Err(io::Error::other("the log has stopped")))
+    flushed.await.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))
 }
 
 /// Builds a group's initial membership entry, in term 0: identical on every replica.

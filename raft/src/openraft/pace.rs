@@ -1,4 +1,4 @@
-//! Rate limiting of catch-up traffic to followers, which leaves room for normal appends and heartbeats.
+//! Rate limiting of catch-up traffic to followers, which leaves bandwidth for normal appends and heartbeats.
 
 use crate::clock;
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 pub(crate) struct Pace {
     bytes_per_s: u64,
     free_at: Mutex<Instant>,
-    /// Bytes reserved with `book` so far.
+    /// Bytes reserved with `reserve` so far.
     #[cfg(test)]
     taken: AtomicU64,
 }
@@ -31,6 +31,7 @@ impl Pace {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         #[cfg(test)]
         self.taken.fetch_add(bytes, Relaxed);
+
         let now = clock::now();
         let mut free_at = self.free_at.lock();
         let from = (*free_at).max(now);
@@ -38,7 +39,7 @@ impl Pace {
         from - now
     }
 
-    /// Returns the bytes reserved with `book` so far.
+    /// Returns the bytes reserved with `reserve` so far.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> u64 {
         self.taken.load(Relaxed)

@@ -1,8 +1,8 @@
 //! The task that feeds a group's proposals to Raft, in order.
 //!
 //! **Invariant:** Raft gets proposals in the order of [`Replica::propose`]; each has exactly one outcome: it is
-//! applied, or refused.
-//! The queue needs no bound, because the caller of `propose` limits the bytes of its unanswered proposals.
+//! applied, or rejected.
+//! The queue needs no bound, because the caller of `propose` limits the bytes of its pending proposals.
 
 use super::{
     replica::Replica,
@@ -25,16 +25,17 @@ pub(crate) struct Proposed {
 }
 
 pub(super) async fn propose(replica: Arc<Replica>, mut proposals: mpsc::UnboundedReceiver<Proposed>) {
-    // `None` at first: a lease may have lapsed before the first proposal.
+    // `None` at first: a lease may have expired before the first proposal.
     let mut last: Option<Instant> = None;
     while let Some(Proposed { proposal, term, payload }) = proposals.recv().await {
         let now = clock::now();
         if last.is_none_or(|last| now - last > replica.shared.options.timing.heartbeat) && lease_lapses(&replica) {
-            // The barrier renews the lease. It is tried once; if no quorum answers, Raft refuses the proposal.
+            // The barrier renews the lease. It is tried once; if no quorum responds, Raft rejects the proposal.
             let _ = replica.barrier().await;
         }
         last = Some(now);
         replica.stirred.send_replace(now);
+
         let outcome = Outcome::new(replica.shared.clone(), proposal);
         let write = replica.raft.write(Proposal { payload, id: Some(proposal) }).with_leader(term).responder(outcome);
         // An error means that Raft has stopped: dropping the responder has already reported the outcome.
@@ -42,7 +43,7 @@ pub(super) async fn propose(replica: Arc<Replica>, mut proposals: mpsc::Unbounde
     }
 }
 
-/// Whether this replica leads and its leader lease has run out or is about to, as happens when the group was idle.
+/// Whether this replica leads and its leader lease has expired or is about to, as happens when the group was idle.
 fn lease_lapses(replica: &Replica) -> bool {
     if !replica.role.borrow().leading {
         return false;

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     BootId, GroupId, NodeId, ReplicaId, clock,
-    env::{Env, vital},
+    env::{Env, supervisor},
     group::{Event, HostOptions, Member, Owner, Role, Timing},
     log, observe,
 };
@@ -74,7 +74,7 @@ pub(super) struct Contact {
 }
 
 impl Shared {
-    /// Records a message from a leader as the last contact, unless a leader of a later term was heard before.
+    /// Records a message from a leader as the last contact, unless one from a later term is already recorded.
     pub(super) fn heard(&self, contact: Contact) {
         let mut last = self.contact.lock();
         if last.is_none_or(|last| last.term <= contact.term) {
@@ -85,10 +85,7 @@ impl Shared {
     pub(super) fn contact(&self) -> Option<Contact> {
         *self.contact.lock()
     }
-}
-
-impl Shared {
-    /// Records a follower's answer to an append that this replica sent in `term`. Returns false if the follower now
+    /// Records a follower's response to an append that this replica sent in `term`. Returns false if the follower now
     /// lacks entries that it acknowledged before, which never happens to a healthy replica.
     pub(super) fn plausible(&self, follower: ReplicaId, term: u64, answer: &StreamAppendResult<Types>) -> bool {
         let mut acked = self.acked.lock();
@@ -117,13 +114,13 @@ pub(crate) struct Replica {
     /// expire.
     pub(super) silent_until: Mutex<Option<Instant>>,
     stop: watch::Sender<bool>,
-    /// Whether the owner was told that this replica failed.
+    /// Whether the owner was notified that this replica failed.
     failed: AtomicBool,
     pub(super) env: Env,
 }
 
 impl Replica {
-    #[allow(clippy::too_many_arguments, reason = "called once, by its node")]
+    #[allow(clippy::too_many_arguments, reason = "has a single caller")]
     pub(super) async fn start(
         group: GroupId,
         replica: ReplicaId,
@@ -149,10 +146,12 @@ impl Replica {
             contact: Mutex::default(),
             acked: Mutex::default(),
         });
+
         let applier = Applier::start(shared.clone()).await?;
         let end = shared.log.last().map_or(0, |last| last.index + 1);
         observe::opened(group, replica, end, applier.applied().map_or(0, |index| index + 1));
         shared.tail.load(&shared.log, applier.applied()).await?;
+
         let config = config(&shared.options).validate().map_err(io::Error::other)?;
         let raft = Raft::new(replica, Arc::new(config), Factory(shared.clone()), Store(shared.clone()), applier);
         let panic_report = runtime::PanicReport::default();
@@ -172,36 +171,39 @@ impl Replica {
             failed: AtomicBool::new(false),
             env,
         });
+
         this.publish();
-        this.spawn_vital("watch over Raft", watch_raft(this.clone(), panic_report.subscribe()));
-        this.spawn_vital("maker of checkpoints", checkpoints(this.clone()));
+        this.spawn_vital("Raft monitor", watch_raft(this.clone(), panic_report.subscribe()));
+        this.spawn_vital("checkpoint task", checkpoints(this.clone()));
         this.spawn_vital("proposer", proposer::propose(this.clone(), proposed));
-        this.spawn_vital("server of other replicas", serve::serve(this.clone(), messages));
-        this.spawn_vital("driver of elections", driver::drive(this.clone(), orders));
+        this.spawn_vital("Raft request server", serve::serve(this.clone(), messages));
+        this.spawn_vital("election driver", driver::drive(this.clone(), orders));
         Ok(this)
     }
 
-    /// Runs a task that this replica cannot do without: a panic in the task fails the replica, which the owner may then
+    /// Spawns a task that is critical to this replica: a panic in the task fails the replica, which the owner may then
     /// open again.
     fn spawn_vital(self: &Arc<Self>, what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let this = self.clone();
         self.spawn(async move {
-            if let Err(why) = vital::caught(what, task).await {
+            if let Err(why) = supervisor::catch_panic(what, task).await {
                 this.fail(why).await;
             }
         });
     }
 
-    /// Shuts Raft down after a failure and tells the owner why. Only the first call has an effect.
+    /// Shuts Raft down after a failure and reports the reason to the owner. Only the first call has an effect.
     async fn fail(&self, why: String) {
         if self.failed.swap(true, Relaxed) {
             return;
         }
+
         tracing::error!(group = %self.shared.group, replica = %self.shared.replica, %why, "replica failed");
         if self.role.borrow().leading {
             driver::ask_until_heard(self);
         }
-        // The owner must be told even if openraft's core does not stop.
+
+        // The owner must be notified even if openraft's core does not stop.
         let _ = tokio::time::timeout(LEAVE, self.raft.shutdown()).await;
         self.role.send_modify(|role| {
             let members = std::mem::take(&mut role.members);
@@ -254,7 +256,7 @@ impl Replica {
         let _ = self.raft.shutdown().await;
     }
 
-    /// Recomputes this replica's `Role` (term, leader, members), and tells the owner if it changed.
+    /// Recomputes this replica's `Role` (term, leader, members), and notifies the owner if it changed.
     fn publish(&self) {
         let role = self.observe();
         let changed = self.role.send_if_modified(|current| {
@@ -277,6 +279,7 @@ impl Replica {
         let member = |(replica, node): (&ReplicaId, &NodeId)| {
             (*replica, Member { node: *node, voter: voters.contains(replica) })
         };
+
         Role {
             term,
             leader: self.leader(&metrics, leading),
@@ -303,17 +306,17 @@ impl Replica {
 /// waits, so a replica that applies nothing for minutes stops taking appends.
 const COMMITS_MAX: u64 = 1 << 16;
 /// Capacity, in notifications, of the queue from the state machine and replication to openraft's core. If this queue
-/// and that of `COMMITS_MAX` were both full, core and state machine would deadlock. So the capacity exceeds the number
-/// of answers that followers can send while the core waits: they get only entries that the core appended before. Unused
-/// capacity costs nothing.
+/// and that of `STATE_MACHINE_QUEUE_CAPACITY` were both full, core and state machine would deadlock. So the capacity
+/// exceeds the number of responses that followers can send while the core waits: they get only entries that the core
+/// appended before. Unused capacity costs nothing.
 const TOLD_MAX: u64 = 1 << 20;
 
-/// Deadline for Raft's shutdown.
+/// Timeout for Raft's shutdown.
 const LEAVE: Duration = Duration::from_secs(5);
 
-/// Returns the deadlines for answers to heartbeats and to vote requests, which openraft gets as its heartbeat interval
-/// and minimum election timeout. openraft drops later answers, so with shorter deadlines a leader whose followers are
-/// slow, but answer within its lease, would never hear from a quorum.
+/// Returns the timeouts for responses to heartbeats and to vote requests, which openraft gets as its heartbeat interval
+/// and minimum election timeout. openraft drops later responses, so with shorter timeouts a leader whose followers are
+/// slow, but respond within its lease, would never reach a quorum.
 fn answered_within(timing: &Timing) -> (Duration, Duration) {
     let vote = timing.election_min.max(timing.election_max * 7 / 8);
     // openraft requires `heartbeat_min`, the period and one tick (a fifth of the period) to fit into the election
@@ -328,6 +331,7 @@ fn config(options: &HostOptions) -> Config {
     let timing = &options.timing;
     let ms = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let (answer, vote) = answered_within(timing);
+
     Config {
         cluster_name: "highwater".into(),
         heartbeat_interval: ms(answer),
@@ -347,7 +351,7 @@ fn config(options: &HostOptions) -> Config {
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(Bug::LeaderRestore.is_injected()),
         // openraft's probing after a quorum loss would also hold back the read-index that wakes an idle group; the
-        // driver itself silences a leader without a quorum.
+        // driver itself pauses the heartbeats of a leader without a quorum.
         quorum_loss_probe_interval: None,
         ..Config::default()
     }
@@ -358,11 +362,11 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
     let mut metrics: alias::WatchReceiverOf<Types, RaftServerMetrics<Types>> = replica.raft.server_metrics();
     let mut applied = replica.shared.applied.subscribe();
     let mut term = None;
+
     loop {
         let changed = tokio::select! {
             biased;
-            // openraft's core may outlive a task that panicked, and anything that waits for that task would wait for
-            // ever.
+            // openraft's core may outlive a task that panicked, and anything that waits for that task would hang.
             Ok(_) = panic_report.wait_for(Option::is_some) => false,
             changed = metrics.changed() => changed.is_ok(),
             // The first entry of a term makes its leader ready.
@@ -371,6 +375,7 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
         if !changed {
             break;
         }
+
         drop(metrics.borrow_and_update());
         term = applied.borrow_and_update().map(|last| last.term);
         // Simulation only: on a real node, peers may learn of a new leader before this replica's owner does.
@@ -379,6 +384,7 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
         }
         replica.publish();
     }
+
     let panic_report = panic_report.borrow().clone();
     let why = panic_report.unwrap_or_else(|| match &replica.raft.metrics().borrow_watched().running_state {
         Ok(()) | Err(Fatal::Stopped) => "Raft has stopped".to_owned(),
@@ -387,7 +393,7 @@ async fn watch_raft(replica: Arc<Replica>, mut panic_report: watch::Receiver<Opt
     replica.fail(why).await;
 }
 
-/// Answers the log's requests for checkpoints. Each checkpoint is taken between two batches of applied entries.
+/// Serves the log's requests for checkpoints. Each checkpoint is taken between two batches of applied entries.
 async fn checkpoints(replica: Arc<Replica>) {
     let (ask, mut asked) = mpsc::unbounded_channel::<oneshot::Sender<log::Checkpoint>>();
     replica.shared.log.set_checkpointer(Box::new(move |reply| drop(ask.send(reply))));

@@ -1,9 +1,9 @@
 //! The async runtime given to openraft: tokio, with four changes. Tasks that openraft spawns join the `TaskSet` of the
-//! spawning task, so that a simulated crash drops them too. A panic in such a task is reported ([`watched`]), since
-//! tasks that wait for it would not notice. Random numbers come from a seed that `Env` supplies. Watch channels are the
-//! cheaper ones of the module `watch`.
+//! spawning task, so that a simulated crash drops them too. A panic in such a task is reported ([`with_panic_report`]),
+//! since tasks that wait for it would not notice. Random numbers come from a seed that `Env` supplies. Watch channels
+//! are the cheaper ones of the module `watch`.
 
-use crate::env::{Env, TaskSet, vital};
+use crate::env::{Env, TaskSet, supervisor};
 use futures_util::FutureExt;
 use openraft_rt::{AsyncRuntime, OptionalSend, deterministic_rng::DeterministicRng};
 use openraft_rt_tokio::TokioRuntime;
@@ -28,7 +28,7 @@ pub(super) async fn watched<T>(panic_report: PanicReport, start: impl Future<Out
     PANIC_REPORT.scope(panic_report, start).await
 }
 
-/// Seeds openraft's random numbers (election time-outs) on this thread.
+/// Seeds openraft's random numbers (election timeouts) on this thread.
 pub(super) fn seed(env: &Env) {
     SEED.set(env.random_u64());
 }
@@ -77,11 +77,11 @@ impl AsyncRuntime for Runtime {
     {
         match PANIC_REPORT.try_with(Clone::clone) {
             Ok(panic_report) => {
-                let tell = panic_report.clone();
-                let tell = move |why| {
-                    tell.send_if_modified(|first| first.is_none() && first.replace(why).is_none());
+                let sender = panic_report.clone();
+                let report = move |why| {
+                    sender.send_if_modified(|first| first.is_none() && first.replace(why).is_none());
                 };
-                spawn(PANIC_REPORT.scope(panic_report, vital::told("task of Raft", future, tell)))
+                spawn(PANIC_REPORT.scope(panic_report, supervisor::report_panic("openraft task", future, report)))
             }
             Err(_) => spawn(future),
         }
@@ -111,7 +111,7 @@ impl AsyncRuntime for Runtime {
         let seed = SEED.replace(SEED.get().wrapping_add(0x9e37_79b9_7f4a_7c15));
         let draw =
             DeterministicRng::<TokioRuntime>::scope(seed, async { DeterministicRng::<TokioRuntime>::thread_rng() });
-        draw.now_or_never().expect("it waits for nothing")
+        draw.now_or_never().expect("the future never awaits")
     }
 
     fn new(threads: usize) -> Self {

@@ -3,8 +3,8 @@
 //! [`Demux`] runs on the network's thread: it reads a message's group and recipient, and queues the message for that
 //! replica; it never waits and never creates a replica. The rest runs on the group's runtime.
 //!
-//! **Invariant:** appends of one sender are given to Raft in the order in which they came, and answered in that order.
-//! **Invariant:** the queues here are bounded, because each sender limits its unanswered appends.
+//! **Invariant:** appends of one sender are given to Raft in the order of arrival, and acknowledged in that order.
+//! **Invariant:** the queues here are bounded, because each sender limits its in-flight appends.
 //! **Invariant:** a leader whose node reports a hung disk is ignored. Otherwise its followers, a majority on their own,
 //! would keep acknowledging the entries that pile up for that disk, and its appends would renew the leases that block
 //! the next election.
@@ -65,10 +65,11 @@ impl Service for Demux {
         let route = match Request::route(&message) {
             Ok(route) => route,
             Err(error) => {
-                tracing::warn!(%from, %error, "a message of a replica does not decode");
+                tracing::warn!(node = %from, %error, "failed to decode Raft message");
                 return;
             }
         };
+
         let inbound = match self.lock().get(&route.group) {
             Some(hosted) if hosted.replica == route.to => hosted.inbound.clone(),
             _ => return answer.send(Reply::UnknownReplica.encode()),
@@ -94,22 +95,29 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
         let (route, request) = match Request::decode(&message) {
             Ok(decoded) => decoded,
             Err(error) => {
-                tracing::warn!(%from, group = %replica.shared.group, %error, "a message of a replica does not decode");
+                tracing::warn!(node = %from, group = %replica.shared.group, %error, "failed to decode Raft message");
                 continue;
             }
         };
+
         // Messages of non-members are accepted: a new leader may have been added by entries that this replica lacks. A
         // removed member wins no pre-vote, as every majority has the entry that removed it, and so raises no term.
         if replica.role.borrow().members.get(&route.from).is_some_and(|member| member.node != from) {
-            tracing::warn!(%from, replica = %route.from, "a message in the name of another node's replica");
+            tracing::warn!(
+                node = %from,
+                replica = %route.from,
+                "dropping Raft message: the sending replica belongs to another node"
+            );
             continue;
         }
+
         if let Request::Append { append, .. } | Request::Heartbeat(append) = &request {
             if replica.shared.net.hangs(from) {
                 incoming = None;
                 answer.send(Reply::Stopped.encode());
                 continue;
             }
+
             // Use the boot id (id of the sender's process) of the message's connection, not the failure detector's
             // current one: messages of an earlier process may arrive late.
             let boot = answer.boot();
@@ -121,13 +129,13 @@ pub(super) async fn serve(replica: Arc<Replica>, mut messages: mpsc::UnboundedRe
                 at: clock::now(),
             });
         }
+
         match request {
             Request::Append { stream, append } => {
                 let current =
                     incoming.take().filter(|current: &Incoming| current.from == route.from && current.number == stream);
                 let current = current.unwrap_or_else(|| accept(&replica, route.from, stream));
-                // Both channels live as long as `current`; requests to a stream that has ended are answered with
-                // `StreamEnded`.
+                // Both channels live as long as `current`; requests to a closed stream get the reply `StreamClosed`.
                 let _ = current.requests.send(append);
                 let _ = current.answers.send(answer);
                 incoming = Some(current);
@@ -190,11 +198,14 @@ async fn unary(replica: Arc<Replica>, request: Request, answer: ReplySender) {
         Request::Transfer(request) => {
             raft.handle_transfer_leader(request).await.ok().map(|taken| Reply::Transfer(taken.is_ok()))
         }
-        Request::Append { .. } | Request::Elect { .. } | Request::Greet => unreachable!("served in order"),
+        Request::Append { .. } | Request::Elect { .. } | Request::Greet => {
+            unreachable!("ordered requests are handled by `serve`")
+        }
     };
+
     answer.send(reply.unwrap_or(Reply::Stopped).encode());
 }
 
 fn snapshot(checkpoint: log::Checkpoint) -> Option<Snapshot> {
-    super::apply::snapshot(checkpoint).inspect_err(|error| tracing::warn!(%error, "a checkpoint does not decode")).ok()
+    super::apply::snapshot(checkpoint).inspect_err(|error| tracing::warn!(%error, "failed to decode checkpoint")).ok()
 }

@@ -2,7 +2,7 @@
 //!
 //! **Invariant:** the entries that openraft reads for apply and at start carry no content except memberships. Payloads
 //! are read only by the [`Applier`](super::apply::Applier), once, and by replication.
-//! **Invariant:** `Tail` holds the content of all unapplied entries that are not commands.
+//! **Invariant:** `UnappliedEntries` holds the content of all unapplied entries that are not commands.
 //!
 //! A command is an entry that holds a proposal, as opposed to Raft's own blank and membership entries.
 
@@ -30,7 +30,7 @@ use tokio::sync::oneshot;
 
 /// Maximum number of attempts to read the same entries for a follower, before the error fails this replica.
 const READ_TRIES: u32 = 10;
-/// Pause between read attempts: the system may be out of files or memory.
+/// Delay between read attempts: the system may be out of files or memory.
 const READ_AGAIN: Duration = Duration::from_millis(200);
 
 /// The log of one replica as openraft sees it. Clones refer to the same log.
@@ -76,7 +76,7 @@ impl Tail {
             let entries = log.read(from, last.index + 1, 1 << 20).await?;
             from += u64::try_from(entries.len()).unwrap_or(u64::MAX);
             if entries.is_empty() {
-                return Err(io::Error::other(format!("entries {from}..={} are not readable", last.index)));
+                return Err(io::Error::other(format!("failed to read entries {from}..={}", last.index)));
             }
             for entry in entries {
                 self.note(&from_log(entry).map_err(io::Error::other)?);
@@ -87,7 +87,7 @@ impl Tail {
 }
 
 impl Store {
-    /// Clips `range` to the entries that the log has.
+    /// Clamps `range` to the entries that the log has.
     fn clip(&self, range: &impl RangeBounds<u64>) -> Range<u64> {
         let log = &self.0.log;
         let start = match range.start_bound() {
@@ -100,6 +100,7 @@ impl Store {
             Bound::Excluded(n) => *n,
             Bound::Unbounded => u64::MAX,
         };
+
         let first = log.purged().map_or(0, |purged| purged.index + 1);
         let behind = log.last().map_or(0, |last| last.index + 1);
         start.max(first)..end.min(behind)
@@ -130,7 +131,7 @@ impl Store {
             }
             let term = match at.checked_sub(1).and_then(|at| terms.get(at)) {
                 Some(first) => first.term,
-                None => return Err(io::Error::other(format!("the term of entry {index} is not known"))),
+                None => return Err(io::Error::other(format!("unknown term for entry {index}"))),
             };
             headers.push(Entry { log_id: log_id(log::LogId { term, index }), payload: self.0.tail.content(index) });
         }
@@ -172,17 +173,19 @@ impl RaftLogReader<Types> for Store {
             let read = self.0.log.read(start, end, self.0.options.append_bytes).await;
             let error = match read {
                 Ok(entries) if !entries.is_empty() || start >= end => break entries,
-                // An empty answer would be sent as a heartbeat and tried again at once.
-                Ok(_) => io::Error::other(format!("entries {start}..{end} are not readable")),
+                // An empty result would be sent as a heartbeat and tried again at once.
+                Ok(_) => io::Error::other(format!("the log returned no entries for {start}..{end}")),
                 Err(error) => error,
             };
+
             tries += 1;
             if error.kind() == io::ErrorKind::InvalidData || tries == READ_TRIES {
                 return Err(error);
             }
-            tracing::warn!(group = %self.0.group, %error, "reading for a follower failed; it is tried again");
+            tracing::warn!(group = %self.0.group, %error, "failed to read entries for a follower; retrying");
             tokio::time::sleep(READ_AGAIN).await;
         };
+
         entries.into_iter().map(|entry| from_log(entry).map_err(io::Error::other)).collect()
     }
 
@@ -216,13 +219,11 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        if Bug::VoteNotSynced.is_injected() {
-            self.0.log.save_vote(codec::encode_vote(vote), Box::new(|_| ()));
-            return Ok(());
-        }
         let (done, saved) = oneshot::channel();
         self.0.log.save_vote(codec::encode_vote(vote), self.0.way.back(move |result| drop(done.send(result))));
-        saved.await.unwrap_or_else(|_| Err(io::Error::other("the log has stopped")))
+
+        let saved = if Bug::VoteNotSynced.is_injected() { Ok(Ok(())) } else { saved.await };
+        saved.unwrap_or_else(|_| Err(io::Error::other("the log writer has stopped")))
     }
 
     async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
@@ -240,19 +241,14 @@ impl RaftLogStorage<Types> for Store {
             }
             batch.push(to_log(entry));
         }
+
         let Some(last) = batch.last().map(|entry| log::LogId { term: entry.term, index: entry.index }) else {
             flushed.io_completed(Ok(()));
             return Ok(());
         };
-        if Bug::AckBeforeSync.is_injected() {
-            shared.log.append(batch, Box::new(|_| ()));
-            self.note_kept(last);
-            flushed.io_completed(Ok(()));
-            handed_over.into_iter().for_each(|event| shared.owner.event(event));
-            return Ok(());
-        }
+
         let store = self.clone();
-        let done = shared.way.back(move |result| {
+        let mut done = shared.way.back(move |result| {
             let good = result.is_ok();
             // Notify Raft before the owner: a commit may be waiting for this flush.
             flushed.io_completed(result);
@@ -261,6 +257,8 @@ impl RaftLogStorage<Types> for Store {
                 store.0.owner.event(Event::Flushed { index: last.index });
             }
         });
+        Bug::AckBeforeSync.is_injected().then(|| std::mem::replace(&mut done, Box::new(drop))(Ok(())));
+
         shared.log.append(batch, done);
         handed_over.into_iter().for_each(|event| shared.owner.event(event));
         Ok(())
@@ -272,6 +270,7 @@ impl RaftLogStorage<Types> for Store {
         let log = &self.0.log;
         log.may_cut(last.as_ref().map_or(0, |last| last.index + 1))?;
         observe::cut(self.0.group, self.0.replica, last.as_ref().map_or(0, |last| last.index + 1));
+
         match last {
             Some(last) => {
                 self.0.tail.truncate(last.index + 1);

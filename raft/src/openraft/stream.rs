@@ -1,4 +1,4 @@
-//! The pipeline of appends to one follower: many in flight, bounded in number and in bytes, answered in order.
+//! The pipeline of appends to one follower: many in flight, bounded in number and in bytes, acknowledged in order.
 //!
 //! **Invariant:** a stream uses one lane (the data or the bulk connection) at a time, and one ordered channel in it. It
 //! ends at the first error and forgets the appends in flight; openraft then starts another from the last entry known to
@@ -9,7 +9,7 @@
 //! **Invariant:** entries that are no longer in memory go over the rate-limited bulk connection, so that they block no
 //! other traffic. The stream switches connections only with nothing in flight, which preserves order.
 //!
-//! The deadline of an append is very long, because openraft answers an error by resending from an earlier entry.
+//! The timeout of an append is very long, because openraft reacts to an error by resending from an earlier entry.
 //! Instead, the failure detector ends the calls to a node that it suspects.
 
 use super::{
@@ -39,14 +39,14 @@ use std::{
 };
 use tokio::time::Sleep;
 
-/// Deadline of an append: far above the time after which the failure detector suspects a node, and above the time that
+/// Timeout of an append: far above the time after which the failure detector suspects a node, and above the time that
 /// a full send queue takes to drain over a slow network.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Pause between retries while a connection's send queue is full. Either the queue drains, or the connection and this
+/// Delay between retries while a connection's send queue is full. Either the queue drains, or the connection and this
 /// stream end.
 const ROOM: Duration = Duration::from_millis(2);
 
-/// A stream that sends the appends of `input` and yields their answers.
+/// A stream that sends the appends of `input` and yields their responses.
 pub(super) struct Pipeline<'c, S> {
     client: &'c Client,
     number: u64,
@@ -54,17 +54,17 @@ pub(super) struct Pipeline<'c, S> {
     in_flight: VecDeque<InFlight>,
     bytes: usize,
     term: u64,
-    /// The newest append without entries, held back until the timer `hold` fires or a later append replaces it.
+    /// The newest append without entries, held back until the timer `hold_timer` fires or a later append replaces it.
     held: Option<AppendEntriesRequest<Types>>,
     hold: Pin<Box<Sleep>>,
     begun: bool,
     lane: Lane,
-    /// The next append, if it needs the other lane (data or bulk): it is sent once all earlier appends are answered.
+    /// The next append, if it needs the other lane (data or bulk): it is sent once all earlier appends are
+    /// acknowledged.
     turning: Option<AppendEntriesRequest<Types>>,
-    /// Pause before the next send: for the bulk rate limit, or while the connection is full.
+    /// Delay before the next send: for the bulk rate limit, or while the connection is full.
     paced: Option<Pin<Box<Sleep>>>,
-    /// The next append, if the network refused it because the connection's send queue is full; it is tried again after
-    /// `ROOM`.
+    /// The next append, if the connection's send queue was full; it is retried after `QUEUE_FULL_RETRY_DELAY`.
     refused: Option<AppendEntriesRequest<Types>>,
 }
 
@@ -116,6 +116,7 @@ impl<'c, S> Pipeline<'c, S> {
     fn send(&mut self, append: AppendEntriesRequest<Types>) {
         let bytes = append.entries.iter().map(|entry| 64 + content_len(&entry.payload)).sum::<usize>();
         self.term = append.vote.leader_id.term;
+
         let request = Request::Append { stream: self.number, append };
         let answer: Answered = match self.client.send(self.lane, APPEND, &request, DEADLINE) {
             Ok(answer) => Box::pin(answer),
@@ -128,6 +129,7 @@ impl<'c, S> Pipeline<'c, S> {
             }
             Err(error) => Box::pin(std::future::ready(Err(error.into()))),
         };
+
         if self.lane == Lane::Bulk {
             let wait = self.client.shared.net.pace.book(bytes);
             self.paced = Some(Box::pin(tokio::time::sleep(wait)));
@@ -141,7 +143,8 @@ impl<'c, S> Pipeline<'c, S> {
     fn take(&mut self, append: AppendEntriesRequest<Types>) {
         let before = self.held.take();
         let hold = self.client.shared.options.commit_hold;
-        // A stream's first append is never held back: it is a probe, and openraft waits for its answer.
+
+        // A stream's first append is never held back: it is a probe, and openraft waits for its response.
         if append.entries.is_empty() && self.begun && !hold.is_zero() {
             if before.is_none() {
                 self.hold.as_mut().reset(clock::now() + hold);
@@ -175,6 +178,7 @@ impl<'c, S> Pipeline<'c, S> {
             Ok(_) => Err(AskError::Mismatch.into()),
             Err(error) => Err(error.into()),
         };
+
         if !matches!(result, Ok(Ok(_))) {
             self.end();
         }
@@ -188,7 +192,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         loop {
-            // Read answers first, so that nothing is sent after an error that has already arrived.
+            // Read responses first, so that nothing is sent after an error that has already arrived.
             if let Some(first) = this.in_flight.front_mut()
                 && let Poll::Ready(answer) = first.answer.as_mut().poll(cx)
             {
@@ -196,12 +200,14 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
                 this.in_flight.pop_front();
                 return Poll::Ready(Some(this.settle(answer)));
             }
+
             if this.in_flight.is_empty()
                 && let Some(append) = this.turning.take()
             {
                 this.take(append);
                 continue;
             }
+
             if let Some(paced) = &mut this.paced {
                 if paced.as_mut().poll(cx).is_pending() {
                     return Poll::Pending;
@@ -212,6 +218,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
                 this.send(append);
                 continue;
             }
+
             if !this.has_room() {
                 return Poll::Pending;
             }
@@ -222,9 +229,10 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Pipeline<
                 }
                 return if this.in_flight.is_empty() { Poll::Ready(None) } else { Poll::Pending };
             };
+
             match input.poll_next_unpin(cx) {
                 Poll::Ready(Some(append)) => {
-                    // Checked only after polling `input`, because that poll is where openraft's back-off waits.
+                    // Checked only after polling `input`, because that poll is where openraft's backoff waits.
                     if this.client.shared.net.is_suspected(this.client.node) {
                         this.end();
                         return Poll::Ready(Some(Err(AskError::Suspected { node: this.client.node }.into())));

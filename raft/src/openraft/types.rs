@@ -105,14 +105,14 @@ impl<T: OptionalSend + 'static> Responder<Types, T> for Outcome {
         match (&result as &dyn Any).downcast_ref::<ClientWriteResult<Types>>() {
             Some(Ok(_)) => {}
             Some(Err(error)) => self.refuse(refusal(error)),
-            None => debug_assert!(false, "a responder of a write completes with the result of a write"),
+            None => debug_assert!(false, "a proposal's responder must be completed with a `ClientWriteResult`"),
         }
     }
 }
 
 impl Drop for Outcome {
     fn drop(&mut self) {
-        // Raft stopped with the proposal inside: it may be in the log.
+        // Raft stopped while the proposal was pending: it may be in the log.
         if !self.told {
             self.refuse(Refusal::Unknown);
         }

@@ -1,5 +1,5 @@
-//! Watch channels for openraft, which sends on several of them for each entry, often while nobody waits: such a send
-//! takes the value's lock and no other. The channels behave like tokio's.
+//! Watch channels for openraft, which sends on several of them for each entry, often while no receiver waits: such a
+//! send takes the value's lock and no other. The channels behave like tokio's.
 //!
 //! **Invariant:** the version counts the values sent. It changes only under the value's write lock, so a reader that
 //! holds the value's lock knows the version of the value that it reads.
@@ -11,7 +11,7 @@
 //! receivers.
 //! **Invariant:** a receiver has at most one waker in the list, removed when the receiver is dropped. It stays when a
 //! `changed` future is dropped, since the same task usually calls `changed` again at once (`select`); a send may then
-//! wake that task in vain.
+//! wake that task spuriously.
 //!
 //! A panic in a closure, or while a guard is held, leaves the value as it then is; lock poisoning is ignored.
 
@@ -113,6 +113,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<Watch, T> for Sender<T> {
         if !modify(&mut value) {
             return false;
         }
+
         self.0.version.fetch_add(1, SeqCst);
         drop(value);
         self.0.waiting.wake_all();
@@ -220,6 +221,7 @@ impl Waiting {
             list.waiters += 1;
             list.waiters
         });
+
         let former = match list.wakers.iter_mut().find(|(of, _)| *of == waiter) {
             Some((_, former)) if former.will_wake(waker) => None,
             Some((_, former)) => Some(mem::replace(former, waker.clone())),
@@ -228,6 +230,7 @@ impl Waiting {
                 None
             }
         };
+
         self.count.store(list.wakers.len(), SeqCst);
         drop(list);
         drop(former);
@@ -237,6 +240,7 @@ impl Waiting {
         if self.count.load(SeqCst) == 0 {
             return;
         }
+
         let mut list = self.lock();
         let place = list.wakers.iter().position(|(of, _)| *of == waiter);
         let former = place.map(|place| list.wakers.remove(place));
@@ -249,6 +253,7 @@ impl Waiting {
         if self.count.load(SeqCst) == 0 {
             return;
         }
+
         let mut list = self.lock();
         let wakers = mem::take(&mut list.wakers);
         self.count.store(0, SeqCst);

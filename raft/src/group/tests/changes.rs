@@ -12,10 +12,12 @@ fn leadership_is_handed_over() {
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         let target = if leader == 3 { 2 } else { 3 };
         let to = world.node(target).replica;
         world.node(leader).group().transfer(to).await.unwrap();
         assert_eq!(world.leader().await, target);
+
         world.propose(target, 10..20);
         world.all_applied(20).await;
         world.check_equal();
@@ -30,16 +32,18 @@ fn nobody_runs_against_the_one_who_is_handed_the_lead() {
             let leader = world.leader().await;
             world.propose(leader, round * 10..round * 10 + 10);
             world.all_applied(round * 10 + 10).await;
+
             let group = world.node(leader).group();
             let term = group.role().borrow().term;
             let target = 1 + (leader + u32::try_from(round % 2).unwrap()) % 3;
             group.transfer(world.node(target).replica).await.unwrap();
             world.pass(400).await;
+
             assert_eq!(world.leader().await, target, "round {round}");
             assert_eq!(
                 world.node(target).group().role().borrow().term,
                 term + 1,
-                "round {round}: one election is enough"
+                "round {round}: expected a single election"
             );
         }
     });
@@ -52,10 +56,12 @@ fn a_new_replica_takes_the_place_of_a_wiped_one() {
         let leader = world.leader().await;
         world.propose(leader, 0..200);
         world.all_applied(200).await;
+
         let wiped = if leader == 1 { 2 } else { 1 };
         world.crash(wiped);
         // Its disk is gone: the node comes back empty, under a new replica id.
         world.start_empty(wiped, 65_536).await;
+
         let leader = world.leader().await;
         let group = world.node(leader).group().clone();
         group.add_learner(ReplicaId(65_536), NodeId(wiped)).await.unwrap();
@@ -63,6 +69,7 @@ fn a_new_replica_takes_the_place_of_a_wiped_one() {
         let kept = (1..=3).filter(|id| *id != wiped).map(|id| ReplicaId(u64::from(id)));
         let voters: BTreeSet<_> = kept.chain([ReplicaId(65_536)]).collect();
         group.set_voters(voters.clone(), true).await.unwrap();
+
         world.propose(leader, 200..300);
         world.all_applied(300).await;
         world.check_equal();
@@ -79,14 +86,17 @@ fn a_follower_behind_the_start_installs_a_checkpoint() {
         let leader = world.leader().await;
         world.propose(leader, 0..100);
         world.all_applied(100).await;
+
         let follower = if leader == 1 { 2 } else { 1 };
         world.crash(follower);
         let leader = world.leader().await;
         let count = purge_past_a_follower(&world, leader).await;
+
         world.restart(follower).await;
         world.all_applied(count).await;
         world.check_equal();
         assert!(world.node(follower).owner.restored() > 0);
+
         world.propose(leader, count..count + 100);
         world.all_applied(count + 100).await;
         world.restart_all().await;
@@ -103,11 +113,12 @@ async fn purge_past_a_follower(world: &World, leader: u32) -> u64 {
         world.propose(leader, step * 100..(step + 1) * 100);
         world.all_applied((step + 1) * 100).await;
     }
+
     // A segment can be dropped only once the log has written the checkpoint that replaces it.
     let mut count = 2_000;
     while world.node(leader).group().log().purged().is_none_or(|purged| purged.index < 1_000) {
         // The purge waits for the next replication attempt to the crashed follower, up to 30 s.
-        assert!(count < 60_000, "nothing is purged");
+        assert!(count < 60_000, "the leader never purged its log");
         world.propose(leader, count..count + 100);
         count += 100;
         world.all_applied(count).await;
@@ -126,11 +137,13 @@ fn a_follower_behind_the_start_gets_its_checkpoint_as_soon_as_it_is_back() {
         let leader = world.leader().await;
         world.propose(leader, 0..100);
         world.all_applied(100).await;
+
         let follower = if leader == 1 { 2 } else { 1 };
         world.crash(follower);
         let count = purge_past_a_follower(&world, leader).await;
         // By then the leader has found the entries purged, has tried the checkpoint, and waits to retry it.
         world.pass(40_000).await;
+
         world.restart(follower).await;
         let back = Instant::now();
         world.all_applied(count).await;
@@ -157,10 +170,12 @@ fn a_leader_that_took_itself_out_is_followed_by_another_though_its_heir_is_dead(
         let (mut world, leader, voters) = with_a_learner(44).await;
         world.node(leader).group().set_voters(voters, true).await.unwrap();
         world.pass(20).await;
+
         // Node 4 is the successor: the last of the replicas that have all entries. It is not yet suspected when the
         // leader hands over.
         world.crash(4);
         world.pass(2_000).await;
+
         let next = world.leader().await;
         assert_ne!(next, leader);
         world.propose(next, 10..20);
@@ -176,12 +191,15 @@ fn a_leader_that_was_taking_itself_out_stands_when_it_alone_can_be_elected() {
     sim(45, async {
         let (mut world, leader, voters) = with_a_learner(45).await;
         let others: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
-        let (second, third) = (others[0], others[1]);
+        let second = others[0];
+        let third = others[1];
+
         let group = world.node(leader).group().clone();
         let mut role = group.role();
         let changing = tokio::task::spawn_local(async move { group.set_voters(voters, true).await });
         let me = world.node(leader).replica;
         role.wait_for(|role| !role.members.contains_key(&me)).await.unwrap();
+
         // The change's last entry is only in the leader's log. Another of the three former voters goes down with the
         // leader.
         world.hub.isolate(NodeId(leader));
@@ -189,11 +207,13 @@ fn a_leader_that_was_taking_itself_out_stands_when_it_alone_can_be_elected() {
         world.pass(50).await;
         changing.abort();
         world.crash(leader);
+
         // Messages in flight are lost with the connections.
         world.pass(6_000).await;
         world.hub.heal();
         world.restart(leader).await;
         world.leader().await;
+
         // The old leader, elected again, completes the change and hands over.
         world.pass(2_000).await;
         let next = world.leader().await;
@@ -213,12 +233,14 @@ fn what_only_the_leader_and_a_learner_have_is_not_committed() {
         for voter in (1..=3).filter(|id| *id != leader) {
             world.hub.partition(NodeId(leader), NodeId(voter));
         }
+
         let last = || world.node(learner).group().log().last().unwrap().index;
         let before = last();
         world.propose(leader, 10..20);
         world.pass(300).await;
-        assert_eq!(last(), before + 10, "the learner has them");
+        assert_eq!(last(), before + 10, "the learner must have received the entries");
         assert_eq!((world.node(leader).owner.count(), world.node(learner).owner.count()), (10, 10));
+
         world.pass(5_000).await;
         assert_eq!((world.node(leader).owner.count(), world.node(learner).owner.count()), (10, 10));
     });

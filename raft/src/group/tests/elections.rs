@@ -20,6 +20,7 @@ fn a_follower_that_was_cut_off_under_load_comes_back_without_raising_the_term() 
         let term = world.node(leader).owner.role().term;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         world.hub.isolate(NodeId(follower));
         let mut next = 10;
         let mut load = async |ms: u64| {
@@ -31,7 +32,8 @@ fn a_follower_that_was_cut_off_under_load_comes_back_without_raising_the_term() 
             next
         };
         load(10_000).await;
-        assert_eq!(world.node(follower).owner.role().term, term, "it asked, and nobody answered");
+        assert_eq!(world.node(follower).owner.role().term, term, "a failed pre-vote must not raise the term");
+
         world.hub.heal();
         let count = load(5_000).await;
         world.all_applied(count).await;
@@ -43,15 +45,15 @@ fn a_follower_that_was_cut_off_under_load_comes_back_without_raising_the_term() 
     });
 }
 
-/// A leader without a quorum stops its heartbeats for a while (goes silent); the silence must end as soon as a quorum
-/// elects it again.
+/// A leader without a quorum pauses its heartbeats for a while; the pause must end as soon as a quorum elects it again.
 #[test]
 fn a_leader_that_gave_up_for_want_of_a_quorum_is_not_silent_in_a_later_term() {
     sim(57, async {
         let world = World::start(57, 3).await;
         let leader = world.leader().await;
         world.hub.isolate(NodeId(leader));
-        // A barrier normally waits for the quorum until its timeout; only a silent leader fails it at once.
+
+        // A barrier normally waits for the quorum until its timeout; it fails at once only while heartbeats are paused.
         let mut next = 0;
         let silent = loop {
             world.propose(leader, next..next + 1);
@@ -63,6 +65,7 @@ fn a_leader_that_gave_up_for_want_of_a_quorum_is_not_silent_in_a_later_term() {
                 break asked;
             }
         };
+
         let other = world.leader().await;
         assert_ne!(other, leader);
         world.hub.heal();
@@ -70,15 +73,20 @@ fn a_leader_that_gave_up_for_want_of_a_quorum_is_not_silent_in_a_later_term() {
         while world.node(leader).owner.role().leader.is_none_or(|(_, node)| node != NodeId(other)) {
             world.pass(5).await;
         }
-        // As a follower it answers `NotLeader`, no longer `NoQuorum`.
+
+        // As a follower it returns `NotLeader`, no longer `NoQuorum`.
         let said = world.node(leader).group().barrier().await;
         assert!(matches!(said, Err(BarrierError::NotLeader { .. })), "{said:?}");
+
         while world.leading() != [leader] {
             let _ = world.node(other).group().transfer(replica).await;
             world.pass(5).await;
         }
         let said = world.node(leader).group().barrier().await;
-        assert!(silent.elapsed() < 2 * world.host_options.timing.election_max, "too late to show it");
+        assert!(
+            silent.elapsed() < 2 * world.host_options.timing.election_max,
+            "inconclusive: the heartbeat pause has already expired"
+        );
         assert!(said.is_ok(), "{said:?}");
     });
 }
@@ -92,7 +100,9 @@ async fn many_groups(world: &World) -> BTreeMap<(u32, GroupId), (Group, Arc<Test
     for id in 1..=3 {
         let host: RaftHost = world.node(id).host.clone().unwrap();
         for group in (1..=GROUPS).map(|number| GroupId(GROUP.0 + number)) {
-            let (host, founders, owner) = (host.clone(), founders.clone(), Arc::new(TestOwner::default()));
+            let host = host.clone();
+            let founders = founders.clone();
+            let owner = Arc::new(TestOwner::default());
             let told = owner.clone();
             let open = world.node(id).tasks.tag(async move {
                 host.found(group, ReplicaId(id.into()), &founders).await.unwrap();
@@ -101,6 +111,7 @@ async fn many_groups(world: &World) -> BTreeMap<(u32, GroupId), (Group, Arc<Test
             opened.insert((id, group), (open.await, owner));
         }
     }
+
     opened.iter().filter(|((id, _), _)| *id == 1).for_each(|(_, (group, _))| group.stand_first());
     opened
 }
@@ -112,27 +123,31 @@ fn when_a_node_dies_that_led_many_groups_few_need_a_second_election() {
         let mut world = World::start(55, 3).await;
         world.leader().await;
         let opened = many_groups(&world).await;
+
         let roles = |id: u32| opened.iter().filter(move |((of, _), _)| *of == id).map(|(_, (_, owner))| owner.role());
         let began = Instant::now();
         while !roles(1).all(|role: Role| role.ready) {
-            assert!(began.elapsed() < Duration::from_secs(5), "the first leads all of them");
+            assert!(began.elapsed() < Duration::from_secs(5), "node 1 did not become leader of all Raft groups");
             world.pass(10).await;
         }
         let term = roles(1).map(|role| role.term).max().unwrap();
         world.pass(3_000).await;
+
         world.crash(1);
         let crashed = Instant::now();
         let leaderless = || roles(2).zip(roles(3)).filter(|(two, three)| !two.ready && !three.ready).count();
         while leaderless() > 0 {
-            assert!(crashed.elapsed() < Duration::from_secs(10), "{} groups are not led", leaderless());
+            assert!(crashed.elapsed() < Duration::from_secs(10), "{} Raft groups have no leader", leaderless());
             world.pass(5).await;
         }
+
         let gap = crashed.elapsed();
         let second = roles(2).filter(|role| role.leading).count();
         let more = roles(2).zip(roles(3)).filter(|(two, three)| two.term.max(three.term) > term + 1).count();
-        eprintln!("{GROUPS} groups: all led after {gap:?}, {second} by node 2; {more} needed more than one term");
-        assert!(more <= 2, "{more} of {GROUPS} groups needed more than one term");
-        assert!((10..=40).contains(&second), "{second} of {GROUPS} are led by node 2");
+        eprintln!("{GROUPS} Raft groups failed over in {gap:?}, {second} to node 2");
+        eprintln!("{more} needed more than one term");
+        assert!(more <= 2, "{more} of {GROUPS} Raft groups needed more than one term");
+        assert!((10..=40).contains(&second), "node 2 leads {second} of {GROUPS} Raft groups");
     });
 }
 
@@ -145,31 +160,36 @@ fn a_group_whose_turns_lead_nowhere_elects_by_the_back_stop() {
         let small = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         let never = Duration::from_secs(3_600);
         let mut world = World::start_tuned(56, 3, small, |options| options.timing.rank_step = never).await;
+
         // Ranks start at the voter whose position is the group id modulo the number of voters.
         let first = u32::try_from(GROUP.0 % 3).unwrap() + 1;
         let leader = world.leader().await;
         let (behind, last) = match leader {
             1 if first == 2 => (2, 3),
-            _ => unreachable!("the first to stand leads, and ranks begin behind it: {leader}, {first}"),
+            _ => unreachable!("expected leader 1 and first-ranked voter 2, got {leader} and {first}"),
         };
+
         world.propose(leader, 0..10);
         world.all_applied(10).await;
         world.hub.isolate(NodeId(behind));
         world.propose(leader, 10..20);
         world.applied(last, 20).await;
+
         world.crash(leader);
         // Messages in flight to the lagging follower are lost.
         Lane::ALL.into_iter().for_each(|lane| world.hub.break_connection(NodeId(leader), NodeId(behind), lane));
         world.hub.heal();
+
         let crashed = Instant::now();
         assert_eq!(world.leader().await, last);
         let gap = crashed.elapsed();
-        eprintln!("led after {gap:?}");
+        eprintln!("leader elected after {gap:?}");
         let timing = &world.host_options.timing;
         assert!(
             gap >= timing.backstop && gap < timing.suspicion + timing.backstop + 4 * timing.election_max,
             "{gap:?}"
         );
+
         world.propose(last, 20..30);
         world.all_applied(30).await;
         world.check_equal();
@@ -184,7 +204,9 @@ fn a_leader_that_is_late_at_each_beat_goes_on_leading() {
         let world = World::start(63, 3).await;
         let leader = world.leader().await;
         let term = world.node(leader).owner.role().term;
-        let (heartbeat, ms) = (world.host_options.timing.heartbeat, Duration::from_millis(1));
+
+        let heartbeat = world.host_options.timing.heartbeat;
+        let ms = Duration::from_millis(1);
         let from = world.node(leader).host.as_ref().unwrap().beats_from();
         let mut beat = from + heartbeat * 10;
         let mut next = 0;
@@ -200,13 +222,14 @@ fn a_leader_that_is_late_at_each_beat_goes_on_leading() {
             }
             beat += heartbeat;
         }
+
         world.all_applied(next).await;
         assert_eq!((world.leading(), world.node(leader).owner.role().term), (vec![leader], term));
         assert_eq!(world.node(leader).owner.refused(), 0);
     });
 }
 
-/// A long network delay stands for nodes that are short of CPU: answers and the failure detector's heartbeats come
+/// A long network delay simulates nodes that are short of CPU: responses and the failure detector's heartbeats come
 /// late, but they come.
 #[test]
 fn a_leader_whose_followers_answer_late_goes_on_leading() {
@@ -214,11 +237,13 @@ fn a_leader_whose_followers_answer_late_goes_on_leading() {
         let world = World::start(64, 3).await;
         let leader = world.leader().await;
         let term = world.node(leader).owner.role().term;
+
         world.hub.set_timing(Timing { delay: Duration::from_millis(130), ..Timing::default() });
         for next in 0..20 {
             world.propose(leader, next..next + 1);
             world.pass(1_000).await;
         }
+
         world.all_applied(20).await;
         assert_eq!((world.leading(), world.node(leader).owner.role().term), (vec![leader], term));
         assert_eq!(world.node(leader).owner.refused(), 0);

@@ -3,7 +3,7 @@
 use super::world::{GROUP, Outcome, TestOwner, World, sim};
 use crate::{
     GroupId, NodeId, ReplicaId,
-    env::vital::tests::{is_dead, kill},
+    env::supervisor::testing::{kill_oldest, killed_tasks_exited},
     group::{Role, TransferError},
     transport::Lane,
 };
@@ -18,11 +18,13 @@ fn a_crashed_leader_is_followed_by_another_and_nothing_is_lost() {
             let first = world.leader().await;
             world.propose(first, 0..100);
             world.all_applied(100).await;
+
             world.crash(first);
             let crashed = tokio::time::Instant::now();
             let second = world.leader().await;
             let gap = crashed.elapsed();
             assert!(gap < Duration::from_millis(1_500), "{gap:?}");
+
             world.propose(second, 100..200);
             world.all_applied(200).await;
             world.restart(first).await;
@@ -46,6 +48,7 @@ fn a_restart_of_all_loses_nothing_that_was_applied() {
                 world.pass(u64::from(world.began.elapsed().subsec_millis()) % 7 + 2).await;
                 let applied = world.living().map(|(_, node)| node.owner.count()).max().unwrap();
                 assert!(applied >= count);
+
                 world.restart_all().await;
                 let leader = world.leader().await;
                 assert!(
@@ -53,6 +56,7 @@ fn a_restart_of_all_loses_nothing_that_was_applied() {
                     "{} < {applied}",
                     world.node(leader).owner.count()
                 );
+
                 count = world.node(leader).owner.count();
                 world.all_applied(count).await;
                 world.check_equal();
@@ -68,9 +72,11 @@ fn a_leader_that_restarts_at_once_is_replaced_or_elected_anew() {
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         world.crash(leader);
         world.pass(50).await;
         world.restart(leader).await;
+
         let leader = world.leader().await;
         world.propose(leader, 10..20);
         world.all_applied(20).await;
@@ -85,11 +91,13 @@ fn a_follower_of_an_idle_group_that_restarts_does_not_depose_its_leader() {
         let leader = world.leader().await;
         world.pass(10_000).await;
         let term = world.node(leader).owner.role().term;
+
         let follower = if leader == 1 { 2 } else { 1 };
         world.crash(follower);
         world.pass(50).await;
         world.restart(follower).await;
         world.pass(5_000).await;
+
         assert_eq!(world.leading(), [leader]);
         assert_eq!(world.node(leader).owner.role().term, term);
     });
@@ -102,6 +110,7 @@ fn refusals_in_the_middle_of_a_pipeline_keep_the_order() {
         let leader = world.leader().await;
         let followers: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
         let term = world.node(leader).owner.role().term;
+
         for step in 0..1_000 {
             if step == 100 {
                 followers.iter().for_each(|id| world.node(*id).disk.stall(Duration::from_millis(1_100)));
@@ -110,10 +119,11 @@ fn refusals_in_the_middle_of_a_pipeline_keep_the_order() {
             world.pass(3).await;
         }
         world.pass(3_000).await;
+
         let outcomes = world.node(leader).owner.outcomes();
         let order: Vec<u64> = outcomes.iter().map(|(proposal, _)| *proposal).collect();
         assert!(order.is_sorted(), "outcomes out of order");
-        assert!(outcomes.iter().any(|(_, outcome)| matches!(outcome, Outcome::Refused(_))), "nothing was refused");
+        assert!(outcomes.iter().any(|(_, outcome)| matches!(outcome, Outcome::Refused(_))), "no proposal was rejected");
         let applied = world.node(leader).owner.proposals_applied();
         assert!(applied.is_sorted(), "applied out of order");
         world.check_equal();
@@ -127,11 +137,13 @@ fn a_transfer_to_an_unreachable_target_recovers() {
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         let target = if leader == 1 { 2 } else { 1 };
         world.hub.isolate(NodeId(target));
         let to = world.node(target).replica;
         let result = world.node(leader).group().transfer(to).await;
         assert!(matches!(result, Err(TransferError::TimedOut { .. })), "{result:?}");
+
         world.hub.heal();
         world.pass(3_000).await;
         let leader = world.leader().await;
@@ -151,17 +163,20 @@ fn a_failed_transfer_to_the_only_one_that_is_left_recovers_though_it_lacks_entri
         let term = world.node(leader).owner.role().term;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         let [target, third] = [1, 2, 3].into_iter().filter(|id| *id != leader).collect::<Vec<_>>()[..] else {
-            unreachable!("three nodes")
+            unreachable!("the cluster has three nodes")
         };
         world.crash(third);
         world.hub.isolate(NodeId(target));
         world.propose(leader, 10..12);
         world.pass(100).await;
+
         let to = world.node(target).replica;
         let result = world.node(leader).group().transfer(to).await;
         assert!(matches!(result, Err(TransferError::TimedOut { .. })), "{result:?}");
-        // The target is suspected by now, so replication to it is in a long back-off.
+
+        // The target is suspected by now, so replication to it is in a long backoff.
         world.pass(1_000).await;
         world.hub.heal();
         let healed = tokio::time::Instant::now();
@@ -170,10 +185,11 @@ fn a_failed_transfer_to_the_only_one_that_is_left_recovers_though_it_lacks_entri
             world.pass(10).await;
             assert!(
                 healed.elapsed() < Duration::from_secs(3),
-                "no other leader: {:?}",
+                "no new leader was elected: {:?}",
                 world.node(target).owner.role()
             );
         }
+
         world.all_applied(12).await;
         world.check_equal();
     });
@@ -186,13 +202,15 @@ fn a_transfer_that_nobody_waits_for_to_the_end_leaves_no_leader_that_refuses_all
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
-        // The group goes idle: only a write would reveal that no quorum answers.
+
+        // The group goes idle: only a write would reveal that no quorum responds.
         world.pass(10_000).await;
         let target = if leader == 1 { 2 } else { 1 };
         let to = world.node(target).replica;
         world.crash(target);
         let transfer = world.node(leader).group().transfer(to);
         assert!(tokio::time::timeout(Duration::from_millis(100), transfer).await.is_err());
+
         world.pass(3_000).await;
         let next = world.leader().await;
         world.node(next).group().barrier().await.unwrap();
@@ -207,12 +225,14 @@ fn who_missed_that_its_leader_has_left_hears_it_again() {
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         for other in (1..=3).filter(|id| *id != leader) {
             world.hub.break_connection(NodeId(leader), NodeId(other), Lane::Control);
         }
         // Only the replica closes: its node stays alive and is not suspected.
         let group = world.nodes.get_mut(&leader).unwrap().group.take().unwrap();
         group.close().await;
+
         let next = world.leader().await;
         world.propose(next, 10..20);
         world.all_applied(20).await;
@@ -227,13 +247,16 @@ fn a_partitioned_leader_is_replaced_and_follows_after_healing() {
         let first = world.leader().await;
         world.propose(first, 0..10);
         world.all_applied(10).await;
+
         world.hub.isolate(NodeId(first));
         world.pass(2_000).await;
         let second = world.leader().await;
         assert_ne!(first, second);
+
         world.propose(first, 500..510);
         world.propose(second, 10..20);
         world.pass(3_000).await;
+
         world.hub.heal();
         world.all_applied(20).await;
         world.pass(2_000).await;
@@ -250,22 +273,27 @@ fn a_replica_that_is_opened_again_acknowledges_nothing_that_is_not_on_its_disk()
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         // The leader's only reachable follower has a stalled disk, so a commit depends on that disk.
         let others: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
-        let (follower, absent) = (others[0], others[1]);
+        let follower = others[0];
+        let absent = others[1];
         world.hub.isolate(NodeId(absent));
         world.node(follower).disk.stall(Duration::from_millis(300));
         world.propose(leader, 10..20);
         world.pass(20).await;
+
         let host = world.node(follower).host.clone().unwrap();
         world.node(follower).group().close().await;
-        let (owner, replica) = (Arc::new(TestOwner::default()), world.node(follower).replica);
+        let owner = Arc::new(TestOwner::default());
+        let replica = world.node(follower).replica;
         let opening = tokio::task::spawn_local({
             let owner = owner.clone();
             async move { host.open(GROUP, replica, owner).await.unwrap() }
         });
         world.pass(200).await;
-        assert_eq!(world.node(leader).owner.count(), 10, "what is on one disk was committed");
+        assert_eq!(world.node(leader).owner.count(), 10, "entries on only one disk must not be committed");
+
         let node = world.nodes.get_mut(&follower).unwrap();
         (node.group, node.owner) = (Some(opening.await.unwrap()), owner);
         world.hub.heal();
@@ -281,11 +309,14 @@ fn a_group_that_is_removed_while_it_is_opened_is_gone() {
     sim(58, async {
         let world = World::start(58, 3).await;
         let host = world.node(1).host.clone().unwrap();
-        let (group, owner) = (GroupId(GROUP.0 + 1), Arc::new(TestOwner::default()));
+        let group = GroupId(GROUP.0 + 1);
+        let owner = Arc::new(TestOwner::default());
+
         let (opened, removed) = tokio::join!(host.open(group, ReplicaId(1), owner), host.remove(group));
         removed.unwrap();
         assert!(opened.is_ok() && host.group(group).is_none());
-        // A new replica of the same group can be founded and becomes leader.
+
+        // A new replica of the same group can be bootstrapped and becomes leader.
         let founders = BTreeMap::from([(ReplicaId(2), NodeId(1))]);
         assert!(host.found(group, ReplicaId(2), &founders).await.unwrap());
         let next = Arc::new(TestOwner::default());
@@ -297,21 +328,18 @@ fn a_group_that_is_removed_while_it_is_opened_is_gone() {
 
 #[test]
 fn a_task_that_a_replica_cannot_do_without_takes_it_along_and_nobody_else() {
-    for what in [
-        "watch over Raft",
-        "maker of checkpoints",
-        "proposer",
-        "server of other replicas",
-        "driver of elections",
-        "task of Raft",
-    ] {
+    for what in
+        ["Raft monitor", "checkpoint task", "proposer", "Raft request server", "election driver", "openraft task"]
+    {
         sim(67, async {
             let world = World::start(67, 3).await;
             world.leader().await;
-            kill(what);
+
+            kill_oldest(what);
             world.pass(2_000).await;
             let failed: Vec<_> = world.living().filter_map(|(_, node)| node.owner.failure()).collect();
-            assert_eq!(failed, [format!("the {what} ended: killed by a test")]);
+            assert_eq!(failed, [format!("{what} panicked: killed by a test")]);
+
             let next = world.leader().await;
             world.propose(next, 0..10);
             world.applied(next, 10).await;
@@ -321,15 +349,16 @@ fn a_task_that_a_replica_cannot_do_without_takes_it_along_and_nobody_else() {
 
 #[test]
 fn a_task_that_a_node_cannot_do_without_takes_it_along() {
-    for what in ["failure detector", "way back from the log"] {
+    for what in ["failure detector", "log completion dispatcher"] {
         sim(68, async {
             let world = World::start(68, 3).await;
             world.leader().await;
-            kill(what);
+
+            kill_oldest(what);
             world.pass(10).await;
-            assert!(is_dead(), "there is no {what}");
+            assert!(killed_tasks_exited(), "{what} is still running");
             let failed: Vec<_> = world.living().filter_map(|(_, node)| node.env.failed().now_or_never()).collect();
-            assert_eq!(failed, [format!("the {what} ended: killed by a test")]);
+            assert_eq!(failed, [format!("{what} panicked: killed by a test")]);
         });
     }
 }
@@ -343,7 +372,7 @@ fn a_machine_that_panics_fails_its_replica_at_once() {
         world.node(follower).owner.break_down();
         world.propose(leader, 0..1);
         world.pass(100).await;
-        let why = world.node(follower).owner.failure().expect("nobody is told");
-        assert!(why.contains("it broke down"), "{why}");
+        let why = world.node(follower).owner.failure().expect("the owner must be notified of the failure");
+        assert!(why.contains("injected panic"), "{why}");
     });
 }

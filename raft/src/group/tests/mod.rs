@@ -20,6 +20,7 @@ fn one_node_alone_applies_what_it_proposes() {
         let leader = world.leader().await;
         world.propose(leader, 0..100);
         world.all_applied(100).await;
+
         world.restart_all().await;
         let leader = world.leader().await;
         world.propose(leader, 100..150);
@@ -49,6 +50,7 @@ fn the_same_seed_gives_the_same_history() {
             let leader = world.leader().await;
             world.propose(leader, 0..200);
             world.all_applied(200).await;
+
             world.crash(leader);
             let leader = world.leader().await;
             world.propose(leader, 200..300);
@@ -56,6 +58,7 @@ fn the_same_seed_gives_the_same_history() {
             (world.hub.fingerprint(), tokio::time::Instant::now() - world.began)
         })
     };
+
     assert_eq!(history(3), history(3));
     assert_ne!(history(3).0, history(4).0);
 }
@@ -67,12 +70,14 @@ fn an_idle_group_is_silent_and_woken_by_the_next_proposal() {
         let leader = world.leader().await;
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         world.pass(10_000).await;
         let raft = || [APPEND, VOTE, SNAPSHOT, ELECT].map(|service| world.sent.messages(service));
         let before = raft();
         world.pass(20_000).await;
-        assert_eq!(raft(), before, "appends and heartbeats, votes, checkpoints, requests to elect");
+        assert_eq!(raft(), before, "an idle group must send no append, vote, checkpoint or election request");
         assert_eq!(world.leading(), [leader]);
+
         let term = world.node(leader).owner.role().term;
         world.propose(leader, 10..20);
         world.all_applied(20).await;

@@ -11,11 +11,13 @@ fn a_replica_that_is_told_to_forget_what_it_applied_stops_and_keeps_it() {
             world.propose(leader, 0..10);
             world.all_applied(10).await;
             let copy = world.node(2).disk.copy();
+
             world.crash(3);
             let leader = world.leader().await;
             world.propose(leader, 10..110);
             world.all_applied(110).await;
             world.pass(2_000).await;
+
             world.crash(1);
             world.crash(2);
             // Node 2 has lost entries 10..110 and node 3 never had them; together they are a majority.
@@ -24,13 +26,14 @@ fn a_replica_that_is_told_to_forget_what_it_applied_stops_and_keeps_it() {
             let leader = world.leader().await;
             world.propose(leader, 200..205);
             world.all_applied(15).await;
+
             world.restart(1).await;
             world.pass(5_000).await;
             let failure = world.node(1).owner.failure();
             assert!(failure.as_ref().is_some_and(|why| why.contains("lost acknowledged records")), "{failure:?}");
             let log = world.node(1).directory.as_ref().unwrap().group(GROUP).unwrap();
-            assert!(log.last().unwrap().index >= 110, "what it has stays: {:?}", log.last());
-            assert_eq!(world.node(leader).owner.failure(), None, "the others go on");
+            assert!(log.last().unwrap().index >= 110, "the log must be preserved: {:?}", log.last());
+            assert_eq!(world.node(leader).owner.failure(), None, "the leader must not fail");
         });
     }
 }

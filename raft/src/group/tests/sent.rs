@@ -23,7 +23,7 @@ pub(super) struct Count {
     pub(super) messages: u64,
     pub(super) bytes: usize,
     pub(super) largest: usize,
-    /// Numbers of the append streams (pipelines from a leader to a follower) in the order of sending, without
+    /// Ids of the append streams (pipelines from a leader to a follower) in the order of sending, without
     /// consecutive repeats.
     pub(super) streams: Vec<u64>,
     /// Number of messages that were pipelined appends, as opposed to heartbeats.
@@ -47,12 +47,14 @@ impl Sent {
         if !matches!(head[0], CALL | TELL) {
             return;
         }
+
         let mut sent = self.0.lock();
         let count = sent.entry((from, to, head[1])).or_default();
         count.messages += 1;
         count.bytes += message.len();
         count.largest = count.largest.max(message.len());
-        // Version, kind, group, from and to stand before a stream's number (`openraft/codec.rs`).
+
+        // Version, kind, group, from and to precede the stream id (`openraft/codec.rs`).
         const STREAMED: u8 = 1;
         let stream = message.slice(HEADER_BYTES + 1..HEADER_BYTES + 34).filter(|body| body[0] == STREAMED);
         if let Some(mut body) = stream.filter(|_| head[1] == APPEND) {

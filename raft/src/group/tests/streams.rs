@@ -21,14 +21,17 @@ async fn spaced(window: usize) -> (Duration, Duration) {
     let leader = world.leader().await;
     world.hub.set_timing(Timing { delay: Duration::from_millis(20), jitter: Duration::ZERO, ..Timing::default() });
     world.pass(1_000).await;
+
     let began = Instant::now();
-    let (mut proposed, mut longest) = (Vec::new(), Duration::ZERO);
+    let mut proposed = Vec::new();
+    let mut longest = Duration::ZERO;
     let owner = &world.node(leader).owner;
     for ms in 0.. {
         if ms % 2 == 0 && ms / 2 < ENTRIES {
             world.propose(leader, ms / 2..ms / 2 + 1);
             proposed.push(Instant::now());
         }
+
         let applied = usize::try_from(owner.count()).unwrap();
         proposed.iter().skip(applied).for_each(|at| longest = longest.max(at.elapsed()));
         if owner.count() == ENTRIES {
@@ -37,6 +40,7 @@ async fn spaced(window: usize) -> (Duration, Duration) {
         assert!(ms < 5_000, "{applied} of {ENTRIES} applied");
         world.pass(1).await;
     }
+
     (longest, began.elapsed())
 }
 
@@ -45,11 +49,13 @@ fn entries_do_not_wait_for_the_answers_to_those_before_them() {
     const ROUND: Duration = Duration::from_millis(40);
     let (longest, all) = sim(57, spaced(64));
     let (alone, all_alone) = sim(57, spaced(1));
-    eprintln!("64 in flight: {longest:?}, all after {all:?}; one: {alone:?}, all after {all_alone:?}");
+    eprintln!("window 64: max latency {longest:?}, total {all:?}");
+    eprintln!("window 1: max latency {alone:?}, total {all_alone:?}");
+
     // One round trip and two flushes.
     assert!(longest < ROUND * 3 / 2, "{longest:?}");
     assert!(all < 4 * ROUND, "50 entries in {all:?}");
-    // With a window of one, each append waits for the answer to the previous one.
+    // With a window of one, each append waits for the response to the previous one.
     assert!(alone > ROUND * 3 / 2, "{alone:?}");
 }
 
@@ -67,6 +73,7 @@ async fn unanswered(window: usize, bytes: usize) -> (u64, usize, usize) {
     world.propose(leader, 0..10);
     world.all_applied(10).await;
     world.pass(100).await;
+
     let before = world.sent.count(leader, follower, APPEND);
     world.node(follower).tasks.pause();
     for number in 10..310 {
@@ -76,7 +83,8 @@ async fn unanswered(window: usize, bytes: usize) -> (u64, usize, usize) {
     let third = 6 - leader - follower;
     world.applied(third, 310).await;
     let after = world.sent.count(leader, follower, APPEND);
-    assert_eq!(after.streams, before.streams, "one stream");
+    assert_eq!(after.streams, before.streams, "the append stream must not restart");
+
     world.node(follower).tasks.resume();
     world.all_applied(310).await;
     world.check_equal();
@@ -86,10 +94,14 @@ async fn unanswered(window: usize, bytes: usize) -> (u64, usize, usize) {
 #[test]
 fn what_is_under_way_to_a_follower_that_does_not_answer_is_bounded() {
     let (messages, ..) = sim(58, unanswered(8, 1 << 20));
-    assert_eq!(messages, 8, "by the number of requests");
+    assert_eq!(messages, 8, "the window must limit the number of requests");
+
     let (messages, bytes, largest) = sim(58, unanswered(1_000, 4 << 10));
-    eprintln!("{messages} messages, {bytes} bytes, {largest} at most in one");
-    assert!(messages > 8 && bytes < 3 * (4 << 10) + largest, "by bytes: {messages} messages, {bytes} bytes");
+    eprintln!("{messages} messages, {bytes} bytes, largest message {largest} bytes");
+    assert!(
+        messages > 8 && bytes < 3 * (4 << 10) + largest,
+        "byte limit not enforced: {messages} messages, {bytes} bytes"
+    );
 }
 
 #[test]
@@ -100,6 +112,7 @@ fn an_error_ends_a_stream_and_the_next_one_goes_on_from_what_arrived() {
         let follower = if leader == 1 { 2 } else { 1 };
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         let before = world.sent.count(leader, follower, APPEND).streams;
         for number in 10..100 {
             world.propose(leader, number..number + 1);
@@ -110,9 +123,10 @@ fn an_error_ends_a_stream_and_the_next_one_goes_on_from_what_arrived() {
         }
         world.all_applied(100).await;
         world.check_equal();
+
         let streams = world.sent.count(leader, follower, APPEND).streams;
         assert!(streams.len() > before.len() && streams.starts_with(&before), "{before:?}, {streams:?}");
-        assert!(streams.is_sorted(), "nothing of a stream goes behind its end: {streams:?}");
+        assert!(streams.is_sorted(), "an append was sent on a closed stream: {streams:?}");
         assert_eq!(world.node(leader).owner.refused(), 0);
     });
 }
@@ -126,6 +140,7 @@ fn a_connection_without_room_is_waited_for_and_ends_no_stream() {
         let follower = if leader == 1 { 2 } else { 1 };
         world.propose(leader, 0..10);
         world.all_applied(10).await;
+
         let before = world.sent.count(leader, follower, APPEND).streams;
         let narrow = Timing { delay: Duration::from_millis(10), waiting_max: 2 << 10, ..Timing::default() };
         world.hub.set_timing(narrow);
@@ -133,6 +148,7 @@ fn a_connection_without_room_is_waited_for_and_ends_no_stream() {
             world.propose(leader, number..number + 1);
             world.pass(1).await;
         }
+
         world.all_applied(500).await;
         world.check_equal();
         assert_eq!(world.sent.count(leader, follower, APPEND).streams, before);

@@ -72,8 +72,8 @@ impl SimNode {
 }
 
 impl World {
-    /// Starts nodes 1 to `n`, each with a replica whose id is the node's number. The first three are the group's
-    /// initial voters.
+    /// Starts nodes 1 to `node_count`, each with a replica whose id is the node's number. The first three are the
+    /// group's initial voters.
     pub(super) async fn start(seed: u64, n: u32) -> World {
         let options = log::Options { wal_file_bytes: 64 << 10, segment_bytes: 16 << 10, ..log::Options::default() };
         Self::start_with(seed, n, options).await
@@ -91,6 +91,7 @@ impl World {
     ) -> World {
         let mut host_options = HostOptions::new(NodeId(0), BootId(0));
         tune(&mut host_options);
+
         let hub = Hub::new(seed, Timing::default());
         let began = Instant::now();
         let mut world = World {
@@ -104,11 +105,13 @@ impl World {
             host_options,
             sent: Sent::default(),
         };
+
         let founders: BTreeMap<_, _> = (1..=n.min(3)).map(|id| (ReplicaId(id.into()), NodeId(id))).collect();
         for id in 1..=n {
             let founders = if id <= 3 { founders.clone() } else { BTreeMap::new() };
             world.start_founding(id, u64::from(id), founders).await;
         }
+
         world.node(1).group().stand_first();
         world
     }
@@ -144,24 +147,37 @@ impl World {
             |node: &u32| Peer { node: NodeId(*node), address: format!("{node}"), control_address: format!("{node}") };
         let peers: Vec<_> = self.peers.iter().filter(|node| **node != id).map(peer).collect();
         let host_options = HostOptions { node: NodeId(id), boot, ..self.host_options.clone() };
-        let (options, told, storage) = (self.options.clone(), owner.clone(), disk.clone() as Arc<dyn Disk>);
+        let options = self.options.clone();
+        let group_owner = owner.clone();
+        let storage = disk.clone() as Arc<dyn Disk>;
         let node_env = env.clone();
+
         let started = tasks.tag(async move {
             let directory = log::Directory::open(storage, options, env.clone()).await.unwrap();
             for (_, _, health) in directory.groups() {
                 assert_eq!(health, log::Health::Good, "node {id}");
             }
+
             let host = RaftHost::start(host_options, directory.clone(), network, env).unwrap();
             host.set_peers(peers);
             if !founders.is_empty() {
                 assert!(host.found(GROUP, replica, &founders).await.unwrap());
             }
-            let group = host.open(GROUP, replica, told).await.unwrap();
+            let group = host.open(GROUP, replica, group_owner).await.unwrap();
             (host, group, directory)
         });
+
         let (host, group, directory) = started.await;
-        let (host, group, directory) = (Some(host), Some(group), Some(directory));
-        let node = SimNode { env: node_env, disk, tasks, host, group, directory, replica, owner };
+        let node = SimNode {
+            env: node_env,
+            disk,
+            tasks,
+            host: Some(host),
+            group: Some(group),
+            directory: Some(directory),
+            replica,
+            owner,
+        };
         self.nodes.insert(id, node);
     }
 
@@ -206,7 +222,7 @@ impl World {
         }
     }
 
-    /// Waits until each living replica has applied `count` commands.
+    /// Waits until each live replica has applied `count` commands.
     pub(super) async fn all_applied(&self, count: u64) {
         for _ in 0..6_000 {
             if self.living().all(|(_, node)| node.owner.count() >= count) {
@@ -215,7 +231,7 @@ impl World {
             self.pass(5).await;
         }
         let counts: Vec<_> = self.living().map(|(id, node)| (id, node.owner.count(), node.owner.role())).collect();
-        panic!("{count} not applied within 30 s: {counts:?}");
+        panic!("timed out after 30 s waiting for {count} applied commands: {counts:?}");
     }
 
     /// Waits until the replica on node `id` has applied `count` commands.
@@ -226,10 +242,10 @@ impl World {
             }
             self.pass(5).await;
         }
-        panic!("node {id} has not applied {count} within 5 s but {}", self.node(id).owner.count());
+        panic!("timed out after 5 s: node {id} applied {} of {count} commands", self.node(id).owner.count());
     }
 
-    /// Asserts that all living replicas have applied the same commands and that none has failed.
+    /// Asserts that all live replicas have applied the same commands and that none has failed.
     pub(super) fn check_equal(&self) {
         let digests: Vec<_> = self.living().map(|(id, node)| (id, node.owner.count(), node.owner.digest())).collect();
         assert!(digests.windows(2).all(|pair| pair[0].1 == pair[1].1 && pair[0].2 == pair[1].2), "{digests:?}");
@@ -284,7 +300,8 @@ pub(super) fn payload(number: u64) -> Payload {
     bytes.freeze().into()
 }
 
-/// A state machine that counts and digests commands. It handles events at once, except between `hold` and `release`.
+/// A state machine that counts and digests commands. It handles events at once, except between `pause_apply` and
+/// `resume_apply`.
 #[derive(Default)]
 pub(super) struct TestOwner(Mutex<State>, AtomicBool);
 
@@ -300,7 +317,7 @@ struct State {
     flushed: Option<u64>,
     restored: u32,
     failure: Option<String>,
-    /// The `Committed` and `Checkpoint` events queued since `hold`; `None` while events are handled at once.
+    /// The `Committed` and `Checkpoint` events queued since `pause_apply`; `None` while events are handled at once.
     held: Option<Vec<Event>>,
 }
 
@@ -343,7 +360,7 @@ impl TestOwner {
         self.state().outcomes.clone()
     }
 
-    /// Stops applying entries: their events are queued until `release`.
+    /// Stops applying entries: their events are queued until `resume_apply`.
     pub(super) fn hold(&self) {
         self.state().held = Some(Vec::new());
     }
@@ -366,22 +383,25 @@ impl TestOwner {
 
 impl Owner for TestOwner {
     fn event(&self, event: Event) {
-        assert!(!matches!(event, Event::Committed { .. }) || !self.1.swap(false, Relaxed), "it broke down");
+        assert!(!matches!(event, Event::Committed { .. }) || !self.1.swap(false, Relaxed), "injected panic");
+
         let mut state = self.state();
         if let (Event::Committed { .. } | Event::Checkpoint { .. }, Some(held)) = (&event, &mut state.held) {
             return held.push(event);
         }
+
         match event {
             Event::Committed { entries, checkpoint_after, done } => {
                 let mut stamps = Vec::new();
                 for entry in entries {
                     assert!(
                         state.last.is_none_or(|last| entry.index == last + 1),
-                        "{} after {:?}",
+                        "entry {} does not follow {:?}",
                         entry.index,
                         state.last
                     );
                     state.last = Some(entry.index);
+
                     let offset = state.count;
                     if !entry.payload.is_empty() {
                         let number = entry.payload.slice(0..8).unwrap().get_u64();
@@ -389,9 +409,12 @@ impl Owner for TestOwner {
                         state.digest = (state.digest.rotate_left(7) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                         state.applied.push(number);
                     }
-                    let (offset_end, note) = (state.count, Bytes::new());
+
+                    let offset_end = state.count;
+                    let note = Bytes::new();
                     stamps.push(Stamp { index: entry.index, offset, offset_end, max_timestamp: -1, note });
                 }
+
                 let machine = checkpoint_after.then(|| state.machine());
                 let _ = done.send(AppliedAnswer { stamps, machine });
             }

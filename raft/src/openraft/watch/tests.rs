@@ -86,6 +86,7 @@ where
         let (Op::Send(at, _) | Op::Modify(at, ..) | Op::Panic(at, _) | Op::BorrowSent(at)) = op else {
             return self.sender_life(op);
         };
+
         let sender = self.senders.get(at % self.senders.len().max(1))?;
         Some(match *op {
             Op::Send(_, value) => format!("{:?}", sender.send(value).map_err(|refused| refused.0)),
@@ -96,7 +97,7 @@ where
             Op::Panic(_, new) => {
                 let modify = |value: &mut u32| {
                     *value = new;
-                    resume_unwind(Box::new("planned"))
+                    resume_unwind(Box::new("injected panic"))
                 };
                 let panicked = catch_unwind(AssertUnwindSafe(|| sender.send_if_modified(modify)));
                 panicked.is_err().to_string()
@@ -122,6 +123,7 @@ where
         else {
             return None;
         };
+
         let place = self.receivers.remove(at % self.receivers.len().max(1))?;
         let mut outcome = String::new();
         let place = match (op, place) {
@@ -142,6 +144,7 @@ where
                 Place::Idle(receiver)
             }
         };
+
         self.receivers.push_back(place);
         Some(outcome)
     }
@@ -156,7 +159,7 @@ impl<R> Place<R> {
                 wait.cancel.store(true, SeqCst);
                 let Poll::Ready((receiver, None)) = wait.changed.as_mut().poll(&mut Context::from_waker(Waker::noop()))
                 else {
-                    panic!("it was cancelled");
+                    panic!("a cancelled wait must return the receiver");
                 };
                 receiver
             }
@@ -174,13 +177,15 @@ impl<R> Place<R> {
                 Wait { changed: Box::pin(changed::<W>(receiver, cancel.clone())), cancel, wakers: Vec::new() }
             }
         };
+
         if other || wait.wakers.is_empty() {
             wait.wakers.push(Arc::default());
         }
+
         let waker = wait.wakers.last().unwrap().clone().into();
         match wait.changed.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready((receiver, Some(changed))) => (Place::Idle(receiver), Poll::Ready(changed)),
-            Poll::Ready(_) => panic!("nobody cancelled it"),
+            Poll::Ready(_) => panic!("the wait ended without a result, but was not cancelled"),
             Poll::Pending => (Place::Waits(wait), Poll::Pending),
         }
     }
@@ -199,7 +204,8 @@ async fn changed<W: Watches>(mut receiver: W::Receiver<u32>, cancel: Arc<AtomicB
 }
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
-    let (at, value) = (0usize..4, 0u32..100);
+    let at = 0usize..4;
+    let value = 0u32..100;
     let op = prop_oneof![
         4 => (at.clone(), value.clone()).prop_map(|(at, value)| Op::Send(at, value)),
         3 => (at.clone(), value.clone(), any::<bool>()).prop_map(|(at, value, says)| Op::Modify(at, value, says)),
@@ -222,15 +228,17 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 1000, ..Default::default() })]
 
     #[test]
-    fn it_does_what_tokios_does(ops in ops()) {
-        let (mut ours, mut tokios) = (World::<Watch>::new(), World::<Tokios>::new());
+    fn watch_channel_behaves_like_tokio_watch(ops in ops()) {
+        let mut ours = World::<Watch>::new();
+        let mut reference = World::<Tokios>::new();
         for op in &ops {
-            prop_assert_eq!(ours.step(op), tokios.step(op), "{:?}", op);
+            prop_assert_eq!(ours.step(op), reference.step(op), "{:?}", op);
         }
+
         // The value that each receiver has seen by now.
         for _ in 0..ours.receivers.len() {
             for op in [Op::Borrow(0), Op::Poll(ours.receivers.len() - 1, false)] {
-                prop_assert_eq!(ours.step(&op), tokios.step(&op), "in the end, {:?}", op);
+                prop_assert_eq!(ours.step(&op), reference.step(&op), "final check: {:?}", op);
             }
         }
     }
@@ -255,7 +263,8 @@ async fn it_does_what_openraft_expects() {
         Suite::<Runtime>::test_watch_send_if_different().await;
         Suite::<Runtime>::test_watch_send_if_greater().await;
     };
-    tokio::time::timeout(Duration::from_secs(60), all).await.expect("it is over in virtual time");
+
+    tokio::time::timeout(Duration::from_secs(60), all).await.expect("the suite timed out");
 }
 
 fn poll_once(receiver: &mut Receiver<u32>, waker: &Waker) -> Poll<Result<(), RecvError>> {
@@ -270,16 +279,19 @@ fn a_receiver_has_at_most_one_waker_in_the_list() {
         assert_eq!(list.wakers.len(), sender.0.waiting.count.load(SeqCst));
         list.wakers.len()
     };
+
     let [first, second] = [Arc::new(Woken::default()), Arc::default()];
     let mut other = receiver.clone();
     for woken in [&first, &first, &second] {
         assert!(poll_once(&mut receiver, &woken.clone().into()).is_pending());
         assert_eq!(waiting(&sender), 1);
     }
-    assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (1, 2), "the newest is kept");
+    assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (1, 2), "only the newest waker must be kept");
+
     assert!(poll_once(&mut other, &first.clone().into()).is_pending());
     drop(receiver);
-    assert_eq!((waiting(&sender), Arc::strong_count(&second)), (1, 1), "it goes with the receiver");
+    assert_eq!((waiting(&sender), Arc::strong_count(&second)), (1, 1), "the waker must be dropped with its receiver");
+
     sender.send(1).unwrap();
     assert_eq!((waiting(&sender), Arc::strong_count(&first)), (0, 1));
     assert_eq!((first.0.load(SeqCst), second.0.load(SeqCst)), (1, 0));
@@ -319,16 +331,19 @@ fn wakers_are_called_and_dropped_outside_of_all_locks() {
     let free = Arc::new(Mutex::new(Vec::new()));
     let waker = || Waker::from(Arc::new(Outside { sender: sender.clone(), free: free.clone() }));
     let noted = || mem::take(&mut *free.lock());
+
     let _ = poll_once(&mut receiver, &waker());
     let _ = poll_once(&mut receiver, &waker());
-    assert_eq!(noted(), [true], "one was replaced");
+    assert_eq!(noted(), [true], "the replaced waker is dropped");
+
     sender.send(1).unwrap();
-    assert_eq!(noted(), [true, true], "one was woken, then dropped");
+    assert_eq!(noted(), [true, true], "the waker is woken, then dropped");
+
     assert!(poll_once(&mut receiver, &waker()).is_ready());
     let _ = poll_once(&mut receiver, &waker());
     noted();
     drop(receiver);
-    assert_eq!(noted(), [true], "one went with its receiver");
+    assert_eq!(noted(), [true], "the waker is dropped with its receiver");
 }
 
 #[test]
@@ -355,6 +370,7 @@ async fn who_always_finds_something_new_lets_others_have_their_turn() {
 fn follow(mut receiver: Receiver<u32>, returned: &AtomicU32, ended: &AtomicBool) -> u32 {
     let woken = Arc::new(Woken::default());
     let waker = woken.clone().into();
+
     loop {
         let seen = *receiver.borrow_and_update();
         let mut changed = pin!(receiver.changed());
@@ -365,12 +381,13 @@ fn follow(mut receiver: Receiver<u32>, returned: &AtomicU32, ended: &AtomicBool)
                 Poll::Ready(Err(_)) => return seen,
                 Poll::Pending => {}
             }
+
             loop {
                 let due = returned.load(SeqCst) > seen || ended.load(SeqCst);
                 if woken.0.load(SeqCst) > 0 {
                     break;
                 }
-                assert!(!due, "nobody woke it after {seen}");
+                assert!(!due, "lost wake-up after value {seen}");
                 thread::yield_now();
             }
         }
@@ -381,10 +398,13 @@ fn follow(mut receiver: Receiver<u32>, returned: &AtomicU32, ended: &AtomicBool)
 fn no_wake_up_is_lost_between_threads() {
     const SENDS: u32 = 20_000;
     let (sender, receiver) = Watch::channel(0);
-    let (returned, ended) = (AtomicU32::new(0), AtomicBool::new(false));
+    let returned = AtomicU32::new(0);
+    let ended = AtomicBool::new(false);
+
     thread::scope(|scope| {
         let followers =
             [receiver.clone(), receiver].map(|receiver| scope.spawn(|| follow(receiver, &returned, &ended)));
+
         for n in 1..=SENDS {
             // Holding the list's lock stops a receiver that is about to wait between its two checks. The lock is kept
             // only while the list is empty: otherwise the send would need it too, and deadlock.
@@ -399,6 +419,7 @@ fn no_wake_up_is_lost_between_threads() {
             }
             returned.store(n, SeqCst);
         }
+
         drop(sender);
         ended.store(true, SeqCst);
         assert_eq!(followers.map(|follower| follower.join().unwrap()), [SENDS; 2]);

@@ -1,10 +1,10 @@
-//! A disk in memory that loses what was not synced.
+//! An in-memory disk that loses unsynced data on a power loss.
 //!
 //! Each file has the content that programs read (`current`) and the content that survives a power loss (`synced`). Of
-//! each unsynced write none, some or all sectors survive, as the seed decides. A name survives once its folder was
-//! synced; of later name changes a prefix survives. A folder is itself a name in its parent: if that name is lost, so
-//! is all content of the folder, synced or not. A failed sync behaves as on Linux: the pages count as clean afterwards
-//! and are never written. After [`SimDisk::crash`] no call of that boot completes any more.
+//! each unsynced write none, some or all sectors survive, as the seed decides. A name survives once its directory was
+//! synced; of later name changes a prefix survives. A directory is itself a name in its parent: if that name is lost,
+//! so is all content of the directory, synced or not. A failed sync behaves as on Linux: the pages count as clean
+//! afterwards and are never written. After [`SimDisk::crash`] no call of that boot completes any more.
 //!
 //! A *boot* is one run of the node's process, from its start to its crash. The *medium* is the storage that survives a
 //! power loss.
@@ -80,7 +80,7 @@ pub enum Step {
         /// The bytes written.
         bytes: Bytes,
     },
-    /// A file was cut or extended, in the page cache.
+    /// A file was truncated or extended, in the page cache.
     Length {
         /// The file.
         inode: u64,
@@ -94,9 +94,9 @@ pub enum Step {
         /// Number of changes synced.
         changes: usize,
     },
-    /// A file or folder was created, removed or renamed, in memory only.
+    /// A file or directory was created, removed or renamed, in memory only.
     Named(NameChange),
-    /// A sync made the names in this folder durable.
+    /// A sync made the names in this directory durable.
     FolderSynced(String),
 }
 
@@ -108,7 +108,7 @@ struct World {
     inodes: BTreeMap<u64, Inode>,
     inode_next: u64,
     names: Names,
-    /// File and folder names that are synced, including those in folders whose own name is not synced yet.
+    /// File and directory names that are synced, including those in directories whose own name is not synced yet.
     durable: Names,
     pending_names: Vec<NameChange>,
     syncs_to_fail: u32,
@@ -161,9 +161,11 @@ impl World {
     fn used(&self) -> u64 {
         self.names.files.values().filter_map(|i| self.inodes.get(i)).map(|i| i.current.len() as u64).sum()
     }
+
     fn inode(&mut self, id: u64) -> &mut Inode {
-        self.inodes.get_mut(&id).expect("an open file has an inode")
+        self.inodes.get_mut(&id).expect("an open file must have an inode")
     }
+
     fn note(&mut self, step: impl FnOnce() -> Step) {
         if let Some(journal) = &mut self.journal {
             journal.push(step());
@@ -184,7 +186,7 @@ pub(crate) fn put(into: &mut Vec<u8>, position: u64, bytes: &[u8]) {
 }
 
 fn not_found(path: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("simulated disk: no {path}"))
+    io::Error::new(io::ErrorKind::NotFound, format!("simulated disk: {path} not found"))
 }
 
 impl SimDisk {
@@ -198,6 +200,7 @@ impl SimDisk {
         let disk = Self::new(env, limits);
         let mut guard = disk.world();
         let world = &mut *guard;
+
         let mut names = BTreeMap::new();
         for (inode, (path, content)) in (1..).zip(files) {
             let synced = Inode { current: content.clone(), synced: content, pending: Vec::new() };
@@ -205,6 +208,7 @@ impl SimDisk {
             names.insert(path, inode);
             world.inode_next = inode;
         }
+
         world.names = Names::of(names);
         world.durable = world.names.clone();
         drop(guard);
@@ -250,22 +254,27 @@ impl SimDisk {
         world.life += 1;
         world.frozen = false;
         world.stall_until = None;
+
         if lose {
-            let kept = usize::try_from(env.random_below(world.pending_names.len() as u64 + 1)).expect("small");
+            let kept = usize::try_from(env.random_below(world.pending_names.len() as u64 + 1))
+                .expect("the count fits in usize");
             let changes = std::mem::take(&mut world.pending_names);
             for change in &changes[..kept] {
                 world.durable.apply(change);
             }
             world.durable.forget_unreachable();
             world.names = world.durable.clone();
+
             let left: Vec<(u64, u64)> = world.inodes.values_mut().map(|inode| tear(inode, &env)).collect();
             for (lost, torn) in left {
                 world.lost += lost;
                 world.torn += torn;
             }
+
             let named: BTreeSet<u64> = world.names.files.values().copied().collect();
             world.inodes.retain(|id, _| named.contains(id));
         }
+
         let life = world.life;
         drop(world);
         Arc::new(SimDisk { env, limits: self.limits.clone(), world: self.world.clone(), life })
@@ -295,16 +304,16 @@ impl SimDisk {
     /// Flips one bit of a file in the page cache only, as when the cache is not coherent with direct writes.
     pub fn flip_cached_bit(&self, path: &str, byte: u64, bit: u8) {
         let mut world = self.world();
-        let id = *world.names.files.get(path).unwrap_or_else(|| panic!("no file {path}"));
-        let at = usize::try_from(byte).expect("small");
+        let id = *world.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
+        let at = usize::try_from(byte).expect("the position fits in usize");
         world.inode(id).current[at] ^= 1 << bit;
     }
 
     /// Flips one bit of a file, both on the medium and in the page cache.
     pub fn flip_bit(&self, path: &str, byte: u64, bit: u8) {
         let mut world = self.world();
-        let id = *world.names.files.get(path).unwrap_or_else(|| panic!("no file {path}"));
-        let at = usize::try_from(byte).expect("small");
+        let id = *world.names.files.get(path).unwrap_or_else(|| panic!("file {path} not found"));
+        let at = usize::try_from(byte).expect("the position fits in usize");
         let inode = world.inode(id);
         for bytes in [&mut inode.current, &mut inode.synced] {
             if let Some(b) = bytes.get_mut(at) {
@@ -335,7 +344,7 @@ impl SimDisk {
         world.no_files_until = None;
     }
 
-    /// Makes calls that need a file descriptor fail with EMFILE for `time`. The disk itself stays healthy.
+    /// Makes calls that need a file descriptor fail with EMFILE for `duration`. The disk itself stays healthy.
     pub fn run_out_of_files(&self, time: Duration) {
         self.world().no_files_until = Some(tokio::time::Instant::now() + time);
     }
@@ -345,13 +354,13 @@ impl SimDisk {
         self.world().full = full;
     }
 
-    /// Delays every access until `time` has passed. Has no effect on a disk without sync latency
+    /// Delays every access until `duration` has passed. Has no effect on a disk without sync latency
     /// (`SimLimits::instant`).
     pub fn stall(&self, time: Duration) {
         self.world().stall_until = Some(tokio::time::Instant::now() + time);
     }
 
-    /// Slows syncs of files whose path contains `within` by the factor `times`, also in later boots.
+    /// Slows syncs of files whose path contains `path_pattern` by `factor`, also in later boots.
     pub fn drag(&self, within: &str, times: u32) {
         self.world().drag = (times > 1).then(|| (within.to_owned(), times));
     }
@@ -437,10 +446,11 @@ impl SimDisk {
     }
 }
 
-/// Applies a power loss to a file's unsynced writes: each is lost, kept whole, or kept in some of its sectors. Returns
+/// Applies a power loss to a file's unsynced writes: each is lost, kept intact, or kept in some of its sectors. Returns
 /// the bytes lost and the number of torn writes.
 fn tear(inode: &mut Inode, env: &Env) -> (u64, u64) {
-    let (mut lost, mut torn) = (0, 0);
+    let mut lost = 0;
+    let mut torn = 0;
     for change in inode.pending.drain(..) {
         match change {
             Change::Length(len) if env.random_below(2) == 0 => inode.synced.resize(len, 0),
@@ -452,6 +462,7 @@ fn tear(inode: &mut Inode, env: &Env) -> (u64, u64) {
             }
         }
     }
+
     inode.current = inode.synced.clone();
     (lost, torn)
 }
@@ -466,7 +477,9 @@ fn keep(into: &mut Vec<u8>, position: u64, bytes: &[u8], env: &Env) -> u64 {
             kept = bytes.len();
         }
         2 => {
-            let cut = usize::try_from(env.random_below(bytes.len() as u64 + 1)).expect("small") / SECTOR * SECTOR;
+            let cut = usize::try_from(env.random_below(bytes.len() as u64 + 1)).expect("the length fits in usize")
+                / SECTOR
+                * SECTOR;
             put(into, position, &bytes[..cut]);
             kept = cut;
         }
@@ -479,6 +492,7 @@ fn keep(into: &mut Vec<u8>, position: u64, bytes: &[u8], env: &Env) -> u64 {
             }
         }
     }
+
     kept as u64
 }
 
@@ -487,6 +501,7 @@ impl Disk for SimDisk {
         Box::pin(async move {
             self.wait(self.limits.access_max).await;
             self.take_file()?;
+
             let known = self.world().names.files.get(path).copied();
             let inode = match known {
                 Some(inode) => inode,
@@ -504,6 +519,7 @@ impl Disk for SimDisk {
                     id
                 }
             };
+
             Ok(Arc::new(SimFile { disk: self.clone(), inode, path: path.into() }) as Arc<dyn File>)
         })
     }
@@ -568,7 +584,7 @@ impl Disk for SimDisk {
                 let world = self.world();
                 let goes = |name: &&String| name.as_str() == path || is_below(name, path);
                 let files = world.names.files.keys().filter(goes).cloned().map(NameChange::Unlink);
-                // A folder's contents are removed before the folder.
+                // A directory's contents are removed before the directory.
                 let folders = world.names.folders.iter().rev().filter(goes).cloned().map(NameChange::RemoveFolder);
                 files.chain(folders).collect()
             };
@@ -627,12 +643,15 @@ impl File for SimFile {
         Box::pin(async move {
             let mut bytes = parts.concat();
             self.disk.unless_over().await;
+
             let fails = std::mem::replace(&mut self.disk.world().writes_to_fail, 0) > 0;
             if fails {
                 let sectors = self.disk.env.random_below((bytes.len() / SECTOR) as u64 + 1);
-                bytes.truncate(usize::try_from(sectors).expect("small") * SECTOR);
+                bytes.truncate(usize::try_from(sectors).expect("the count fits in usize") * SECTOR);
             }
-            // In the page cache at once: a crash while the call waits may keep it or not.
+
+            // The write reaches the page cache immediately, so it may survive a crash that happens while the call
+            // waits.
             self.may_grow(position + bytes.len() as u64)?;
             {
                 let mut world = self.disk.world();
@@ -641,11 +660,12 @@ impl File for SimFile {
                 put(&mut inode.current, position, &bytes);
                 inode.pending.push(Change::Write(position, bytes));
             }
+
             self.disk.wait(self.disk.limits.access_max).await;
             match fails {
                 true => {
                     self.disk.world().failures.writes += 1;
-                    Err(io::Error::other(format!("simulated write failure of {}", self.path)))
+                    Err(io::Error::other(format!("simulated write failure on {}", self.path)))
                 }
                 false => Ok(()),
             }
@@ -659,8 +679,9 @@ impl File for SimFile {
             if world.reads_to_fail > 0 {
                 world.reads_to_fail = 0;
                 world.failures.reads += 1;
-                return Err(io::Error::other(format!("simulated read failure of {}", self.path)));
+                return Err(io::Error::other(format!("simulated read failure on {}", self.path)));
             }
+
             let current = &world.inode(self.inode).current;
             let start = usize::try_from(position).unwrap_or(usize::MAX).min(current.len());
             let end = start.saturating_add(len).min(current.len());
@@ -673,14 +694,16 @@ impl File for SimFile {
             self.disk.unless_over().await;
             let upto = self.disk.world().inode(self.inode).pending.len();
             self.disk.sync_wait(&self.path).await;
+
             let mut world = self.disk.world();
             let upto = upto.min(world.inode(self.inode).pending.len());
             if world.syncs_to_fail > 0 {
                 world.syncs_to_fail -= 1;
                 world.failures.syncs += 1;
                 world.inode(self.inode).pending.drain(..upto);
-                return Err(io::Error::other(format!("simulated sync failure of {}", self.path)));
+                return Err(io::Error::other(format!("simulated sync failure on {}", self.path)));
             }
+
             world.note(|| Step::Synced { inode: self.inode, changes: upto });
             let inode = world.inode(self.inode);
             for change in inode.pending.drain(..upto) {

@@ -1,11 +1,11 @@
 //! Bodies of the fuzz targets: every decoder of bytes from outside, as a function of arbitrary bytes.
 //!
 //! A body panics when a property is violated, and only then. Each documents its own properties; all of them must
-//! end, and allocate no more than [`Target::allocates_max`]. libFuzzer calls them through thin shells (`chaos/fuzz`);
-//! a plain test replays the inputs that were kept (`chaos/tests/corpora.rs`).
+//! terminate, and allocate no more than [`Target::allocates_max`]. libFuzzer calls them through thin wrappers
+//! (`chaos/fuzz`); a plain test replays the saved inputs (`chaos/tests/corpora.rs`).
 //!
-//! Checksums would keep a fuzzer out of the code behind them. So, if an input's first byte says so, the body corrects
-//! them, as if the damage had happened in memory rather than on disk.
+//! Checksums would keep a fuzzer from reaching the code after their checks. So, if an input's first byte says so, the
+//! body corrects them, as if the damage had happened in memory rather than on disk.
 
 use crate::{log, transport};
 
@@ -16,7 +16,7 @@ pub struct Target {
     pub name: &'static str,
     /// The body, which accepts any bytes.
     pub run: fn(&[u8]),
-    /// Seed inputs, made by the encoders of this release.
+    /// Seed inputs, produced by the encoders of this release.
     pub seeds: fn() -> Vec<Vec<u8>>,
     /// Maximum bytes that the body may have allocated at any moment, in addition to 64 times the input's length.
     pub allocates_max: usize,
@@ -49,7 +49,7 @@ pub const TARGETS: &[Target] = &[
         name: "wal_recovery",
         run: log::fuzz::recovery,
         seeds: log::fuzz::recovery_seeds,
-        // Room for the new WAL file, the directory's cache and the simulated disk's content.
+        // Enough for the new WAL file, the directory's cache and the simulated disk's content.
         allocates_max: 16 << 20,
     },
     Target { name: "segment", run: log::fuzz::segment, seeds: log::fuzz::segment_seeds, allocates_max: 2 << 20 },
@@ -71,20 +71,24 @@ impl<'a> Input<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
+
     /// Whether all input is consumed.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+
     /// The next byte.
     pub fn u8(&mut self) -> u8 {
         let Some((first, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
         *first
     }
+
     /// The next two bytes, little-endian.
     pub fn u16(&mut self) -> u16 {
         u16::from_le_bytes([self.u8(), self.u8()])
     }
+
     /// Reads a number. The first byte either is the number (a small one), selects a boundary value such as `u64::MAX`,
     /// or says that the next eight bytes are the number.
     pub fn u64(&mut self) -> u64 {
@@ -96,16 +100,19 @@ impl<'a> Input<'a> {
             small => u64::from(small),
         }
     }
+
     /// Reads a number below `end` from one byte; 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         usize::from(self.u8()) % end.max(1)
     }
+
     /// Reads the next `len` bytes, or fewer at the end of the input.
     pub fn bytes(&mut self, len: usize) -> &'a [u8] {
         let (taken, rest) = self.0.split_at(len.min(self.0.len()));
         self.0 = rest;
         taken
     }
+
     /// Returns the remaining bytes.
     pub fn rest(self) -> &'a [u8] {
         self.0
@@ -141,7 +148,7 @@ fn entry(data: &[u8]) {
     let Ok((head, commands)) = crate::machine::decode(&payload) else { return };
     assert_eq!(head.commands.len(), commands.len());
     let again = crate::machine::encode(head.term, head.n, head.stamp_ms, &commands);
-    assert_eq!(again, payload, "one entry, two encodings");
+    assert_eq!(again, payload, "an entry must have exactly one encoding");
 }
 
 fn entry_seeds() -> Vec<Vec<u8>> {

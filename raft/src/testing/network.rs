@@ -31,11 +31,11 @@ pub struct Timing {
     pub notice: Duration,
     /// Maximum delay between the two ends noticing that a connection broke.
     pub apart: Duration,
-    /// First wait before a connection is dialled again; doubles up to `redial_max`.
+    /// Initial delay before a connection is dialled again; doubles up to `redial_max`.
     pub redial_min: Duration,
-    /// Longest wait before a connection is dialled again.
+    /// Maximum delay before a connection is dialled again.
     pub redial_max: Duration,
-    /// Maximum bytes that are sent but not yet delivered, per peer and lane; further sends are refused.
+    /// Maximum bytes that are sent but not yet delivered, per peer and lane; further sends are rejected.
     pub waiting_max: usize,
 }
 

@@ -60,7 +60,7 @@ impl LinkQuality {
 #[derive(Clone)]
 pub struct Wire(Arc<Mutex<State>>);
 
-/// Number of a host's boot (a "life"); never reused.
+/// Id of a host's boot; never reused.
 type LifeNumber = u64;
 
 struct State {
@@ -73,7 +73,7 @@ struct State {
     bound: BTreeMap<SocketAddr, Bound>,
     /// Datagrams in flight, by destination and arrival time.
     mail: BTreeMap<SocketAddr, BTreeMap<(Instant, u64), Datagram>>,
-    /// The value of the counter `next` when each boot was cut; no datagram sent later may be delivered.
+    /// The value of the counter `last_id` when each boot was cut; no datagram sent later may be delivered.
     cuts: BTreeMap<LifeNumber, u64>,
     counts: Counts,
     fingerprint: u64,
@@ -89,7 +89,7 @@ pub struct Counts {
     pub lost: u64,
     /// Datagrams that were duplicated.
     pub twice: u64,
-    /// Datagrams delayed far beyond others that were sent after them.
+    /// Datagrams that got an extra delay of up to [`LinkQuality::LATE`].
     pub late: u64,
     /// Datagrams dropped because their link was blocked.
     pub blocked: u64,
@@ -239,18 +239,22 @@ impl State {
         if !self.lives(from.ip(), life) {
             return;
         }
+
         if self.blocked.contains(&(from.ip(), to.ip())) {
             self.counts.blocked += 1;
             return self.print(from, to, bytes.len(), None, now);
         }
+
         let quality = self.links.get(&(from.ip(), to.ip())).copied().unwrap_or(self.quality);
         let draw = |of_thousand: u16| of_thousand > 0 && self.rng.random_below(1_000) < u64::from(of_thousand);
-        let (lost, twice) = (draw(quality.lost), draw(quality.twice));
+        let lost = draw(quality.lost);
+        let twice = draw(quality.twice);
         self.counts.lost += u64::from(lost);
         self.counts.twice += u64::from(twice);
         if lost {
             return self.print(from, to, bytes.len(), None, now);
         }
+
         for _ in 0..1 + usize::from(twice) {
             let at = now + self.time(&quality);
             self.print(from, to, bytes.len(), Some(at), now);
@@ -261,6 +265,7 @@ impl State {
                 waiting.insert((at, sent), datagram);
             }
         }
+
         // Wakes the receiving task, so that it sets its timer for the earliest datagram.
         if let Some(waker) = self.bound.get_mut(&to).and_then(|bound| bound.waker.take()) {
             waker.wake();
@@ -289,7 +294,7 @@ impl State {
         }
         let datagram = first.remove();
         let cut = self.cuts.get(&datagram.life);
-        assert!(cut.is_none_or(|cut| datagram.sent < *cut), "a host that was cut has sent something");
+        assert!(cut.is_none_or(|cut| datagram.sent < *cut), "a host sent a datagram after it was disconnected");
         self.counts.delivered += 1;
         Some(datagram)
     }
@@ -312,6 +317,7 @@ impl Datagrams for SimHost {
         if address.ip() != self.address || !state.lives(self.address, self.life) {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
+
         let mut address = address;
         if address.port() == 0 {
             let taken = |port| state.bound.contains_key(&SocketAddr::new(address.ip(), port));
@@ -322,11 +328,13 @@ impl Datagrams for SimHost {
             return Err(io::ErrorKind::AddrInUse.into());
         }
         state.bound.insert(address, Bound { life: self.life, waker: None, broken: false });
+
         // Datagrams that arrived while no socket was bound are lost.
         let now = Instant::now();
         if let Some(mail) = state.mail.get_mut(&address) {
             mail.retain(|(at, _), _| *at >= now);
         }
+
         drop(state);
         Ok(socket::new(self.wire.clone(), self.life, address))
     }

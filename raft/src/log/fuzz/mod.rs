@@ -41,9 +41,11 @@ pub(crate) fn wal_frame(data: &[u8]) {
     if reseals {
         reseal(seed, &mut bytes);
     }
+
     if let Front::Good(header) = frame::parse(seed, &bytes) {
         assert!(header.records().all(|(item, start)| start + item.len <= header.size()));
     }
+
     let bytes = Bytes::from(bytes);
     let scanned = scan(seed, 3, &bytes);
     let mut end = 0;
@@ -54,6 +56,7 @@ pub(crate) fn wal_frame(data: &[u8]) {
             check_frame(frame, &bytes);
         }
     }
+
     let replayed = || {
         let mut replay = Replay::default();
         replay.file(&scanned, Some(end));
@@ -90,7 +93,7 @@ fn decodes_again(record: &Record) {
 /// Corrects the checksums of all frames in a WAL file whose stated lengths fit into `bytes`, so that fuzzed content
 /// passes the CRC checks.
 pub(super) fn reseal(seed: Seed, bytes: &mut [u8]) {
-    let page = usize::try_from(ALIGN).expect("a page");
+    let page = usize::try_from(ALIGN).expect("the page size fits in usize");
     for at in (0..bytes.len()).step_by(page) {
         reseal_frame(seed, &mut bytes[at..]);
     }
@@ -100,6 +103,7 @@ fn reseal_frame(seed: Seed, bytes: &mut [u8]) -> Option<()> {
     let count = u32::from_le_bytes(bytes.get(20..24)?.try_into().ok()?) as usize;
     let covered = count.checked_mul(ITEM)?.checked_add(HEADER)?;
     bytes.get(covered..covered + 4)?;
+
     let mut at = covered + 4;
     for i in 0..count {
         let item = HEADER + i * ITEM;
@@ -112,8 +116,10 @@ fn reseal_frame(seed: Seed, bytes: &mut [u8]) -> Option<()> {
         bytes[item + 32..item + 36].copy_from_slice(&crc);
         at = end;
     }
+
     let sum = seed.crc(&bytes[..covered]).to_le_bytes();
     bytes[covered..covered + 4].copy_from_slice(&sum);
+
     let Front::Good(header) = frame::parse(seed, bytes) else { return None };
     let (footer, _) = frame::footer(seed, header.sync_seq, header.before, u32::from_le_bytes(sum));
     let footed = bytes.get_mut(at..at + footer.len())?;
@@ -138,6 +144,7 @@ pub(crate) fn wal_frame_seeds() -> Vec<Vec<u8>> {
     let records = samples();
     let encoded: Vec<Bytes> = records.iter().map(Record::encode).collect();
     let appended = entry::encode(OWNER, vec![sample_entry(7, 2, 20), sample_entry(8, 3, 0)]);
+
     let mut pieces: Vec<Piece<'_>> = records
         .iter()
         .zip(&encoded)
@@ -154,10 +161,12 @@ pub(crate) fn wal_frame_seeds() -> Vec<Vec<u8>> {
     let append =
         Piece { group: OWNER.group.0, kind: kind::APPEND, first: 7, end: 9, parts: &appended.parts, len: appended.len };
     pieces.push(append);
+
     let first = frame::encode(seed, 5, 0xabcd, &pieces);
     let second = frame::encode(seed, 6, first.digest, &pieces[3..5]);
     let last = frame::encode(seed, 7, second.digest, &[]);
     let [first, second, last] = [first, second, last].map(|frame| frame.parts.concat());
+
     let file = [&[1], &first[..], &second, &last].concat();
     let gap = [&[0], &first[..], &vec![0; second.len()], &last].concat();
     vec![[&[1], &first[..]].concat(), file, gap, vec![1]]
@@ -177,20 +186,23 @@ pub(crate) fn wal_record(data: &[u8]) {
         }
         return;
     }
+
     let mut bytes = input.rest().to_vec();
     if what == kind::APPEND {
         reseal_entries(&mut bytes);
     }
     let bytes = Bytes::from(bytes);
+
     let Some(heads) = entry::decode(OWNER, &bytes) else { return };
     let end = heads.iter().fold(0, |end, (head, at)| {
-        assert_eq!(end, *at, "one behind the other");
+        assert_eq!(end, *at, "entries must be contiguous");
         end + head.size()
     });
     assert_eq!(end, bytes.len() as u64);
+
     let entry = |(head, at): &(EntryHead, u64)| {
-        let start = usize::try_from(*at).expect("within the input") + HEAD;
-        head.entry(bytes.slice(start..start + head.len as usize).into()).expect("it verified")
+        let start = usize::try_from(*at).expect("the position is within the input") + HEAD;
+        head.entry(bytes.slice(start..start + head.len as usize).into()).expect("the checksum was already verified")
     };
     let entries: Vec<Entry> = heads.iter().map(entry).collect();
     let again = entry::encode(OWNER, entries);
@@ -209,6 +221,7 @@ pub(crate) fn segment(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();
     let segment = Segment::behind(Some(LogId { term: 2, index: 6 }), 40);
+
     if what % 4 == 3 {
         let bytes = sealed(input.rest(), what & 4 != 0);
         if let Some(index) = SparseIndex::decode(&bytes, 7, 152) {
@@ -218,19 +231,22 @@ pub(crate) fn segment(data: &[u8]) {
         let _ = std::str::from_utf8(&bytes).map(Segment::parse);
         return;
     }
+
     let mut body = input.rest().to_vec();
     if what % 4 == 1 {
         reseal_segment(&mut body);
     }
     let bytes = if what % 4 == 2 { body } else { [&segment::header(OWNER, &segment)[..], &body].concat() };
+
     let read = read_segment(&segment, bytes.clone());
     let mut end = index::HEADER;
     for (applied, at) in &read {
-        assert!(end <= *at, "one behind the other");
+        assert!(end <= *at, "entries must not overlap");
         let mut parts = Vec::new();
         end = at + segment::encode(OWNER, applied, &mut parts);
     }
     assert!(end <= bytes.len().max(64) as u64);
+
     let mut parts = vec![segment::header(OWNER, &segment)];
     for (applied, _) in &read {
         segment::encode(OWNER, applied, &mut parts);
@@ -251,7 +267,7 @@ fn read_segment(segment: &Segment, bytes: Vec<u8>) -> Vec<(Applied, u64)> {
 }
 
 /// Fuzzes the replacement of the segment that starts at index 5 and offset 40 by a peer's entries; the next segment
-/// begins after the last of them. Checks that accepted entries are read back from the written segment, with
+/// starts after the last of them. Checks that accepted entries are read back from the written segment, with
 /// contiguous indexes and offsets. Returns whether they were accepted.
 pub(crate) fn replacement(entries: &[Applied]) -> bool {
     let segment = Segment::behind(Some(LogId { term: 2, index: 4 }), 40);
@@ -261,10 +277,12 @@ pub(crate) fn replacement(entries: &[Applied]) -> bool {
     if !segment.is_whole(&next, entries) {
         return false;
     }
+
     let mut parts = vec![segment::header(OWNER, &segment)];
     for applied in entries {
         segment::encode(OWNER, applied, &mut parts);
     }
+
     let read: Vec<Applied> = read_segment(&segment, parts.concat()).into_iter().map(|(applied, _)| applied).collect();
     assert_eq!(read, entries);
     assert!(read.iter().map(|applied| applied.entry.index).eq(segment.first..next.first));
@@ -280,7 +298,8 @@ fn reseal_segment(mut bytes: &mut [u8]) {
     const HEAD: usize = 64;
     while bytes.len() >= HEAD {
         let number = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]) as usize;
-        let (len, note) = (number(0), number(4));
+        let len = number(0);
+        let note = number(4);
         let Some(payload) = bytes.get(HEAD + note..(HEAD + note).saturating_add(len)) else { return };
         let crc = crc32c::crc32c(payload).to_le_bytes();
         bytes[HEAD - 8..HEAD - 4].copy_from_slice(&crc);
@@ -300,7 +319,9 @@ pub(crate) fn segment_seeds() -> Vec<Vec<u8>> {
         index.add(&stamp, 64 + (at - 7) * 40_000);
         segment::encode(OWNER, &Applied { entry: sample_entry(at, 2, 20), stamp }, &mut parts);
     }
-    let (entries, index) = (parts.concat(), index.encode(7, 152));
+
+    let entries = parts.concat();
+    let index = index.encode(7, 152);
     let name = b"0000000000000007-0000000000000028-0000000000000002.seg";
     let cut = &index[..index.len() - 4];
     vec![[&[1], &entries[..]].concat(), [&[0], &entries[..]].concat(), [&[7], cut].concat(), [&[3], &name[..]].concat()]
@@ -312,6 +333,7 @@ pub(crate) fn checkpoint(data: &[u8]) {
     let mut input = Input::new(data);
     let what = input.u8();
     let bytes = sealed(input.rest(), what & 4 != 0);
+
     match what % 4 {
         0 | 1 => {
             if let Some(found) = files::decode(OWNER, &bytes) {
@@ -325,7 +347,7 @@ pub(crate) fn checkpoint(data: &[u8]) {
         }
         _ => {
             let noted = on_disk([(walfiles::NEWEST.into(), bytes.to_vec())].into(), |disk, _| async move {
-                walfiles::newest(&*disk, DIRECTORY).await.expect("the disk is sound")
+                walfiles::newest(&*disk, DIRECTORY).await.expect("no disk faults are injected")
             });
             if let Some(noted) = noted {
                 assert_eq!(walfiles::encode_newest(DIRECTORY, noted), bytes);
@@ -336,10 +358,12 @@ pub(crate) fn checkpoint(data: &[u8]) {
 
 pub(crate) fn checkpoint_seeds() -> Vec<Vec<u8>> {
     let id = LogId { term: 2, index: 6 };
-    let (membership, machine) = (Bytes::from_static(b"members"), Bytes::from_static(b"machine"));
+    let membership = Bytes::from_static(b"members");
+    let machine = Bytes::from_static(b"machine");
     let whole = files::encode(OWNER, &Checkpoint { last: id, offset: 40, membership, machine });
     let cut = |bytes: &Bytes| bytes[..bytes.len() - 4].to_vec();
-    let (identity, newest) = (open::encode_identity(DIRECTORY), walfiles::encode_newest(DIRECTORY, 7));
+    let identity = open::encode_identity(DIRECTORY);
+    let newest = walfiles::encode_newest(DIRECTORY, 7);
     vec![
         [&[0], &whole[..]].concat(),
         [&[4], &cut(&whole)[..]].concat(),
@@ -348,7 +372,7 @@ pub(crate) fn checkpoint_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Copies the bytes and, with `seals`, appends the checksum that matches them.
+/// Copies the bytes and, with `append_crc`, appends the checksum that matches them.
 fn sealed(bytes: &[u8], seals: bool) -> Bytes {
     let crc = crc32c::crc32c(bytes).to_le_bytes();
     if seals { [bytes, &crc].concat().into() } else { Bytes::copy_from_slice(bytes) }
@@ -363,7 +387,7 @@ pub(super) fn on_disk<T, F: Future<Output = T>>(
     let tasks = TaskSet::default();
     let env = Env::simulated(7, 1_700_000_000_000, tasks.clone());
     let disk = SimDisk::holding(env.clone(), SimLimits::instant(), files);
-    let out = tokio::task::LocalSet::new().block_on(&runtime.expect("a runtime needs no resource"), run(disk, env));
+    let out = tokio::task::LocalSet::new().block_on(&runtime.expect("failed to build the runtime"), run(disk, env));
     tasks.crash();
     out
 }
@@ -386,7 +410,9 @@ pub(super) fn samples() -> Vec<Record> {
         moved: Some(moved.clone()),
         applied: None,
     };
-    let (membership, machine) = (Bytes::from_static(b"m"), Bytes::from_static(b"state"));
+    let membership = Bytes::from_static(b"m");
+    let machine = Bytes::from_static(b"state");
+
     vec![
         Record::Table(Table {
             files: vec![(1, 8192)],

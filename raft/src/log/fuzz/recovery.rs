@@ -30,11 +30,12 @@ pub(crate) fn recovery(data: &[u8]) {
     let (files, written) = Writer::default().run(&mut input);
     on_disk(files, |disk, env| async move {
         let Some(first) = life(&disk, env, &written).await else { return };
-        // The process dies; the system keeps what it wrote.
+
+        // Only the process crashes, so its unsynced writes survive.
         let tasks = TaskSet::default();
         let env = Env::simulated(8, 1_700_000_000_000, tasks.clone());
         let second = life(&disk.restart_keeping_unsynced(env.clone()), env, &written).await;
-        assert_eq!(second.as_ref(), Some(&first), "recovered twice, differently");
+        assert_eq!(second.as_ref(), Some(&first), "the second recovery differs from the first");
         tasks.crash();
     });
 }
@@ -47,24 +48,26 @@ type Found = BTreeMap<GroupId, Option<Held>>;
 async fn life(disk: &Arc<SimDisk>, env: Env, written: &Written) -> Option<Found> {
     let options = Options { wal_file_bytes: 16 << 10, cache_bytes: 8 << 10, ..Options::default() };
     let directory = Directory::open(disk.clone(), options, env).await.ok()?;
+
     let mut found = Found::new();
     for (id, replica, health) in directory.groups() {
         let held = match (health, directory.group(id)) {
             (Health::Good, Some(group)) => {
                 let entries = entries(&group).await;
                 let known = |entry: &Entry| written.forged || written.entries.contains(entry);
-                assert!(entries.iter().all(known), "an entry that was never written");
+                assert!(entries.iter().all(known), "recovered an entry that was never written");
                 Some((replica.0, group.vote(), group.purged(), group.last(), entries))
             }
             _ => None,
         };
         found.insert(id, held);
     }
+
     directory.close().await;
     Some(found)
 }
 
-/// Reads the entries that Raft may ask for. Entries in segments are left out, since this fuzz target writes no segment
+/// Reads the entries that Raft may request. Entries in segments are left out, since this fuzz target writes no segment
 /// files.
 async fn entries(group: &Group) -> Vec<Entry> {
     let from = group.purged().max(group.applied()).map_or(0, |id| id.index + 1);
@@ -98,18 +101,21 @@ impl Writer {
         for sequence in 1..=1 + u64::from(choices & 3) {
             self.file(sequence, input);
         }
+
         let newest = self.ends.last().map_or(0, |(sequence, _)| *sequence) + u64::from(choices >> 7);
         self.files.insert(walfiles::NEWEST.into(), walfiles::encode_newest(DIRECTORY, newest).to_vec());
         if choices & 16 != 0 {
             let path = files::restart_path(OWNER);
             self.files.insert(path, files::encode(OWNER, &checkpoint(input)).to_vec());
         }
+
         for _ in 0..DAMAGES_MAX {
             if input.is_empty() {
                 break;
             }
             self.damage(input);
         }
+
         (self.files, self.written)
     }
 
@@ -126,11 +132,13 @@ impl Writer {
                 let raw = self.record(input);
                 raws.push(raw);
             }
+
             let pieces: Vec<Piece<'_>> = raws.iter().map(Raw::piece).collect();
             let frame = frame::encode(seed, self.sync_seq + 1, self.digest, &pieces);
             (self.sync_seq, self.digest) = (self.sync_seq + 1, frame.digest);
             bytes.extend(frame.parts.concat());
         }
+
         self.ends.push((sequence, bytes.len() as u64));
         self.files.insert(walfiles::path(sequence), bytes);
     }
@@ -155,13 +163,14 @@ impl Writer {
             }
             13 => Record::Note { key: "k".into(), value: Bytes::copy_from_slice(input.bytes(1)) },
             14 => Record::Retired { next: input.u64() },
-            // Bytes that may be no record of their kind.
+            // Arbitrary bytes, which may not be a valid record of this kind.
             _ => {
                 let kind = input.u8();
                 let parts = vec![Bytes::copy_from_slice(input.bytes(40))];
                 return Raw { group: group.0, kind, first: 0, end: input.u64(), parts };
             }
         };
+
         let group = if matches!(record, Record::Note { .. } | Record::Retired { .. }) { None } else { Some(group) };
         match (group, &record) {
             (Some(group), Record::Create(_)) => self.groups.entry(group).or_default().apply(&record),
@@ -173,6 +182,7 @@ impl Writer {
             }
             (None, _) => {}
         }
+
         Raw::of(group, &record)
     }
 
@@ -181,26 +191,29 @@ impl Writer {
         let next = self.next.entry(group).or_default();
         // Mostly the next index; sometimes one that leaves a hole or replaces entries.
         let first = if choice & 64 == 0 { *next } else { input.u64() };
+
         let count = u64::from(shape & 3) + 1;
         let indexes = first..first.saturating_add(count);
         let entry = |index| sample_entry(index % (1 << 40), u64::from(shape >> 4), usize::from(shape & 12) * 3);
         let entries: Vec<Entry> = indexes.map(|index| Entry { index, ..entry(index) }).collect();
         *next = entries.last().map_or(first, |last| last.index.saturating_add(1));
         let end = if choice & 32 == 0 { *next } else { input.u64() };
+
         self.written.entries.extend(entries.iter().cloned());
         let kind = if choice & 16 == 0 { kind::APPEND } else { kind::CARRY };
         let owner = Owner { group, replica: OWNER.replica };
         Raw { group: group.0, kind, first, end, parts: entry::encode(owner, entries).parts }
     }
 
-    /// Damages the disk once: removes, cuts, extends or changes a file, and sometimes corrects the checksums after a
-    /// change.
+    /// Damages the disk once: removes, truncates, extends or changes a file, and sometimes corrects the checksums after
+    /// a change.
     fn damage(&mut self, input: &mut Input<'_>) {
         let what = input.u8();
         let names: Vec<String> = self.files.keys().cloned().collect();
         let Some(name) = names.get(input.below(names.len())) else { return };
         let at = usize::from(input.u16());
         let Some(file) = self.files.get_mut(name) else { return };
+
         match what % 8 {
             0 => drop(self.files.remove(name)),
             1 => file.truncate(at),
@@ -239,7 +252,8 @@ fn id(input: &mut Input<'_>) -> LogId {
 }
 
 fn checkpoint(input: &mut Input<'_>) -> Checkpoint {
-    let (last, offset) = (id(input), input.u64());
+    let last = id(input);
+    let offset = input.u64();
     let machine = Bytes::copy_from_slice(input.bytes(3));
     Checkpoint { last, offset, membership: Bytes::from_static(b"members"), machine }
 }
@@ -253,6 +267,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let install =
         vec![16, 1, 3, 10, 0, 0x13, 9, 1, 40, 80, b'm', b'm', b'm', 1, 64, 0x11, 41, 1, 40, 80, b'm', b'm', b'm'];
     let purge = vec![2, 1, 3, 10, 0, 0x13, 8, 1, 1, 0, 0, 0, 0, 2, 12, 1, 1, 7, 1, 1, 7, 14, 1, 0, 2, 13, b'n', 11];
+
     let damaged = |base: &[u8], what: &[u8]| [base, what].concat();
     vec![
         damaged(&plain, &[5, 2, 0x40, 0, 1]),

@@ -50,7 +50,7 @@ async fn move_on(group: &Group) {
 }
 
 async fn trim(group: &Group, offset: u64) {
-    let upto = group.trim(offset).expect("a segment begins there");
+    let upto = group.trim(offset).expect("a segment must start at this offset");
     let (done, wait) = waiter();
     group.purge(upto, done);
     wait.await.unwrap().unwrap();
@@ -72,6 +72,7 @@ async fn while_readers_are_busy<T: 'static>(
         })
         .into();
     yield_now().await;
+
     let read = spawn_local(read);
     yield_now().await;
     work.await;
@@ -126,7 +127,8 @@ async fn there_is_a_base_checkpoint_while_the_log_is_trimmed() {
     .await;
 }
 
-/// A sealed segment that is cut to its header has no entry that could fail to verify; it must still be found damaged.
+/// A sealed segment that is truncated to its header has no entry that could fail to verify; it must still be reported
+/// as damaged.
 #[tokio::test(start_paused = true)]
 async fn a_sealed_segment_without_entries_is_damaged() {
     let mut node = Node::new(24);
@@ -134,9 +136,11 @@ async fn a_sealed_segment_without_entries_is_damaged() {
         let (directory, group) = moved(&node, 40).await;
         drop((directory, group));
         node.kill();
+
         let segments = node.disk.files().into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".seg"));
         let oldest = segments.min().unwrap();
         node.disk.open(&oldest, false).await.unwrap().set_len(64).await.unwrap();
+
         let group = node.open().await.group(G).unwrap();
         let found = group.read_applied(0, 10).await;
         assert!(matches!(found, Err(ReadError::Damaged { first: 0, end: BOUNDARY })), "{found:?}");
@@ -152,23 +156,28 @@ async fn damage_found_before_the_seal_is_durable_costs_one_replica() {
     local(async {
         let (directory, group) = moved(&node, 5).await;
         create(&directory, H).await;
+
         node.disk.drag(".wal", 100_000);
-        group.save_vote(Bytes::from_static(b"in the way"), Box::new(|_| ()));
+        group.save_vote(Bytes::from_static(b"slow flush"), Box::new(|_| ()));
         tokio::time::sleep(Duration::from_millis(1)).await;
+
         apply(&group, 5..20);
         let moving = group.clone();
         spawn_local(async move { move_on(&moving).await });
         while group.shared.state().segments.len() < 3 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+
         group.shared.state().evict(0, 40, 0);
         let segments = node.disk.files().into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".seg"));
         node.disk.flip_bit(&segments.min().unwrap(), 200, 1);
         let found = group.read_applied(0, 10).await;
         assert!(matches!(found, Err(ReadError::Damaged { first: 0, end: BOUNDARY })), "{found:?}");
+
         node.disk.drag("", 1);
         drop((directory, group));
         node.kill();
+
         for _ in 0..2 {
             let directory = node.open().await;
             assert!(matches!(health(&directory, G), Health::Faulty(why) if why.contains("is damaged")));
@@ -186,14 +195,19 @@ async fn a_thread_that_panics_fails_the_directory() {
         local(async {
             let directory = node.open().await;
             let group = create(&directory, G).await;
+
             if reads {
-                let panics = || async { panic!("on purpose") };
+                let panics = || async { panic!("injected panic") };
                 let _: io::Result<()> = group.core.readers.run(For::Consumers, panics).await;
             } else {
-                group.append(vec![entry(0, 1, 10)], Box::new(|_| panic!("on purpose")));
+                group.append(vec![entry(0, 1, 10)], Box::new(|_| panic!("injected panic")));
             }
+
             let failed = tokio::time::timeout(Duration::from_secs(1), directory.failed()).await;
-            assert!(failed.is_ok_and(|error| error.to_string().contains("panicked")), "reads: {reads}");
+            assert!(
+                failed.is_ok_and(|error| error.to_string().contains("panicked")),
+                "panic in a reader thread: {reads}"
+            );
         })
         .await;
     }

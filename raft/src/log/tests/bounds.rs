@@ -1,4 +1,4 @@
-//! Out-of-range numbers with valid checksums: they are refused when they are read, so that adding
+//! Out-of-range numbers with valid checksums: they are rejected when they are read, so that adding
 //! to them later cannot overflow.
 
 use super::super::{
@@ -32,9 +32,11 @@ fn put(bytes: &mut [u8], at: usize, number: u64) {
 fn a_frame_of_a_flush_or_a_length_that_cannot_be() {
     const SYNC_SEQ: usize = 8;
     const BODY: usize = 24;
+
     let flush = |number| changed(|bytes| put(bytes, SYNC_SEQ, number));
     assert!(matches!(flush(6), Front::Good(header) if header.sync_seq == 6));
     assert_eq!((flush(1 << 48), flush(u64::MAX)), (Front::Bad, Front::Bad));
+
     let long = |number| {
         changed(|bytes| {
             put(bytes, BODY, number);
@@ -64,6 +66,7 @@ fn an_entry_at_the_end_of_all_numbers() {
     let record = |index| Bytes::from(entry::encode(OWNER, vec![of(index)]).parts.concat());
     assert_eq!(entry::decode(OWNER, &record(INDEX_END - 1)).map(|heads| heads.len()), Some(1));
     assert_eq!((entry::decode(OWNER, &record(INDEX_END)), entry::decode(OWNER, &record(u64::MAX))), (None, None));
+
     let segment = Segment::behind(Some(LogId { term: 2, index: 6 }), 40);
     let read = |index| {
         let stamp = Stamp { index, offset: 40, offset_end: 43, max_timestamp: -1, note: Bytes::new() };
@@ -74,6 +77,7 @@ fn an_entry_at_the_end_of_all_numbers() {
             async move { Cursor::open(&*disk, OWNER, &segment, false, 0).await.unwrap().next().await.map(|_| ()) }
         })
     };
+
     read(INDEX_END - 1).unwrap();
     assert!(read(u64::MAX).unwrap_err().to_string().contains("an index that no log has"));
 }

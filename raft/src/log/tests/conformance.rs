@@ -11,6 +11,7 @@ async fn conforms(disk: Arc<dyn Disk>, env: Env) {
     let group = create(&directory, G).await;
     let other = create(&directory, H).await;
     assert_eq!((group.last(), group.vote(), group.purged()), (None, None, None));
+
     vote(&group, b"first").await.unwrap();
     append(&group, (0..20).map(|i| entry(i, 1, 300)).collect()).await.unwrap();
     append(&other, vec![entry(0, 4, 40_000)]).await.unwrap();
@@ -19,23 +20,27 @@ async fn conforms(disk: Arc<dyn Disk>, env: Env) {
     vote(&group, b"second").await.unwrap();
     directory.note("cluster", Bytes::from_static(b"id")).await.unwrap();
     check(&group, &other).await;
+
     directory.close().await;
-    assert!(append(&group, vec![entry(30, 2, 10)]).await.is_err(), "closed");
+    assert!(append(&group, vec![entry(30, 2, 10)]).await.is_err(), "an append after close must fail");
     drop((group, other, directory));
 
     for _ in 0..3 {
         let directory = Directory::open(disk.clone(), small(), env.clone()).await.unwrap();
         assert_eq!(directory.id(), id);
         assert_eq!(directory.noted("cluster"), Some(Bytes::from_static(b"id")));
-        let (group, other) = (directory.group(G).unwrap(), directory.group(H).unwrap());
+        let group = directory.group(G).unwrap();
+        let other = directory.group(H).unwrap();
         check(&group, &other).await;
         directory.close().await;
     }
+
     let directory = Directory::open(disk.clone(), small(), env.clone()).await.unwrap();
     directory.remove(G).await.unwrap();
     assert!(directory.group(G).is_none());
     assert!(matches!(directory.create(H, ReplicaId(9)).await, Err(CreateError::Exists { .. })));
     directory.close().await;
+
     let directory = Directory::open(disk, small(), env).await.unwrap();
     assert_eq!(directory.groups(), vec![(H, ReplicaId(H.0 + 1), Health::Good)]);
     directory.close().await;
@@ -74,18 +79,21 @@ async fn groups_that_are_made_and_removed_side_by_side_share_flushes() {
     local(async {
         let directory = node.open().await;
         let ids = || (0..GROUPS).map(|n| GroupId(2_000 + n));
+
         let before = directory.stats().sync_seq;
         let made = ids().map(|group| directory.create(group, ReplicaId(1)));
         futures_util::future::try_join_all(made).await.unwrap();
         let between = directory.stats().sync_seq;
         futures_util::future::try_join_all(ids().map(|group| directory.remove(group))).await.unwrap();
         let flushes = (between - before, directory.stats().sync_seq - between);
-        assert!(flushes.0 < GROUPS / 4 && flushes.1 < GROUPS / 4, "{flushes:?} flushes for {GROUPS} groups");
-        // Two creations of one group at a time: one of them is refused.
+        assert!(flushes.0 < GROUPS / 4 && flushes.1 < GROUPS / 4, "{flushes:?} flushes for {GROUPS} Raft groups");
+
+        // Of two concurrent creations of the same group, one is rejected.
         let one = directory.create(G, ReplicaId(1));
         let two = directory.create(G, ReplicaId(2));
         let (one, two) = tokio::join!(one, two);
         assert!(one.is_ok() && matches!(two, Err(CreateError::Exists { .. })));
+
         directory.close().await;
         drop(directory);
         assert_eq!(node.open().await.groups(), vec![(G, ReplicaId(1), Health::Good)]);
@@ -120,14 +128,23 @@ type Found = [(u64, u64); 3];
 /// includes every acknowledged operation. That must hold across flushes and for both kinds of crash.
 async fn survives(seed: u64) -> Losses {
     const LIVES: u64 = 4;
-    let (mut node, mut losses) = (Node::new(seed), Losses::default());
-    // `made`: the state found at the last start, then the state after each operation. `acked`: the number of
+    let mut node = Node::new(seed);
+    let mut losses = Losses::default();
+
+    // `history`: the state found at the last start, then the state after each operation. `acked`: the number of
     // acknowledged operations.
-    let (mut made, mut acked) = (vec![Found::default()], 0);
+    let mut made = vec![Found::default()];
+    let mut acked = 0;
     for life in 0..=LIVES {
         let directory = node.open().await;
-        assert_eq!(directory.groups().len(), if life == 0 { 0 } else { 3 }, "seed {seed}: creations are acknowledged");
-        let (mut groups, mut found) = (Vec::new(), Found::default());
+        assert_eq!(
+            directory.groups().len(),
+            if life == 0 { 0 } else { 3 },
+            "seed {seed}: acknowledged Raft group creations must survive"
+        );
+
+        let mut groups = Vec::new();
+        let mut found = Found::default();
         for (id, found) in (2000..).map(GroupId).zip(&mut found) {
             let group = match directory.group(id) {
                 Some(group) => group,
@@ -139,14 +156,17 @@ async fn survives(seed: u64) -> Losses {
             assert_eq!(all, (0..next).map(|i| entry(i, 1, size(seed, i))).collect::<Vec<_>>());
             groups.push(group);
         }
+
         let kept = made.iter().rposition(|state| *state == found);
-        let kept = kept.unwrap_or_else(|| panic!("seed {seed}: {found:?} is no first part of what was sent"));
+        let kept =
+            kept.unwrap_or_else(|| panic!("seed {seed}: {found:?} is not the result of any prefix of the operations"));
         let sent = made.len() - 1;
-        assert!(kept >= acked, "seed {seed}: the first {kept} of {sent} are there, {acked} were acknowledged");
+        assert!(kept >= acked, "seed {seed}: only {kept} of {sent} operations survived, but {acked} were acknowledged");
         (losses.kept, losses.lost) = (losses.kept + kept - acked, losses.lost + sent - kept);
         if life == LIVES {
             break;
         }
+
         made = vec![found];
         let acknowledged = Arc::new(AtomicUsize::new(0));
         let done = |n: usize| -> Done {
@@ -156,9 +176,11 @@ async fn survives(seed: u64) -> Losses {
                 acknowledged.fetch_max(n, Relaxed);
             })
         };
+
         for round in 0..node.env.random_below(60) {
             for (g, group) in groups.iter().enumerate() {
-                let (next, count) = (found[g].0, 1 + node.env.random_below(3));
+                let next = found[g].0;
+                let count = 1 + node.env.random_below(3);
                 found[g].0 = next + count;
                 group.append((next..next + count).map(|i| entry(i, 1, size(seed, i))).collect(), done(made.len()));
                 made.push(found);
@@ -170,6 +192,7 @@ async fn survives(seed: u64) -> Losses {
                 tokio::time::sleep(Duration::from_micros(node.env.random_below(3000))).await;
             }
         }
+
         if node.env.random_below(3) == 0 {
             node.kill();
         } else {
@@ -177,6 +200,7 @@ async fn survives(seed: u64) -> Losses {
         }
         acked = acknowledged.load(Relaxed);
     }
+
     losses.bytes = node.disk.lost_bytes();
     losses
 }
@@ -193,6 +217,7 @@ async fn a_storage_error_is_final() {
         let group = create(&directory, G).await;
         append(&group, vec![entry(0, 1, 10)]).await.unwrap();
         sealed().await;
+
         node.disk.fail_next_sync();
         assert!(append(&group, vec![entry(1, 1, 10)]).await.is_err());
         assert!(append(&group, vec![entry(2, 1, 10)]).await.is_err());

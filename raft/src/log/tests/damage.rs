@@ -1,4 +1,4 @@
-//! A torn flush is cut off; damage to synced data is reported.
+//! A torn flush is truncated; damage to synced data is reported.
 
 use super::*;
 
@@ -7,12 +7,14 @@ use super::*;
 async fn two_groups(seal: bool) -> Node {
     let mut node = Node::new(11);
     let directory = node.open().await;
-    let (g, h) = (create(&directory, G).await, create(&directory, H).await);
+    let g = create(&directory, G).await;
+    let h = create(&directory, H).await;
     append(&h, vec![entry(0, 2, 900)]).await.unwrap();
     append(&g, vec![entry(0, 1, 700)]).await.unwrap();
     if seal {
         sealed().await;
     }
+
     drop((directory, g, h));
     node.kill();
     node
@@ -29,6 +31,7 @@ async fn a_flipped_bit_in_a_synced_record_makes_its_group_faulty_for_ever() {
         let file = node.wal_files().pop().unwrap();
         let at = node.find(&file, &payload_of(2, 900)).unwrap();
         node.disk.flip_bit(&file, at + 500, 3);
+
         for _ in 0..3 {
             let directory = node.open().await;
             assert!(matches!(health(&directory, H), Health::Faulty(_)));
@@ -37,10 +40,12 @@ async fn a_flipped_bit_in_a_synced_record_makes_its_group_faulty_for_ever() {
             assert_eq!(good.read(0, 1, 1).await.unwrap(), vec![entry(0, 1, 700)]);
             node.kill();
         }
+
         let directory = node.open().await;
         assert!(matches!(directory.create(H, ReplicaId(H.0 + 1)).await, Err(CreateError::Dead { .. })));
         let reborn = directory.create(H, ReplicaId(77)).await.unwrap();
         append(&reborn, vec![entry(0, 9, 10)]).await.unwrap();
+
         node.power_loss();
         let directory = node.open().await;
         assert_eq!(health(&directory, H), Health::Good);
@@ -57,12 +62,17 @@ async fn the_last_frame_counts_as_synced_once_it_is_sealed() {
             let file = node.wal_files().pop().unwrap();
             let at = node.find(&file, &payload_of(1, 700)).unwrap();
             node.disk.flip_bit(&file, at, 0);
+
             let directory = node.open().await;
             assert_eq!(health(&directory, H), Health::Good);
             if seal {
                 assert!(matches!(health(&directory, G), Health::Faulty(_)));
             } else {
-                assert_eq!(directory.group(G).unwrap().last(), None, "cut as torn");
+                assert_eq!(
+                    directory.group(G).unwrap().last(),
+                    None,
+                    "an unsealed frame must be truncated as a torn write"
+                );
             }
         })
         .await;
@@ -76,6 +86,7 @@ async fn a_flipped_bit_in_a_frames_directory_makes_all_groups_faulty() {
         let file = node.wal_files().pop().unwrap();
         let at = node.find(&file, &payload_of(2, 900)).unwrap();
         node.disk.flip_bit(&file, at / 4096 * 4096 + 20, 1);
+
         for _ in 0..2 {
             let directory = node.open().await;
             for group in [G, H] {
@@ -83,10 +94,11 @@ async fn a_flipped_bit_in_a_frames_directory_makes_all_groups_faulty() {
             }
             node.kill();
         }
+
         let directory = node.open().await;
         directory.create(G, ReplicaId(88)).await.unwrap();
         node.power_loss();
-        assert_eq!(health(&node.open().await, G), Health::Good, "old damage is not held against a new replica");
+        assert_eq!(health(&node.open().await, G), Health::Good, "old damage must not affect a new replica");
     })
     .await;
 }
@@ -98,21 +110,31 @@ async fn every_bit_of_a_sealed_log_is_guarded() {
         let file = template.wal_files().pop().unwrap();
         let content = template.disk.content(&file).unwrap();
         let used = content.iter().rposition(|b| *b != 0).unwrap() as u64;
+
         for byte in (0..used).step_by(131) {
             let node = two_groups(true).await;
             let before = content[usize::try_from(byte).unwrap()];
             node.disk.flip_bit(&file, byte, 2);
+
             let opened = Directory::open(node.disk.clone(), small(), node.env.clone()).await;
             let Ok(directory) = opened else { continue };
             let seen = directory.groups().len();
-            assert!(seen == 2 || directory.damaged().is_some(), "byte {byte}: {seen} groups and no word about it");
+            assert!(
+                seen == 2 || directory.damaged().is_some(),
+                "byte {byte}: found {seen} of 2 Raft groups, but no damage was reported"
+            );
             if seen < 2 {
                 continue;
             }
+
             for (group, term, len) in [(G, 1, 700), (H, 2, 900)] {
                 if health(&directory, group) == Health::Good {
                     let found = directory.group(group).unwrap().read(0, 9, usize::MAX).await.unwrap();
-                    assert_eq!(found, vec![entry(0, term, len)], "byte {byte} (was {before}) silently lost an entry");
+                    assert_eq!(
+                        found,
+                        vec![entry(0, term, len)],
+                        "corrupting byte {byte} (was {before}) silently lost an entry"
+                    );
                 }
             }
         }
@@ -131,6 +153,7 @@ async fn a_missing_file_makes_all_groups_faulty() {
         }
         assert!(node.wal_files().len() > 2, "{:?}", node.wal_files());
         sealed().await;
+
         node.kill();
         let oldest = node.wal_files().remove(0);
         crate::disk::Disk::remove(&*node.disk, &oldest).await.unwrap();
@@ -150,9 +173,11 @@ async fn the_newest_file_is_missed_too() {
         }
         sealed().await;
         node.kill();
+
         let before = directory.id();
         let newest = node.wal_files().pop().unwrap();
         crate::disk::Disk::remove(&*node.disk, &newest).await.unwrap();
+
         let mut since = Vec::new();
         for _ in 0..2 {
             let directory = node.open().await;
@@ -160,13 +185,17 @@ async fn the_newest_file_is_missed_too() {
             since.push(directory.id());
             node.kill();
         }
-        // Replicas made in the missing file are unknown, so the directory gets a new id: ids given out under the old
-        // one must not come back.
-        assert!(since[0] != before && since[1] == since[0], "{before:?}, then {since:?}");
+        // Replicas created in the missing file are unknown, so the directory gets a new id: ids assigned under the old
+        // one must not be reused.
+        assert!(
+            since[0] != before && since[1] == since[0],
+            "directory id must change exactly once: {before:?}, then {since:?}"
+        );
+
         let directory = node.open().await;
         directory.create(G, ReplicaId(88)).await.unwrap();
         node.power_loss();
-        assert_eq!(health(&node.open().await, G), Health::Good, "it is not missed for ever");
+        assert_eq!(health(&node.open().await, G), Health::Good, "the missing file must not affect a new replica");
     })
     .await;
 }
@@ -175,11 +204,13 @@ async fn the_newest_file_is_missed_too() {
 async fn an_empty_newer_file_does_not_stand_for_a_missing_one() {
     use super::super::walfiles;
     use crate::disk::Disk;
+
     local(async {
         for missing in [false, true] {
             let mut node = two_groups(true).await;
             let id = node.open().await.id();
             node.kill();
+
             // Creates an empty newer WAL file, as a crash during a rotation leaves it.
             let newest = node.wal_files().pop().unwrap();
             let next = walfiles::sequence(newest.strip_prefix("wal/").unwrap()).unwrap() + 1;
@@ -189,6 +220,7 @@ async fn an_empty_newer_file_does_not_stand_for_a_missing_one() {
             if missing {
                 node.disk.remove(&newest).await.unwrap();
             }
+
             let directory = node.open().await;
             for group in [G, H] {
                 assert_eq!(matches!(health(&directory, group), Health::Faulty(_)), missing, "{group}");
@@ -206,8 +238,9 @@ async fn what_a_start_copied_is_sealed_too() {
         sealed().await;
         drop(directory);
         node.kill();
+
         let file = node.wal_files().pop().unwrap();
-        let at = node.find(&file, &payload_of(1, 700)).expect("copied to the new file");
+        let at = node.find(&file, &payload_of(1, 700)).expect("recovery must copy the entry to the new file");
         node.disk.flip_bit(&file, at, 0);
         assert!(matches!(health(&node.open().await, G), Health::Faulty(_)));
     })
@@ -220,26 +253,31 @@ async fn known_damage_of_one_record_hides_no_other_of_its_frame() {
         for header in [false, true] {
             let mut node = Node::new(11);
             let directory = node.open().await;
-            let (g, h) = (create(&directory, G).await, create(&directory, H).await);
+            let g = create(&directory, G).await;
+            let h = create(&directory, H).await;
             h.append(vec![entry(0, 2, 900)], Box::new(|_| ()));
             append(&g, vec![entry(0, 1, 700)]).await.unwrap();
             sealed().await;
             drop((directory, g, h));
             node.kill();
+
             let file = node.wal_files().pop().unwrap();
-            let (of_h, of_g) = (payload_of(2, 900), payload_of(1, 700));
+            let of_h = payload_of(2, 900);
+            let of_g = payload_of(1, 700);
             let at = node.find(&file, &of_h).unwrap();
             let other = node.find(&file, &of_g).unwrap();
-            assert_eq!(at / 4096, other / 4096, "one frame");
+            assert_eq!(at / 4096, other / 4096, "both records must be in the same frame");
+
             node.disk.flip_bit(&file, at, 3);
             let directory = node.open().await;
             assert!(matches!(health(&directory, H), Health::Faulty(_)));
             assert_eq!(health(&directory, G), Health::Good);
             sealed().await;
+
             node.kill();
             node.disk.flip_bit(&file, if header { at / 4096 * 4096 + 20 } else { other }, 3);
             let directory = node.open().await;
-            assert!(matches!(health(&directory, G), Health::Faulty(_)), "header: {header}");
+            assert!(matches!(health(&directory, G), Health::Faulty(_)), "damage in the frame header: {header}");
         }
     })
     .await;

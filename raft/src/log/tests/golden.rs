@@ -20,7 +20,8 @@ fn golden(name: &str, bytes: &[u8]) {
 }
 
 fn state() -> Checkpoint {
-    let (membership, machine) = (Bytes::from_static(b"members"), Bytes::from_static(b"machine"));
+    let membership = Bytes::from_static(b"members");
+    let machine = Bytes::from_static(b"machine");
     Checkpoint { last: LogId { term: 2, index: 6 }, offset: 40, membership, machine }
 }
 
@@ -49,6 +50,7 @@ fn wal_frame_v2() {
         [record::Record::Table(table), record::Record::Install(state()), record::Record::Truncate { next: 9 }];
     let encoded: Vec<Bytes> = records.iter().map(record::Record::encode).collect();
     let appended = appended();
+
     let piece = |kind, parts| frame::Piece { group: G.0, kind, first: 7, end: 9, parts, len: 0 };
     let sized = |piece: frame::Piece<'_>| piece.parts.iter().map(|p| p.len() as u64).sum();
     let mut pieces: Vec<_> =
@@ -57,8 +59,10 @@ fn wal_frame_v2() {
     for piece in &mut pieces {
         piece.len = sized(frame::Piece { ..*piece });
     }
+
     let frame = frame::encode(frame::Seed::new(DirectoryId(0x1234), 2), 5, 0xabcd, &pieces);
     golden("wal-frame-v2.hex", &frame.parts.concat());
+
     let seal = frame::encode(frame::Seed::new(DirectoryId(0x1234), 2), 6, frame.digest, &[]);
     golden("wal-seal-v2.hex", &seal.parts.concat());
     assert_eq!((frame::VERSION, walfiles::path(2)), (2, "wal/0000000000000002.wal".into()));
@@ -70,7 +74,7 @@ fn wal_frame_v1_is_read() {
     let seed = frame::Seed::new(DirectoryId(0x1234), 2);
     let read = |name: &str| {
         let bytes = crate::testing::golden_bytes(&format!("log/{name}"));
-        let frame::Front::Good(header) = frame::parse(seed, &bytes) else { panic!("{name} is not read") };
+        let frame::Front::Good(header) = frame::parse(seed, &bytes) else { panic!("failed to parse {name}") };
         assert!(header.footer_verifies(seed, &bytes), "{name}");
         let at = |n: u64| usize::try_from(n).unwrap();
         for (item, start) in header.records() {
@@ -78,6 +82,7 @@ fn wal_frame_v1_is_read() {
         }
         (header.sync_seq, header.items)
     };
+
     assert_eq!(read("wal-frame-v1.hex"), read("wal-frame-v2.hex"));
     assert_eq!(read("wal-seal-v1.hex"), read("wal-seal-v2.hex"));
 }
@@ -86,7 +91,7 @@ fn appended() -> entry::Encoded {
     entry::encode(OWNER, vec![entry(7, 2, 20), entry(8, 3, 0)])
 }
 
-/// Returns the name of a record's kind in its golden file. A new kind also needs a sample in `samples`.
+/// Returns the name of a record's kind in its golden file. A new kind also needs a sample in `sample_records`.
 fn name(record: &Record) -> &'static str {
     match record {
         Record::Vote(_) => "vote",
@@ -114,15 +119,18 @@ fn records_are_what_they_were() {
         golden(&format!("record-{kind:02}-{name}-v{since}.hex"), &[&[kind], body].concat());
         held.insert(kind);
     };
+
     hold(kind::APPEND, "append", &appended().parts.concat());
     hold(kind::CARRY, "carry", &appended().parts.concat());
     for record in samples() {
         hold(record.kind(), name(&record), &record.encode());
     }
+
     // Finds all kinds that the decoder knows: each of them accepts a run of zeros of some length.
-    let read = |kind: u8| (0..=64).any(|len| Record::decode(kind, vec![0; len].into()).is_some());
-    let read: BTreeSet<u8> = (0..=u8::MAX).filter(|kind| read(*kind)).chain([kind::APPEND, kind::CARRY]).collect();
-    assert_eq!(read, held, "kinds that are read, and those that have a file");
+    let is_decodable = |kind: u8| (0..=64).any(|len| Record::decode(kind, vec![0; len].into()).is_some());
+    let decodable: BTreeSet<u8> =
+        (0..=u8::MAX).filter(|kind| is_decodable(*kind)).chain([kind::APPEND, kind::CARRY]).collect();
+    assert_eq!(decodable, held, "the decodable record kinds must be those that have a golden file");
 }
 
 /// Pins the notes (key-value pairs) that the log stores when it finds a data directory damaged as a whole.
@@ -142,9 +150,11 @@ fn segment_v2_and_index_v1() {
         Stamp { index: 7, offset: 40, offset_end: 43, max_timestamp: 1_700_000, note: Bytes::from_static(b"note") };
     segment::encode(OWNER, &Applied { entry: entry(7, 2, 20), stamp: stamp.clone() }, &mut parts);
     golden("segment-v2.hex", &parts.concat());
+
     let mut index = SparseIndex::default();
     index.add(&stamp, 64);
     golden("segment-index-v1.hex", &index.encode(7, 152));
+
     assert_eq!(segment::VERSION, 2);
     let path = "groups/0000000000000400-0000000000010000/0000000000000007-0000000000000028-0000000000000002.seg";
     assert_eq!(segment.path(OWNER), path);
@@ -165,6 +175,7 @@ async fn segment_v1_is_read() {
         read.push(cursor.next().await.unwrap().unwrap());
         assert_eq!(cursor.next().await.unwrap(), None);
     }
+
     assert_eq!((read[0].0.entry.clone(), read[0].1), (entry(7, 2, 20), index::HEADER));
     assert_eq!(read[0], read[1]);
 }

@@ -60,7 +60,7 @@ impl Node {
     }
 
     pub(super) async fn open_with(&self, options: Options) -> Directory {
-        Directory::open(self.disk.clone(), options, self.env.clone()).await.expect("opens")
+        Directory::open(self.disk.clone(), options, self.env.clone()).await.expect("failed to open the data directory")
     }
 
     /// Restarts after a power loss: unsynced writes may be lost.
@@ -103,29 +103,30 @@ pub(super) async fn local<F: Future>(future: F) -> F::Output {
 pub(super) async fn append(group: &Group, entries: Vec<Entry>) -> io::Result<()> {
     let (done, wait) = waiter();
     group.append(entries, done);
-    wait.await.expect("answered")
+    wait.await.expect("the completion callback was dropped")
 }
 
 pub(super) async fn vote(group: &Group, vote: &'static [u8]) -> io::Result<()> {
     let (done, wait) = waiter();
     group.save_vote(Bytes::from_static(vote), done);
-    wait.await.expect("answered")
+    wait.await.expect("the completion callback was dropped")
 }
 
 pub(super) async fn truncate(group: &Group, index: u64) -> io::Result<()> {
     let (done, wait) = waiter();
     group.truncate_after(index, done);
-    wait.await.expect("answered")
+    wait.await.expect("the completion callback was dropped")
 }
 
+/// Sleeps long enough for an idle WAL to seal its last flush.
 pub(super) async fn sealed() {
     tokio::time::sleep(Duration::from_millis(200)).await;
 }
 
 pub(super) fn health(directory: &Directory, group: GroupId) -> Health {
-    directory.groups().into_iter().find(|(g, ..)| *g == group).expect("listed").2
+    directory.groups().into_iter().find(|(g, ..)| *g == group).expect("Raft group not found").2
 }
 
 pub(super) async fn create(directory: &Directory, group: GroupId) -> Group {
-    directory.create(group, ReplicaId(group.0 + 1)).await.expect("created")
+    directory.create(group, ReplicaId(group.0 + 1)).await.expect("failed to create the Raft group")
 }

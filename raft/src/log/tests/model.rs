@@ -25,7 +25,7 @@ enum Op {
     Install {
         ahead: u8,
     },
-    /// Installs a checkpoint at an entry that is not applied yet. With `follows` its term matches the log's, so later
+    /// Installs a checkpoint at an entry that is not applied yet. With `same_term` its term matches the log's, so later
     /// entries stay.
     Overtake {
         by: u8,
@@ -112,15 +112,19 @@ impl Model {
             log_start: 0,
         }
     }
+
     fn next(&self) -> u64 {
         self.start + self.terms.len() as u64
     }
+
     fn term_of(&self, index: u64) -> u64 {
         index.checked_sub(self.start).map_or(self.base_term, |at| self.terms[usize::try_from(at).unwrap()])
     }
+
     fn entry(&self, index: u64) -> Entry {
         entry(index, self.term_of(index), size(index))
     }
+
     fn id(&self, index: u64) -> LogId {
         LogId { term: self.term_of(index), index }
     }
@@ -131,7 +135,7 @@ struct World {
     directory: Option<Directory>,
     group: Option<Group>,
     model: Model,
-    /// Checkpoint that the test supplies when the log asks for a restart checkpoint.
+    /// Checkpoint that the test supplies when the log requests a restart checkpoint.
     newest: Arc<Mutex<Option<Checkpoint>>>,
 }
 
@@ -238,6 +242,7 @@ impl World {
         self.group.as_ref().unwrap().install(checkpoint(last), done);
         wait.await.unwrap().unwrap();
         *self.newest.lock() = Some(checkpoint(last));
+
         let follows = last.index < model.next() && model.id(last.index) == last;
         let gone = if follows { usize::try_from(last.index + 1 - model.start).unwrap() } else { model.terms.len() };
         model.terms.drain(..gone);
@@ -252,9 +257,10 @@ impl World {
         let to = self.model.log_start + (end - self.model.log_start) * u64::from(part) / 255;
         let upto = group.trim(to);
         self.model.log_start = to;
+
         if let Some(upto) = upto {
             assert!(upto.index < self.model.applied && self.model.purged < Some(upto));
-            let base = group.base_checkpoint().await.unwrap().expect("there is one at a purge point");
+            let base = group.base_checkpoint().await.unwrap().expect("a purge point must have a checkpoint");
             assert_eq!(base, checkpoint(upto));
             let (done, wait) = waiter();
             group.purge(upto, done);
@@ -265,7 +271,8 @@ impl World {
     }
 
     async fn read(&self, from: u8, bytes: usize) {
-        let (group, model) = (self.group(), &self.model);
+        let group = self.group();
+        let model = &self.model;
         let first = model.purged.map_or(0, |p| p.index + 1);
         let from = first + (model.next() - first) * u64::from(from) / 256;
         let found = group.read(from, u64::MAX, bytes).await.unwrap();
@@ -273,6 +280,7 @@ impl World {
         for (entry, index) in found.iter().zip(from..) {
             assert_eq!(*entry, model.entry(index));
         }
+
         let end = offset_at(model.applied);
         let offset = model.log_start + (end - model.log_start) * (bytes as u64 % 256) / 256;
         let applied = group.read_applied(offset, bytes).await.unwrap();
@@ -288,11 +296,13 @@ impl World {
             assert_eq!(found, stamp(entry.index));
             assert_eq!(entry, model.entry(entry.index));
         }
+
         self.find_time(bytes).await;
     }
 
     async fn find_time(&self, bytes: usize) {
-        let (group, model) = (self.group(), &self.model);
+        let group = self.group();
+        let model = &self.model;
         let time = i64::try_from(bytes % 4000).unwrap();
         let found = group.find_time(time).await.unwrap();
         let first = (0..model.applied).map(stamp).find(|s| s.max_timestamp >= time && s.offset_end > model.log_start);
@@ -321,24 +331,28 @@ impl World {
         assert!((model.acked..=model.next()).contains(&next), "{next} of {}..={}", model.acked, model.next());
         model.terms.truncate(usize::try_from(next - model.start).unwrap());
         model.acked = next;
+
         assert_eq!(group.vote(), model.vote.map(|v| Bytes::copy_from_slice(&[v])));
         assert_eq!(group.purged(), model.purged);
+
         let restart = group.restart_checkpoint();
         assert!(restart.as_ref().map(|r| r.last) >= model.purged);
         let from = restart.as_ref().map_or(0, |r| r.last.index + 1);
         if let Some(restart) = restart {
             assert_eq!(restart, checkpoint(restart.last));
         }
+
         let purged = model.purged.map_or(0, |p| p.index + 1);
         let mut seen = purged;
         while seen < next {
             let entries = group.read(seen, next, 50_000).await.unwrap();
-            assert!(!entries.is_empty(), "entry {seen} of {next} is not given");
+            assert!(!entries.is_empty(), "read returned nothing at index {seen}, below end index {next}");
             for entry in entries {
                 assert_eq!(entry, model.entry(seen));
                 seen += 1;
             }
         }
+
         let mut terms: Vec<LogId> = model.purged.into_iter().collect();
         for index in purged..next {
             if terms.last().is_none_or(|t| t.term < model.term_of(index)) {
@@ -346,12 +360,14 @@ impl World {
             }
         }
         assert_eq!(group.terms(), terms);
-        // The machine goes on from the checkpoint and applies again.
+
+        // The state machine resumes from the checkpoint and applies the entries again.
         let upto = model.applied.min(next);
-        assert!(group.applied().map_or(0, |a| a.index + 1) <= upto, "what moved was applied");
+        assert!(group.applied().map_or(0, |a| a.index + 1) <= upto, "only applied entries may be moved to segments");
         model.applied = from;
         *self.newest.lock() = None;
         self.apply(upto);
+
         // A trim is an entry: it may be lost with those that were not flushed.
         self.model.log_start = self.model.log_start.min(offset_at(upto));
         self.group().trim(self.model.log_start);
@@ -365,7 +381,10 @@ proptest! {
     })]
 
     #[test]
-    fn any_order_of_operations_and_crashes_keeps_the_log(seed in 0u64..1000, ops in prop::collection::vec(op(), 1..120)) {
+    fn log_matches_model_after_any_operations_and_crashes(
+        seed in 0u64..1000,
+        ops in prop::collection::vec(op(), 1..120),
+    ) {
         run(seed, ops);
     }
 }
@@ -376,14 +395,15 @@ fn run(seed: u64, ops: Vec<Op>) {
         let mut world = World::new(seed).await;
         for op in ops.into_iter().chain([Op::Close]) {
             let said = format!("{op:?}");
-            // An operation that never ends is a failure like others, and is shrunk like them.
+            // An operation that hangs fails the test like any other error, so it is shrunk too.
             let step = tokio::time::timeout(Duration::from_secs(600), world.step(op)).await;
-            assert!(step.is_ok(), "{said} does not end");
+            assert!(step.is_ok(), "{said} timed out");
         }
     }));
 }
 
-/// `first_kept`, the search behind retention by age, finds the first entry to keep wherever in the log that entry is.
+/// `first_kept`, the search used by time-based retention, finds the first entry to keep wherever in the log that entry
+/// is.
 #[test]
 fn the_first_that_is_kept_is_found() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
@@ -393,7 +413,9 @@ fn the_first_that_is_kept_is_found() {
             if trimmed {
                 world.step(Op::Trim { part: 90 }).await;
             }
-            let (applied, log_start) = (world.model.applied, world.model.log_start);
+
+            let applied = world.model.applied;
+            let log_start = world.model.log_start;
             for kept in (0..applied + 2).step_by(3) {
                 let found = world.group().first_kept(|entry| entry.index >= kept).await.unwrap();
                 let serves = |stamp: &Stamp| stamp.offset_end > stamp.offset.max(log_start);
@@ -414,16 +436,19 @@ fn a_damaged_segment_is_set_aside_and_replaced() {
             world.step(Op::Apply { count: 12 }).await;
             world.step(Op::Idle).await;
         }
+
         let segments: Vec<String> =
             world.node.disk.files().into_iter().map(|(path, _)| path).filter(|p| p.ends_with(".seg")).collect();
         world.node.disk.flip_bit(&segments[1], 5000, 1);
-        let (first, end) = (BOUNDARY, 2 * BOUNDARY);
+        let first = BOUNDARY;
+        let end = 2 * BOUNDARY;
         let hurt = |result: Result<Vec<Applied>, ReadError>| {
             assert!(
                 matches!(result, Err(ReadError::Damaged { first: f, end: e }) if (f, e) == (first, end)),
                 "{result:?}"
             );
         };
+
         hurt(world.group().read_applied(offset_at(first), usize::MAX).await);
         assert_eq!(world.group().read(first + 1, end, 10).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
         for life in 0..2 {
@@ -431,15 +456,20 @@ fn a_damaged_segment_is_set_aside_and_replaced() {
             assert_eq!(world.group().damaged(), vec![(first, end)]);
             for good in [first - 2, end + 2] {
                 let found = world.group().read_applied(offset_at(good), 10).await.unwrap();
-                assert!(found[0].stamp.offset <= offset_at(good), "its neighbours are read");
+                assert!(found[0].stamp.offset <= offset_at(good), "neighbouring segments must stay readable");
             }
             if life == 0 {
                 world.reopen(|node| node.power_loss()).await;
             }
         }
+
         let fetched: Vec<Applied> =
             (first..end).map(|i| Applied { entry: world.model.entry(i), stamp: stamp(i) }).collect();
-        assert!(world.group().replace_segment(fetched[1..].to_vec()).await.is_err(), "not the whole range");
+        assert!(
+            world.group().replace_segment(fetched[1..].to_vec()).await.is_err(),
+            "an incomplete range must be rejected"
+        );
+
         let changes: [fn(&mut Applied); 5] = [
             |applied| applied.stamp.offset += 1,
             |applied| applied.stamp.offset_end += 1,
@@ -451,17 +481,23 @@ fn a_damaged_segment_is_set_aside_and_replaced() {
             for at in [0, fetched.len() / 2, fetched.len() - 1] {
                 let mut others = fetched.clone();
                 change(&mut others[at]);
-                assert!(world.group().replace_segment(others).await.is_err(), "entry {at} is another");
+                assert!(world.group().replace_segment(others).await.is_err(), "modified entry {at} must be rejected");
             }
         }
+
         world.group().replace_segment(fetched).await.unwrap();
         assert_eq!(world.group().damaged(), vec![]);
+
         world.step(Op::PowerLoss).await;
         for part in [0, 10, 14, 20, 30, 60] {
             world.step(Op::Read { from: part, bytes: 3000 }).await;
         }
         let found = world.group().read_applied(offset_at(first + 3), usize::MAX).await.unwrap();
-        assert_eq!(found.last().unwrap().entry.index, end - 1, "up to the segment's last entry that serves");
+        assert_eq!(
+            found.last().unwrap().entry.index,
+            end - 1,
+            "the read must reach the segment's last entry that has records"
+        );
     }));
 }
 
@@ -481,14 +517,16 @@ fn a_missing_segment_is_missed() {
                 world.step(Op::Trim { part: 100 }).await;
                 world.step(Op::Idle).await;
             }
+
             let files = world.node.disk.files();
             let mut segments = files.into_iter().map(|(path, _)| path).filter(|path| path.ends_with(".seg"));
             let oldest = segments.next().unwrap();
-            assert!(segments.count() > 2, "others are there");
+            assert!(segments.count() > 2, "other segments must remain");
             world.directory = None;
             world.group = None;
             world.node.kill();
             crate::disk::Disk::remove(&*world.node.disk, &oldest).await.unwrap();
+
             let health = health(&world.node.open().await, G);
             assert!(matches!(&health, Health::Faulty(why) if why.contains("is missing")), "{health:?}");
         }
@@ -506,14 +544,20 @@ fn a_crash_right_after_an_install_leaves_no_old_segment() {
             world.step(Op::Apply { count: 12 }).await;
         }
         world.step(Op::Idle).await;
+
         world.step(Op::Install { ahead: 3 }).await;
         assert!(
             world.node.disk.files().iter().any(|(path, _)| path.ends_with(".seg")),
-            "the crash comes before they go"
+            "the crash must happen before the old segments are deleted"
         );
+
         world.reopen(|node| node.kill()).await;
         assert_eq!(world.group().start_offset(), world.model.log_start);
-        assert_eq!(world.group().shared.state().segments.len(), 1, "only the one that begins behind the install");
+        assert_eq!(
+            world.group().shared.state().segments.len(),
+            1,
+            "only the segment that starts after the installed checkpoint must be loaded"
+        );
         assert!(matches!(world.group().read_applied(0, 10).await, Err(ReadError::BelowStart { .. })));
     }));
 }
@@ -529,28 +573,34 @@ fn files_retire_and_segments_go() {
             world.step(Op::Idle).await;
             world.step(Op::Read { from: round, bytes: 5000 }).await;
         }
+
         assert!(
             world.directory.as_ref().unwrap().stats().wal_files <= 4,
             "{:?}",
             world.directory.as_ref().unwrap().stats()
         );
         assert_eq!(world.directory.as_ref().unwrap().stats().stalls, 0);
+
         let segments = |w: &World| w.node.disk.files().iter().filter(|(path, _)| path.ends_with(".seg")).count();
         let before = segments(&world);
         assert!(before > 5, "{:?}", world.node.disk.files());
+
         world.step(Op::PowerLoss).await;
         for part in [0u8, 40, 90, 150, 200, 220] {
             world.step(Op::Read { from: part, bytes: u16::from(part) * 77 }).await;
         }
+
         world.step(Op::Trim { part: 200 }).await;
         world.step(Op::Idle).await;
         assert!(segments(&world) < before);
         for part in [0, 100, 255] {
             world.step(Op::Read { from: part, bytes: 900 }).await;
         }
+
         world.step(Op::Install { ahead: 9 }).await;
         world.step(Op::Idle).await;
         assert_eq!(segments(&world), 0);
+
         world.step(Op::Append { count: 5, wait: true }).await;
         world.step(Op::PowerLoss).await;
     }));
@@ -564,25 +614,31 @@ fn entries_behind_an_installed_checkpoint_stay() {
         for (seed, follows) in (0..40).flat_map(|seed| [(seed, true), (seed, false)]) {
             let mut world = World::new(seed).await;
             world.step(Op::Append { count: 10, wait: true }).await;
+
             let last = LogId { index: 4, term: if follows { 1 } else { 2 } };
             world.group().install(checkpoint(last), Box::new(|_| ()));
             tokio::time::sleep(Duration::from_micros(seed * 50)).await;
             world.group = None;
             world.directory = None;
             world.node.power_loss();
+
             for _ in 0..2 {
                 let directory = world.node.open().await;
                 let group = directory.group(G).unwrap();
                 let installed = group.purged() == Some(last);
                 let from = if installed { 5 } else { 0 };
                 let next = group.last().unwrap().index + 1;
+
                 // Entries that contradict the checkpoint are gone with the install at the latest.
                 let ends: &[u64] = match (follows, installed) {
                     (true, _) => &[10],
                     (false, true) => &[5],
                     (false, false) => &[10, 5],
                 };
-                assert!(ends.contains(&next), "{next} of {follows} {installed}");
+                assert!(
+                    ends.contains(&next),
+                    "unexpected end index {next} (same term: {follows}, installed: {installed})"
+                );
                 let found = group.read(from, u64::MAX, usize::MAX).await.unwrap();
                 assert_eq!(found.len() as u64, next - from);
                 drop((group, directory));
@@ -592,7 +648,7 @@ fn entries_behind_an_installed_checkpoint_stay() {
     }));
 }
 
-/// Returns a test `World` whose log has enough applied entries to fill several segments.
+/// Returns a `Harness` whose log has enough applied entries to fill several segments.
 async fn segmented(seed: u64) -> World {
     let mut world = World::new(seed).await;
     for _ in 0..40 {
@@ -611,12 +667,16 @@ fn what_is_not_durable_yet_takes_no_file_away() {
     runtime.block_on(local(async {
         for (seed, installs) in (0..12).map(|seed| (seed, seed % 2 == 0)) {
             let mut world = segmented(seed).await;
-            let (group, disk) = (world.group().clone(), world.node.disk.clone());
+            let group = world.group().clone();
+            let disk = world.node.disk.clone();
             let ids = if installs {
                 [1, 9].map(|ahead| LogId { term: world.model.term, index: world.model.next() + ahead })
             } else {
-                [1, 3].map(|segments| group.trim(offset_at(segments * BOUNDARY)).expect("a segment begins there"))
+                [1, 3].map(|segments| {
+                    group.trim(offset_at(segments * BOUNDARY)).expect("a segment must start at this offset")
+                })
             };
+
             let ask = move |group: &Group, id, done| match installs {
                 true => group.install(checkpoint(id), done),
                 false => group.purge(id, done),
@@ -626,12 +686,14 @@ fn what_is_not_durable_yet_takes_no_file_away() {
                 result.unwrap();
                 disk.drag(".wal", 100_000);
                 ask(&later, ids[1], Box::new(|_| ()));
-                // A large frame seldom survives a power loss whole, so the second request is most likely lost.
+                // A large frame rarely survives a power loss intact, so the second request is most likely lost.
                 let last = later.last().unwrap();
                 later.append(vec![entry(last.index + 1, last.term, 40_000)], Box::new(|_| ()));
             };
+
             ask(&group, ids[0], Box::new(done));
             sealed().await;
+
             world.node.disk.drag("", 1);
             (world.group, world.directory) = (None, None);
             world.node.power_loss();
@@ -650,19 +712,22 @@ fn the_files_of_a_forgotten_replica_go_at_the_next_start() {
                 let files = world.node.disk.files().into_iter().map(|(path, _)| path);
                 files.filter(|path| path.starts_with("groups/")).collect::<Vec<_>>()
             };
+
             if removed {
                 world.directory.as_ref().unwrap().remove(G).await.unwrap();
             }
             (world.group, world.directory) = (None, None);
             world.node.kill();
+
             let before = own(&world);
-            assert!(before.len() > 2, "the crash comes before they go: {before:?}");
+            assert!(before.len() > 2, "the crash must happen before the files are deleted: {before:?}");
             if !removed {
                 let oldest = before.iter().find(|path| path.ends_with(".seg")).unwrap();
                 crate::disk::Disk::remove(&*world.node.disk, oldest).await.unwrap();
             }
+
             let directory = world.node.open().await;
-            assert_eq!(directory.groups().len(), usize::from(!removed), "a faulty one is not forgotten");
+            assert_eq!(directory.groups().len(), usize::from(!removed), "a faulty replica must stay listed");
             assert_eq!(own(&world).is_empty(), removed);
         }
     }));

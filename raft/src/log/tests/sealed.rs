@@ -5,7 +5,7 @@ use crate::disk::{Disk, File};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-/// A disk that counts the opens, reads and bytes read of files in the folder `groups`.
+/// A disk that counts the opens, reads and bytes read of files in the directory `groups`.
 struct Counting {
     disk: Arc<SimDisk>,
     count: Arc<Mutex<Count>>,
@@ -32,21 +32,27 @@ impl Disk for Counting {
             Ok(Arc::new(CountingFile { file, count }) as Arc<dyn File>)
         })
     }
+
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
         self.disk.list(path)
     }
+
     fn create_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         self.disk.create_directory(path)
     }
+
     fn sync_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         self.disk.sync_directory(path)
     }
+
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>> {
         self.disk.rename(from, to)
     }
+
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         self.disk.remove(path)
     }
+
     fn free_bytes(&self) -> io::Result<u64> {
         self.disk.free_bytes()
     }
@@ -56,6 +62,7 @@ impl File for CountingFile {
     fn write_at<'a>(&'a self, position: u64, parts: &'a [Bytes]) -> BoxFuture<'a, io::Result<()>> {
         self.file.write_at(position, parts)
     }
+
     fn read_at<'a>(&'a self, position: u64, len: usize) -> BoxFuture<'a, io::Result<Bytes>> {
         Box::pin(async move {
             let bytes = self.file.read_at(position, len).await?;
@@ -67,12 +74,15 @@ impl File for CountingFile {
             Ok(bytes)
         })
     }
+
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
         self.file.sync()
     }
+
     fn len<'a>(&'a self) -> BoxFuture<'a, io::Result<u64>> {
         self.file.len()
     }
+
     fn set_len<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
         self.file.set_len(len)
     }
@@ -92,6 +102,7 @@ async fn start_with(segments: u64) -> (Count, u64) {
     let options = Options { wal_file_bytes: 8 << 20, ..small() };
     let directory = node.open_with(options.clone()).await;
     let group = create(&directory, G).await;
+
     let end = segments * PER_SEGMENT + 4;
     for index in 0..end {
         append(&group, vec![entry(index, 1, 7_500)]).await.unwrap();
@@ -106,22 +117,26 @@ async fn start_with(segments: u64) -> (Count, u64) {
             group.seal(checkpoint(index));
         }
     }
+
     super::super::segment_writer::move_applied(&group.core.common, &group.core, &group.shared).await.unwrap();
     sealed().await;
     directory.close().await;
     node.kill();
+
     let count = Arc::new(Mutex::new(Count::default()));
     let disk = Arc::new(Counting { disk: node.disk.clone(), count: count.clone() });
     let directory = Directory::open(disk, options, node.env.clone()).await.unwrap();
     let opened = *count.lock();
+
     let group = directory.group(G).unwrap();
-    assert_eq!(group.applied(), Some(LogId { term: 1, index: end - 1 }), "all is in segments");
+    assert_eq!(group.applied(), Some(LogId { term: 1, index: end - 1 }), "all entries must be in segments");
     let of_group = node.disk.files().into_iter().filter(|(path, _)| path.starts_with("groups/"));
     let (files, bytes): (Vec<_>, Vec<_>) = of_group.unzip();
     assert_eq!(files.iter().filter(|path| path.ends_with(".seg")).count() as u64, segments + 1);
-    // All entries are there.
+
+    // The entries are still readable.
     assert_eq!(group.read(3, 4, 1).await.unwrap(), vec![entry(3, 1, 7_500)]);
-    assert!(count.lock().bytes > opened.bytes, "reads of segments count");
+    assert!(count.lock().bytes > opened.bytes, "segment reads must be counted");
     (opened, bytes.iter().sum())
 }
 
@@ -130,7 +145,7 @@ async fn a_start_reads_as_much_of_a_group_with_fifty_sealed_segments_as_of_one_w
     local(async {
         let (two, little) = start_with(2).await;
         let (fifty, much) = start_with(50).await;
-        eprintln!("of {little} bytes {two:?}, of {much} bytes {fifty:?}");
+        eprintln!("startup reads: {two:?} with {little} bytes stored, {fifty:?} with {much} bytes stored");
         assert!(much > 15 * little);
         assert_eq!(two, fifty);
         assert!(fifty.bytes < 4_096 && fifty.opened <= 3, "{fifty:?}");

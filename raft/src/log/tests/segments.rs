@@ -25,8 +25,8 @@ fn first(group: &Group) -> Segment {
     group.shared.state().segments[0].clone()
 }
 
-/// Writes applied entries to a segment in batches of `steps` entries, records only the first batch in the WAL, then
-/// kills the process.
+/// Writes applied entries to a segment in batches of `batch_sizes` entries, records only the first batch in the WAL,
+/// then kills the process.
 async fn die_in_the_middle(node: &mut Node, steps: &[u64]) {
     let directory = node.open().await;
     let group = match directory.group(G) {
@@ -37,7 +37,10 @@ async fn die_in_the_middle(node: &mut Node, steps: &[u64]) {
             group
         }
     };
-    let (common, core, shared) = (&group.core.common, &group.core, &group.shared);
+
+    let common = &group.core.common;
+    let core = &group.core;
+    let shared = &group.shared;
     for (place, step) in steps.iter().enumerate() {
         let from = group.applied().map_or(0, |last| last.index + 1);
         group.note_applied((from..from + step).map(stamp).collect());
@@ -49,6 +52,7 @@ async fn die_in_the_middle(node: &mut Node, steps: &[u64]) {
             _ => assert!(segment_writer::write_applied(common, shared).await.unwrap()),
         }
     }
+
     drop((directory, group));
     node.kill();
 }
@@ -102,19 +106,23 @@ async fn the_index_of_a_sealed_segment_is_used_by_later_lives_and_is_never_that_
                 drop((directory, group));
                 node.kill();
             }
+
             drop(move_all(&node).await);
             node.power_loss();
+
             let directory = node.open().await;
             let group = directory.group(G).unwrap();
-            let (owner, sealed) = (group.shared.owner, first(&group));
+            let owner = group.shared.owner;
+            let sealed = first(&group);
             let found = segment::read_index(&*node.disk, owner, &sealed).await;
+
             let path = sealed.index_path(owner);
             node.disk.remove(&path).await.unwrap();
             let built = segment::load_index(&*node.disk, owner, &sealed, false).await.unwrap();
             assert!(built.lines.len() > 2);
             match found {
                 Some(found) => assert_eq!(found, *built),
-                None => assert!(dies, "it is there, and fits"),
+                None => assert!(dies, "without an interrupted move, the stored index must exist and be valid"),
             }
         }
     })
@@ -136,7 +144,9 @@ async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
             append(&group, (0..ENTRIES).map(entry).collect()).await.unwrap();
             group.note_applied((0..6).map(stamp).collect());
             segment_writer::move_applied(&group.core.common, &group.core, &group.shared).await.unwrap();
-            let (owner, open) = (group.shared.owner, first(&group));
+
+            let owner = group.shared.owner;
+            let open = first(&group);
             let mut parts = Vec::new();
             for index in 6..30 {
                 segment::encode(owner, &Applied { entry: entry(index), stamp: stamp(index) }, &mut parts);
@@ -146,13 +156,19 @@ async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
             file.sync().await.unwrap();
             drop((directory, group));
             node.kill();
+
             let (directory, group) = move_all(&node).await;
             drop((directory, group));
             node.power_loss();
+
             let group = node.open().await.group(G).unwrap();
             let read = group.read_applied(0, usize::MAX).await.unwrap();
             let read: Vec<Entry> = read.into_iter().map(|applied| applied.entry).collect();
-            assert!(read == (0..ENTRIES).map(entry).collect::<Vec<_>>(), "{fifth}: {} are read", read.len());
+            assert!(
+                read == (0..ENTRIES).map(entry).collect::<Vec<_>>(),
+                "fifth entry of {fifth} bytes: read {} entries",
+                read.len()
+            );
         }
     })
     .await;
@@ -163,13 +179,14 @@ async fn what_the_first_release_wrote_and_did_not_record_is_passed_over() {
 #[tokio::test(start_paused = true)]
 async fn an_entry_beyond_the_limit_of_a_read_is_not_read() {
     local(async {
-        // After a first write of one entry, padding stands before the second.
+        // If the first write holds one entry, padding precedes the second entry.
         for written in [1, 10] {
             let mut node = Node::new(1);
             die_in_the_middle(&mut node, &[written]).await;
             let (_directory, group) = move_all(&node).await;
             // The first read builds the index from all entries.
             reads_all(&group).await;
+
             let path = first(&group).path(group.shared.owner);
             node.disk.flip_bit(&path, node.find(&path, &entry(1, 1, 700).payload.parts()[0]).unwrap(), 0);
             assert_eq!(group.read_applied(0, 1_000).await.unwrap().len(), 1);

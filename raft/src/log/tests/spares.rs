@@ -21,9 +21,11 @@ async fn a_spare_that_was_made_is_of_full_length_in_blocks_and_zero_on_the_mediu
         walfiles::make_spare(&*node.disk, &spares, name, bytes).await.unwrap();
         assert_eq!(spares.count(), 1);
     }
+
     node.disk.sync_directory("").await.unwrap();
     node.disk.sync_directory(walfiles::FOLDER).await.unwrap();
     assert_eq!(node.disk.unsynced_bytes(), 0);
+
     node.power_loss();
     for (name, bytes) in [(1, 4_096), (2, 1 << 20), (3, LARGE), (4, LARGE + 4_096)] {
         let content = node.disk.content(&format!("wal/spare-{name:016x}")).unwrap();
@@ -39,10 +41,13 @@ async fn files_of_the_log_are_full_before_they_are_written_but_the_second_of_a_d
         let node = Node::new(17);
         let directory = node.open().await;
         let group = create(&directory, G).await;
+
         let full = small().wal_file_bytes;
-        // A file that grew instead of coming from a spare ends less than one frame short of `full`.
+        // A file that grew instead of coming from a spare ends less than one frame short of `full_size`.
         let nearly = full - 16_384;
-        let (mut made, mut recycled, mut grown) = (0, 0, BTreeSet::new());
+        let mut made = 0;
+        let mut recycled = 0;
+        let mut grown = BTreeSet::new();
         for index in 0..200 {
             append(&group, vec![entry(index, 1, 9_000)]).await.unwrap();
             group.note_applied(vec![Stamp {
@@ -53,6 +58,7 @@ async fn files_of_the_log_are_full_before_they_are_written_but_the_second_of_a_d
                 note: Bytes::new(),
             }]);
             sealed().await;
+
             for (path, len) in node.disk.files() {
                 if path.ends_with(".wal") && len < nearly {
                     grown.insert(path);
@@ -69,8 +75,9 @@ async fn files_of_the_log_are_full_before_they_are_written_but_the_second_of_a_d
                 }
             }
         }
-        assert!(made > 0 && recycled > 0, "{made} made, {recycled} recycled");
-        // The first spare is made for the first file; the next one is asked for when the second begins.
+
+        assert!(made > 0 && recycled > 0, "{made} spares created, {recycled} recycled");
+        // The first spare is created for the first file; the next one is requested when the second file starts.
         assert_eq!(grown, BTreeSet::from([walfiles::path(2)]));
     })
     .await;

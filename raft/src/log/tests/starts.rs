@@ -19,6 +19,7 @@ async fn light_starts_leave_few_files_and_slow_nothing_down() {
     local(async {
         let mut node = Node::new(12);
         drop(create(&node.open().await, G).await);
+
         for start in 0..20 {
             node.kill();
             let directory = node.open().await;
@@ -31,6 +32,7 @@ async fn light_starts_leave_few_files_and_slow_nothing_down() {
             let stats = directory.stats();
             assert!(stats.stalls == 0 && stats.wal_files <= small().wal_files_max, "start {start}: {stats:?}");
         }
+
         node.power_loss();
         let found = node.open().await.group(G).unwrap().read(0, 99, usize::MAX).await.unwrap();
         assert_eq!(found, (0..20).map(|i| entry(i, 1, 100)).collect::<Vec<_>>());
@@ -67,6 +69,7 @@ async fn a_long_tail_is_not_copied_for_ever() {
         for i in 0..60 {
             append(&group, vec![entry(i, 1, 9000)]).await.unwrap();
         }
+
         tokio::time::sleep(Duration::from_secs(10)).await;
         let settled = directory.stats();
         assert!(settled.wal_files > 2, "{settled:?}");
@@ -90,9 +93,11 @@ fn what_stays_of_a_file_does_not_hold_all_of_it() {
 #[tokio::test(start_paused = true)]
 async fn a_start_keeps_the_newer_of_two_checkpoints() {
     let checkpoint = |index| {
-        let (membership, machine) = (Bytes::from_static(b"members"), Bytes::from_static(b"machine"));
+        let membership = Bytes::from_static(b"members");
+        let machine = Bytes::from_static(b"machine");
         Checkpoint { last: LogId { term: 1, index }, offset: 40, membership, machine }
     };
+
     local(async {
         let mut node = Node::new(15);
         let directory = node.open().await;
@@ -103,11 +108,13 @@ async fn a_start_keeps_the_newer_of_two_checkpoints() {
         append(&group, (11..20).map(|i| entry(i, 1, 100)).collect()).await.unwrap();
         sealed().await;
         node.kill();
+
         // Writes a restart checkpoint that is newer than the install, as the recycler does while the install record is
         // still in the WAL.
         let owner = Owner { group: G, replica: group.replica() };
         let path = files::restart_path(owner);
         files::write(&*node.disk, owner, &path, &checkpoint(15)).await.unwrap();
+
         for _ in 0..2 {
             let directory = node.open().await;
             assert_eq!(directory.group(G).unwrap().restart_checkpoint(), Some(checkpoint(15)));
@@ -126,12 +133,15 @@ async fn a_directory_without_its_identity_keeps_its_records() {
         for (seed, noted) in [(16, true), (17, false)] {
             let mut node = Node::new(seed);
             let directory = node.open().await;
-            let (group, id) = (create(&directory, G).await, directory.id());
+            let group = create(&directory, G).await;
+            let id = directory.id();
             append(&group, vec![entry(0, 1, 100)]).await.unwrap();
             sealed().await;
+
             drop((directory, group));
             node.kill();
             node.disk.remove("directory").await.unwrap();
+
             if noted {
                 for _ in 0..2 {
                     let directory = node.open().await;
@@ -141,11 +151,12 @@ async fn a_directory_without_its_identity_keeps_its_records() {
                 }
                 continue;
             }
+
             node.disk.remove("wal/newest").await.unwrap();
             let before = node.disk.files();
             let refused = Directory::open(node.disk.clone(), small(), node.env.clone()).await.err().unwrap();
             assert!(matches!(&refused, OpenError::Damaged { file, .. } if file == "directory"), "{refused}");
-            assert_eq!(node.disk.files(), before, "nothing is touched");
+            assert_eq!(node.disk.files(), before, "a failed open must not change any file");
         }
     })
     .await;
@@ -163,23 +174,25 @@ async fn starts_are_counted_and_an_older_copy_of_the_disk_tells_fewer() {
             }
             node.power_loss();
         }
+
         node.disk = node.disk.restart_from(&copy.unwrap(), node.env.clone());
         assert_eq!(node.open().await.starts(), 3);
     })
     .await;
 }
 
-/// Applied entries were committed: a replica refuses to truncate them, also after a restart.
+/// Applied entries were committed: a replica rejects their truncation, even after a restart.
 #[tokio::test(start_paused = true)]
 async fn what_was_applied_in_an_earlier_life_is_not_cut() {
     let stamp = |index| Stamp { index, offset: index, offset_end: index + 1, max_timestamp: -1, note: Bytes::new() };
     local(async {
-        // With and without a clean close; `known` is an index that later processes must know as applied.
+        // With and without a clean close; `known_applied` is an index that later processes must know as applied.
         for (seed, closes, known) in [(19, true, 8), (20, false, 5)] {
             let mut node = Node::new(seed);
             let directory = node.open().await;
             let group = create(&directory, G).await;
             append(&group, (0..10).map(|index| entry(index, 1, 100)).collect()).await.unwrap();
+
             group.note_applied((0..=5).map(stamp).collect());
             tokio::time::sleep(Duration::from_secs(2)).await;
             group.note_applied((6..=8).map(stamp).collect());
@@ -187,6 +200,7 @@ async fn what_was_applied_in_an_earlier_life_is_not_cut() {
                 directory.close().await;
             }
             drop((directory, group));
+
             for _ in 0..3 {
                 node.power_loss();
                 let directory = node.open().await;

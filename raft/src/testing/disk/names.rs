@@ -1,8 +1,8 @@
-//! Names on a simulated disk: which files and folders there are, and how that changes.
+//! The namespace of a simulated disk: its files and directories, and changes to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A change to the names of files and folders.
+/// A change to the names of files and directories.
 #[derive(Clone, Debug)]
 pub enum NameChange {
     /// Links a path to an inode.
@@ -11,14 +11,14 @@ pub enum NameChange {
     Unlink(String),
     /// Renames a file from the first path to the second.
     Rename(String, String),
-    /// Creates a folder.
+    /// Creates a directory.
     MakeFolder(String),
-    /// Removes a folder with its content.
+    /// Removes a directory with its content.
     RemoveFolder(String),
 }
 
 impl NameChange {
-    /// Whether a sync of the folder `path` makes this change durable.
+    /// Whether a sync of the directory `path` makes this change durable.
     pub fn is_in(&self, path: &str) -> bool {
         match self {
             Self::Link(name, _) | Self::Unlink(name) | Self::MakeFolder(name) | Self::RemoveFolder(name) => {
@@ -29,7 +29,7 @@ impl NameChange {
     }
 }
 
-/// The namespace of files and folders. The root always exists.
+/// The namespace of files and directories. The root always exists.
 #[derive(Clone, Debug, Default)]
 pub struct Names {
     /// Inode of each file, by path.
@@ -38,7 +38,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// Creates a namespace of these files and the folders that contain them.
+    /// Creates a namespace of these files and the directories that contain them.
     pub fn of(files: BTreeMap<String, u64>) -> Self {
         let folders = files.keys().flat_map(|path| upwards(folder(path))).map(String::from).collect();
         Self { files, folders }
@@ -68,10 +68,10 @@ impl Names {
         }
     }
 
-    /// Removes files and folders whose parent folder does not exist.
+    /// Removes files and directories whose parent directory does not exist.
     pub fn forget_unreachable(&mut self) {
         let mut reached = BTreeSet::new();
-        // Sorted: a folder comes before what is in it.
+        // The set is sorted, so a directory comes before its contents.
         for path in std::mem::take(&mut self.folders) {
             if folder(&path).is_empty() || reached.contains(folder(&path)) {
                 reached.insert(path);
@@ -86,17 +86,17 @@ impl Names {
     }
 }
 
-/// The folder that a file or folder is in.
+/// Returns the directory that contains a file or directory.
 pub(super) fn folder(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(folder, _)| folder)
 }
 
-/// Iterates over the folder `path` and its ancestors, innermost first, without the root.
+/// Iterates over the directory `path` and its ancestors, innermost first, without the root.
 pub(super) fn upwards(path: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(path), |&at| Some(folder(at))).take_while(|at| !at.is_empty())
 }
 
-/// Whether `name` is inside the folder `path`, at any depth.
+/// Whether `name` is inside the directory `path`, at any depth.
 pub(super) fn is_below(name: &str, path: &str) -> bool {
     name.strip_prefix(path).is_some_and(|rest| rest.starts_with('/'))
 }

@@ -62,7 +62,7 @@ impl Hub {
         others.into_iter().for_each(|other| self.partition(node, other));
     }
 
-    /// Unblocks all links; the messages that were held back are sent on.
+    /// Unblocks all links; the messages that were held back are resent.
     pub fn heal(&self) {
         let mut state = self.state();
         state.blocked.clear();

@@ -1,8 +1,8 @@
 //! The state of the simulated network: connections, messages in flight and scheduled events. Takes time as an argument;
 //! makes no callbacks.
 //!
-//! A *boot* or *life* is one run of a node's process. A *lane* is a class of traffic (control, data or bulk). A *link*
-//! is the connection that one node, the *dialler*, opens to another for one lane; its *ends* are the two boots.
+//! A *boot* or *incarnation* is one run of a node's process. A *lane* is a class of traffic (control, data or bulk). A
+//! *link* is the connection that one node, the *dialler*, opens to another for one lane; its *ends* are the two boots.
 
 use super::Timing;
 use crate::{
@@ -11,6 +11,7 @@ use crate::{
     transport::{Inbox, Lane, SendError},
 };
 use bytes::{Bytes, BytesMut};
+use highwater_util::Backoff;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -20,7 +21,7 @@ use tokio::{sync::Notify, time::Instant};
 /// Number of streams per connection; messages keep their order only within a stream.
 const STREAMS: usize = 4;
 
-/// Number of a node's boot (a "life"); never reused.
+/// Id of a node's boot; never reused.
 pub(super) type LifeNumber = u64;
 /// Key of a connection: the node that dialled, the node that was dialled, and the lane.
 type Link = (NodeId, NodeId, Lane);
@@ -35,12 +36,12 @@ pub(super) struct State {
     pub(super) delivered: u64,
     pub(super) fingerprint: u64,
     connections: BTreeMap<Link, Connection>,
-    /// Ends that have not yet noticed that a connection broke (whichever side dialled it), each with the number of its
-    /// pending `Event::Late`.
+    /// Ends that have not yet noticed that a connection broke (whichever side dialled it), each with the id of its
+    /// pending `Event::DelayedDown`.
     unaware: BTreeMap<(LifeNumber, Link), u64>,
     /// Links whose dialler has sent into a broken connection since it last connected.
     swallowed: BTreeSet<Link>,
-    /// The value of the counter `next` when each boot was cut off from the network; no message sent later may be
+    /// The value of the counter `last_id` when each boot was cut off from the network; no message sent later may be
     /// delivered.
     cuts: BTreeMap<LifeNumber, u64>,
     next: u64,
@@ -144,7 +145,8 @@ impl State {
 
     pub(super) fn join(&mut self, now: Instant, node: NodeId, boot: BootId) -> (LifeNumber, Arc<Notify>) {
         self.cut(now, node);
-        let (number, wake) = (self.number(), Arc::new(Notify::new()));
+        let number = self.number();
+        let wake = Arc::new(Notify::new());
         let life = Life {
             node,
             boot,
@@ -175,7 +177,7 @@ impl State {
         self.expect_notice(now, |link| link.0 == life.node || link.1 == life.node);
     }
 
-    /// Schedules the idle timeout at both ends of each connection that `concerned` selects.
+    /// Schedules the idle timeout at both ends of each connection that `is_affected` selects.
     pub(super) fn expect_notice(&mut self, now: Instant, concerned: impl Fn(&Link) -> bool) {
         let at = now + self.timing.notice;
         let found: Vec<_> = self.connections.iter().filter(|(link, _)| concerned(link)).map(notice_of).collect();
@@ -235,7 +237,10 @@ impl State {
         message: &Payload,
     ) -> Result<(), SendError> {
         let Some(life) = self.lives.get(&number) else { return Err(SendError::NotConnected { node: to }) };
-        let (from, boot, known) = (life.node, life.boot, life.peers.contains(&to));
+        let from = life.node;
+        let boot = life.boot;
+        let known = life.peers.contains(&to);
+
         let link = (from, to, lane);
         let limit = self.timing.waiting_max;
         match self.connections.get(&link) {
@@ -250,10 +255,12 @@ impl State {
             None if known => return Err(SendError::NotConnected { node: to }),
             None => return Err(SendError::UnknownPeer { node: to }),
         }
+
         if self.break_one_in > 0 && self.rng.random_below(self.break_one_in) == 0 {
             self.break_link(now, link);
             return Ok(());
         }
+
         let sent = self.number();
         let Some(connection) = self.connections.get_mut(&link) else { return Ok(()) };
         connection.under_way += message.len();
@@ -280,16 +287,18 @@ impl State {
         self.end_link(now, link, None);
     }
 
-    /// Breaks a connection. The end `by`, if given, closed the connection itself and so is notified at once.
+    /// Breaks a connection. The end `closed_by`, if given, closed the connection itself and so is notified at once.
     pub(super) fn end_link(&mut self, now: Instant, link: Link, by: Option<LifeNumber>) {
         let Some(connection) = self.connections.remove(&link) else { return };
         let (dialler, dialled) = connection.ends;
+
         let apart = u64::try_from(self.timing.apart.as_micros()).unwrap_or(u64::MAX);
         let late = (apart > 0).then(|| {
             let drawn = if self.rng.random_below(2) == 0 { dialler } else { dialled };
             let end = by.map_or(drawn, |by| if by == dialler { dialled } else { dialler });
             (end, self.rng.random_below(apart))
         });
+
         for end in [dialler, dialled] {
             match late {
                 Some((unaware, time)) if unaware == end => {
@@ -320,6 +329,7 @@ impl State {
             Some(entry) if entry.key().0 > now => return Some(Due::Wait(Some(entry.key().0))),
             Some(_) => {}
         }
+
         let (_, event) = life.agenda.pop_first()?;
         Some(match event {
             Event::Message(message) => self.arrive(message),
@@ -339,8 +349,8 @@ impl State {
                 self.dial(now, number, (node, to, lane), attempt, repeat);
                 Due::Internal
             }
-            Event::Notice { link, number } => {
-                self.notice(now, link, number);
+            Event::Notice { link, number: connection_id } => {
+                self.notice(now, link, connection_id);
                 Due::Internal
             }
         })
@@ -351,14 +361,21 @@ impl State {
         if connection.number != message.connection {
             return Due::Internal;
         }
+
         let blocked = self.blocked.contains(&(message.link.0, message.link.1));
         if blocked || connection.held.iter().any(|held| held.stream == message.stream) {
             connection.held.push(message);
             return Due::Internal;
         }
+
         connection.under_way -= message.bytes.len();
         let cut = self.cuts.get(&message.life);
-        assert!(cut.is_none_or(|cut| message.sent < *cut), "a message of node {} was sent after its cut", message.from);
+        assert!(
+            cut.is_none_or(|cut| message.sent < *cut),
+            "node {} sent a message after it was disconnected",
+            message.from
+        );
+
         self.delivered += 1;
         self.mix(u64::from(message.from.0) << 32 | u64::from(message.link.1.0));
         self.mix(message.sent);
@@ -377,7 +394,7 @@ impl State {
         match other {
             Some(other) if open(node, to) && open(to, node) => self.connect(now, (number, other), link),
             _ if repeat => {
-                let wait = (self.timing.redial_min * 2u32.pow(attempt.min(10))).min(self.timing.redial_max);
+                let wait = Backoff::new(self.timing.redial_min, self.timing.redial_max).delay(attempt.min(10));
                 let event = Event::Dial { to, lane, attempt: attempt + 1, repeat };
                 let wait = wait + self.latency();
                 self.schedule(number, now + wait, event);
@@ -385,6 +402,7 @@ impl State {
             }
             _ => {}
         }
+
         if let Some(life) = self.lives.get_mut(&number) {
             life.dialling.remove(&(to, lane));
         }
@@ -403,8 +421,9 @@ impl State {
         if self.connections.contains_key(&link) {
             return;
         }
-        // If one end has not noticed an earlier break yet, answers may have been lost in that connection: both ends get
-        // `down`.
+
+        // If one end has not noticed an earlier break yet, responses may have been lost in that connection: both ends
+        // get `down`.
         let unaware = |(end, of): &(LifeNumber, Link)| (*end == ends.0 || *end == ends.1) && is_between(*of, link);
         let late: Vec<_> = self.unaware.keys().copied().filter(unaware).collect();
         for (end, of) in &late {
@@ -412,10 +431,13 @@ impl State {
             self.hear_end(now, ends.0, *of);
             self.hear_end(now, ends.1, *of);
         }
-        // As over QUIC, a new inbound connection ends the calls whose answers may have gone into the former one.
+
+        // As over QUIC, a new inbound connection fails the calls whose responses may have been sent on the previous
+        // one.
         if self.swallowed.remove(&link) {
             self.schedule(ends.1, now, Event::Down(node, lane));
         }
+
         let number = self.number();
         let connection = Connection { number, ends, under_way: 0, last: [None; STREAMS], held: Vec::new() };
         self.connections.insert(link, connection);

@@ -77,6 +77,7 @@ impl AsyncUdpSocket for SimSocket {
             if state.bound.get(&self.address).is_some_and(|bound| bound.broken) {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
             }
+
             let mut count = 0;
             for (buf, meta) in bufs.iter_mut().zip(meta.iter_mut()) {
                 let Some(datagram) = state.arrived(now, self.address) else { break };
@@ -90,11 +91,13 @@ impl AsyncUdpSocket for SimSocket {
             if count > 0 {
                 return Poll::Ready(Ok(count));
             }
+
             let next = state.next_arrival(self.address);
             if let Some(bound) = state.bound.get_mut(&self.address) {
                 bound.waker = Some(cx.waker().clone());
             }
             drop(state);
+
             let Some(next) = next else { return Poll::Pending };
             let mut sleep = self.sleep.lock();
             sleep.as_mut().reset(next);

@@ -1,7 +1,7 @@
 use super::*;
 use crate::{
     BootId, DirectoryId, NodeId, Payload,
-    env::vital::tests::kill,
+    env::supervisor::testing::kill_oldest,
     transport::{
         Inbox, Lane, Network, Peer,
         quic::{Options, QuicNetwork},
@@ -28,7 +28,9 @@ impl Inbox for Ear {
         let number = u32::from_le_bytes(message.contiguous()[..4].try_into().unwrap());
         self.came.lock().entry(lane).or_default().push(number);
     }
+
     fn up(&self, _: NodeId, _: BootId, _: Lane) {}
+
     fn down(&self, _: NodeId, _: Lane) {
         *self.downs.lock() += 1;
     }
@@ -95,7 +97,9 @@ async fn send(node: &Node, lane: Lane, number: u32) {
 }
 
 fn node_of(node: &Node) -> u32 {
-    let IpAddr::V4(address) = node.network.local_addresses().0.ip() else { panic!("bound by host()") };
+    let IpAddr::V4(address) = node.network.local_addresses().0.ip() else {
+        panic!("expected an IPv4 address from host()")
+    };
     u32::from(address.octets()[3])
 }
 
@@ -106,7 +110,7 @@ async fn until(mut holds: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    panic!("a minute was not enough");
+    panic!("timed out after 60 s waiting for the condition");
 }
 
 fn simulate<F: Future>(test: F) -> F::Output {
@@ -128,6 +132,7 @@ async fn rainy_day(identities: &[NodeIdentity; 2]) -> (u64, Counts, Instant) {
             send(&nodes[1], lane, number).await;
         }
     }
+
     until(|| {
         nodes.iter().all(|node| {
             let came = node.ear.came.lock();
@@ -135,9 +140,13 @@ async fn rainy_day(identities: &[NodeIdentity; 2]) -> (u64, Counts, Instant) {
         })
     })
     .await;
+
     for node in &nodes {
-        assert!(node.ear.came.lock().values().all(|came| came.iter().copied().eq(0..200)), "in order");
-        assert_eq!(*node.ear.downs.lock(), 0, "QUIC mends all of it");
+        assert!(
+            node.ear.came.lock().values().all(|came| came.iter().copied().eq(0..200)),
+            "messages must arrive in order"
+        );
+        assert_eq!(*node.ear.downs.lock(), 0, "QUIC must recover without dropping a connection");
         node.tasks.crash();
     }
     (wire.fingerprint(), wire.counts(), Instant::now())
@@ -147,7 +156,7 @@ async fn rainy_day(identities: &[NodeIdentity; 2]) -> (u64, Counts, Instant) {
 fn quic_mends_loss_repetition_and_disorder_and_the_same_seed_gives_the_same_packets() {
     let identities = identities();
     let (print, counts, _) = simulate(rainy_day(&identities));
-    assert!(counts.lost > 20 && counts.twice > 20 && counts.late > 10, "it rained: {counts:?}");
+    assert!(counts.lost > 20 && counts.twice > 20 && counts.late > 10, "too few faults were injected: {counts:?}");
     let (again, counts_again, _) = simulate(rainy_day(&identities));
     assert_eq!((print, counts), (again, counts_again));
 }
@@ -157,9 +166,11 @@ fn one_way_is_silent_and_a_host_that_was_cut_says_nothing_more() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::CALM);
-        let (a, b) = (start(&wire, &identities[0], 1).await, start(&wire, &identities[1], 2).await);
+        let a = start(&wire, &identities[0], 1).await;
+        let b = start(&wire, &identities[1], 2).await;
         send(&a, Lane::Data, 0).await;
         until(|| b.ear.came.lock().contains_key(&Lane::Data)).await;
+
         wire.block(host(1), host(2));
         send(&a, Lane::Data, 1).await;
         tokio::time::sleep(Duration::from_secs(3)).await;
@@ -174,9 +185,9 @@ fn one_way_is_silent_and_a_host_that_was_cut_says_nothing_more() {
         let _ = a.network.send(NodeId(2), Lane::Data, 0, message(2));
         tokio::time::sleep(Duration::from_secs(10)).await;
         assert_eq!(b.ear.came.lock()[&Lane::Data], [0, 1]);
-        assert!(*b.ear.downs.lock() > 0, "the other finds out");
+        assert!(*b.ear.downs.lock() > 0, "the peer must detect the disconnect");
         a.tasks.crash();
-        assert!(wire.counts().delivered - before.delivered < 10, "what was under way, at most");
+        assert!(wire.counts().delivered - before.delivered < 10, "only datagrams already in flight may be delivered");
 
         let again = start(&wire, &identities[0], 3).await;
         send(&again, Lane::Data, 3).await;
@@ -193,8 +204,8 @@ impl Service for Echo {
     }
 }
 
-/// A node closed a connection during a short outage and the close was lost, so its peer still answers over that
-/// connection. Calls whose answers are lost that way must fail once there is a new connection, instead of timing out.
+/// A node closed a connection during a short outage and the close was lost, so its peer still responds over that
+/// connection. Calls whose responses are lost that way must fail once there is a new connection, instead of timing out.
 #[test]
 fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_another() {
     let identities = identities();
@@ -209,6 +220,7 @@ fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_
             network.set_peers(vec![peer(other, host(other))]);
             nodes.push((rpc, network, tasks));
         }
+
         let (asks, network, _) = &nodes[0];
         let ask = || asks.call(NodeId(2), Lane::Data, 0, ECHO, Payload::default(), Duration::from_secs(20));
         let until_answered = async || {
@@ -218,6 +230,7 @@ fn what_is_answered_over_a_connection_that_the_asker_gave_up_ends_when_there_is_
             }
         };
         until_answered().await;
+
         wire.block(host(1), host(2));
         wire.block(host(2), host(1));
         network.disconnect(NodeId(2), Lane::Data);
@@ -236,10 +249,14 @@ fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
         let line =
             LinkQuality { delay: Duration::from_millis(20), jitter: Duration::ZERO, lost: 10, twice: 0, late: 0 };
         let wire = Wire::new(7, line);
-        let (a, b) = (start(&wire, &identities[0], 1).await, start(&wire, &identities[1], 2).await);
+        let a = start(&wire, &identities[0], 1).await;
+        let b = start(&wire, &identities[1], 2).await;
         send(&a, Lane::Data, 0).await;
-        let (mut loaded, large) = (0, Bytes::from(vec![7; 256 << 10]));
-        let (began, mut asked) = (Instant::now(), None);
+
+        let mut loaded = 0;
+        let large = Bytes::from(vec![7; 256 << 10]);
+        let began = Instant::now();
+        let mut asked = None;
         let came = |number: u32| b.ear.came.lock().get(&Lane::Data).is_some_and(|came| came.contains(&number));
         loop {
             // Keeps about 4 MiB queued at all times.
@@ -247,6 +264,7 @@ fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
                 a.network.send(NodeId(2), Lane::Data, 0, Payload::from(large.clone())).unwrap();
                 loaded += 1;
             }
+
             tokio::time::sleep(Duration::from_millis(10)).await;
             match asked {
                 None if began.elapsed() > Duration::from_secs(1) => {
@@ -260,7 +278,10 @@ fn a_group_that_fills_its_stream_over_a_bad_line_leaves_the_others_theirs() {
                 }
                 Some(_) if (1..8).any(|key| came(1_000_000 + key)) => break,
                 Some(asked) => {
-                    assert!(asked.elapsed() < Duration::from_secs(1), "it waits for the other stream's load")
+                    assert!(
+                        asked.elapsed() < Duration::from_secs(1),
+                        "the probe is blocked by the load on another stream"
+                    )
                 }
                 None => {}
             }
@@ -278,11 +299,13 @@ fn the_addresses_of_a_name_are_tried_side_by_side() {
         for port in [7421, 7422] {
             wire.name(&format!("one:{port}"), [7, 8, 1].map(|at| (host(at), port).into()).into());
         }
-        let (address, control_address) = ("one:7421".into(), "one:7422".into());
+
+        let address = "one:7421".into();
+        let control_address = "one:7422".into();
         network.set_peers(vec![Peer { node: NodeId(1), address, control_address }]);
         let began = Instant::now();
         until(|| network.send(NodeId(1), Lane::Control, 0, message(0)).is_ok()).await;
-        // Waiting for one silent address would take three seconds.
+        // Waiting for one unresponsive address would take three seconds.
         assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
         a.crash();
     });
@@ -294,6 +317,7 @@ fn a_node_with_an_older_copy_of_its_disk_is_told_so_and_not_heard() {
     simulate(async {
         let wire = Wire::new(7, LinkQuality::CALM);
         let _other = start(&wire, &identities[1], 2).await;
+
         let mut is_heard = Vec::new();
         // Two starts; a disk restored to before both; one restored to before the second; and a different disk.
         for (boot, directory) in [(11, (7, 5)), (12, (7, 6)), (13, (7, 5)), (14, (7, 6)), (15, (8, 1))] {
@@ -301,8 +325,9 @@ fn a_node_with_an_older_copy_of_its_disk_is_told_so_and_not_heard() {
             let (tasks, network, _) = bind_with(&wire, &identities[0], boot, host(1), Some(directory)).await;
             network.set_peers(vec![peer(2, host(2))]);
             tokio::time::sleep(Duration::from_secs(3)).await;
+
             let why = network.troubles().into_iter().map(|trouble| trouble.why).collect::<String>();
-            is_heard.push(!why.contains("has an older copy of its data directory"));
+            is_heard.push(!why.contains("runs on an older copy of its data directory"));
             wire.cut(host(1));
             tasks.crash();
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -316,21 +341,26 @@ fn a_second_process_with_a_nodes_id_is_refused_while_the_first_one_lives() {
     let identities = identities();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::CALM);
-        let (one, other) = (start(&wire, &identities[0], 1).await, start(&wire, &identities[1], 2).await);
+        let one = start(&wire, &identities[0], 1).await;
+        let other = start(&wire, &identities[1], 2).await;
         let beats = |number| _ = one.network.send(NodeId(2), Lane::Control, 0, message(number));
         let heard = || other.ear.came.lock().get(&Lane::Control).map_or(0, Vec::len);
         until(|| one.network.send(NodeId(2), Lane::Control, 0, message(0)).is_ok()).await;
         until(|| heard() > 0).await;
+
         let copy = start_at(&wire, &identities[0], 3, host(9)).await;
         for number in 1..50 {
             beats(number);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(heard(), 50, "the first one stays connected");
+        assert_eq!(heard(), 50, "the first process must stay connected");
+
         let why = copy.network.troubles().into_iter().map(|trouble| trouble.why).collect::<String>();
-        let where_it_runs = "node 1 runs twice, at 127.0.0.1 as 127.0.0.1:7421 and at 127.0.0.9 as 127.0.0.9:7421";
+        let where_it_runs = "duplicate node id: node 1 is running at 127.0.0.1 (advertised as 127.0.0.1:7421) \
+                             and at 127.0.0.9 (advertised as 127.0.0.9:7421)";
         assert!(why.contains(where_it_runs), "{why}");
         assert!(other.network.refused() > 0);
+
         // Once the first process is gone, the second is accepted: the node has only moved.
         wire.cut(host(1));
         one.tasks.crash();
@@ -345,18 +375,20 @@ fn handshakes_that_nobody_finishes_keep_no_peer_out() {
     simulate(async {
         let wire = Wire::new(7, LinkQuality::CALM);
         let one = start(&wire, &identities[0], 1).await;
-        // Replies never reach the host that begins the handshakes.
+
+        // Replies never reach the host that starts the handshakes.
         wire.block(host(1), host(8));
         let (tasks, strangers, _) = bind(&wire, &Ca::new().identity("wire", 2), 8, host(8)).await;
         strangers.set_peers((1_000..1_300).map(|node| peer(node, host(1))).collect());
         // Longer than a handshake may take.
         tokio::time::sleep(Duration::from_millis(3_500)).await;
+
         let two = start(&wire, &identities[1], 2).await;
         let began = Instant::now();
         send(&two, Lane::Control, 0).await;
         until(|| one.ear.came.lock().contains_key(&Lane::Control)).await;
         assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
-        assert!(one.network.refused() < 200, "{} of 600 cost a handshake", one.network.refused());
+        assert!(one.network.refused() < 200, "{} of 600 connection attempts cost a handshake", one.network.refused());
         tasks.crash();
     });
 }
@@ -364,18 +396,24 @@ fn handshakes_that_nobody_finishes_keep_no_peer_out() {
 /// A node switches to a new certificate authority while all nodes run.
 #[test]
 fn certificates_are_replaced_while_the_node_runs() {
-    let (old, new) = (Ca::new(), Ca::new());
+    let old = Ca::new();
+    let new = Ca::new();
     simulate(async {
         let wire = Wire::new(7, LinkQuality::CALM);
         let one = start(&wire, &old.identity("wire", 1), 1).await;
         let two = start(&wire, &new.identity("wire", 2), 2).await;
         tokio::time::sleep(Duration::from_secs(3)).await;
+
         let sent = || {
             let to_two = one.network.send(NodeId(2), Lane::Data, 0, message(1)).is_ok();
             one.network.send(NodeId(2), Lane::Control, 0, message(1)).is_ok() && to_two
         };
-        assert!(!sent(), "they do not trust each other");
-        assert!(one.network.replace_identity(&new.identity("wire", 3)).is_err(), "it is another node's");
+        assert!(!sent(), "nodes with different CAs must not connect");
+
+        assert!(
+            one.network.replace_identity(&new.identity("wire", 3)).is_err(),
+            "another node's certificate must be rejected"
+        );
         one.network.replace_identity(&new.identity("wire", 1)).unwrap();
         until(sent).await;
         let back = || two.network.send(NodeId(1), Lane::Data, 0, message(2)).is_ok();
@@ -391,18 +429,23 @@ fn an_endpoint_that_ends_by_itself_is_its_nodes_end() {
         for what in ["endpoint for control messages", "endpoint for data"] {
             let wire = Wire::new(7, LinkQuality::CALM);
             let (_tasks, _network, env) = bind(&wire, &identities[0], 1, host(1)).await;
-            kill(what);
-            let why = tokio::time::timeout(Duration::from_secs(1), env.failed()).await.expect("nobody is told");
-            assert_eq!(why, format!("the {what} ended: killed by a test"));
+            kill_oldest(what);
+            let why = tokio::time::timeout(Duration::from_secs(1), env.failed()).await.expect("the node must fail");
+            assert_eq!(why, format!("{what} panicked: killed by a test"));
         }
+
         let wire = Wire::new(7, LinkQuality::CALM);
         let (_tasks, network, env) = bind(&wire, &identities[0], 1, host(1)).await;
         wire.break_sockets(host(1));
-        let why = tokio::time::timeout(Duration::from_secs(1), env.failed()).await.expect("nobody is told");
-        assert!(why.contains("its socket has failed"), "{why}");
+        let why = tokio::time::timeout(Duration::from_secs(1), env.failed()).await.expect("the node must fail");
+        assert!(why.contains("failed: UDP socket error"), "{why}");
+
         let (_tasks, orderly, env) = bind(&wire, &identities[1], 1, host(2)).await;
         orderly.shutdown().await;
-        assert!(tokio::time::timeout(Duration::from_secs(1), env.failed()).await.is_err(), "it was told to stop");
+        assert!(
+            tokio::time::timeout(Duration::from_secs(1), env.failed()).await.is_err(),
+            "a graceful shutdown must not fail the node"
+        );
         drop(network);
     });
 }

@@ -1,8 +1,8 @@
-//! Model of a disk that lists every state in which a loss of power may leave it.
+//! Model of a disk that enumerates every state in which a power loss may leave it.
 //!
 //! Any subset of the changes since a file's last sync may survive, and any sectors of one write. Of the changes to
-//! names since their folder's last sync a prefix survives. (A journalling file system writes names in order and data in
-//! any order.) A folder is a name in its parent; an empty folder is the same as none.
+//! names since their directory's last sync a prefix survives. (A journalling file system writes names in order and data
+//! in any order.) A directory is a name in its parent; an empty directory is the same as none.
 
 use crate::testing::disk::{NameChange, Names, Step, put};
 use bytes::Bytes;
@@ -41,6 +41,7 @@ impl Change {
     fn sectors(&self) -> usize {
         if let Change::Write(_, bytes) = self { bytes.len().div_ceil(SECTOR) } else { 0 }
     }
+
     fn apply(&self, into: &mut Vec<u8>, sectors: &Sectors) {
         match self {
             Change::Length(len) => into.resize(*len, 0),
@@ -126,7 +127,7 @@ impl Medium {
         }
     }
 
-    /// Returns all states that a loss of power may leave now. With `deep`, more ways to tear a write are included: for
+    /// Returns all states that a power loss may leave now. With `deep`, more ways to tear a write are included: for
     /// a small write, every subset of its sectors.
     pub(super) fn states(&self, deep: bool) -> BTreeSet<State> {
         let mut states = BTreeSet::new();
@@ -135,11 +136,13 @@ impl Medium {
             if let Some(change) = change {
                 names.apply(change);
             }
+
             let mut reached = names.clone();
             reached.forget_unreachable();
             let named: BTreeSet<u64> = reached.files.values().copied().collect();
             let of = |(id, inode): (&u64, &Inode)| named.contains(id).then_some((*id, inode.version));
             let versions: BTreeMap<u64, u64> = self.inodes.iter().filter_map(of).collect();
+
             let unsynced = self.inodes.iter().filter(|(id, _)| named.contains(id)).flat_map(|(_, i)| &i.unsynced);
             let mut unsynced: Vec<(u64, usize)> = unsynced.map(|(n, change)| (*n, change.sectors())).collect();
             unsynced.sort_unstable();
@@ -150,7 +153,7 @@ impl Medium {
         states
     }
 
-    /// Returns the number of unsynced changes to files, each of which may or may not survive a loss of power.
+    /// Returns the number of unsynced changes to files, each of which may or may not survive a power loss.
     pub(super) fn unsynced(&self) -> usize {
         self.inodes.values().map(|inode| inode.unsynced.len()).sum()
     }
@@ -173,17 +176,19 @@ impl Medium {
 
 type Kept = BTreeMap<u64, Sectors>;
 
-/// Returns the subsets of the unsynced changes that a loss of power may leave. Each change is given as (its number, its
+/// Returns the subsets of the unsynced changes that a power loss may leave. Each change is given as (its number, its
 /// count of sectors).
 fn subsets(unsynced: &[(u64, usize)], deep: bool) -> Vec<Kept> {
     let whole = |chosen: &[(u64, usize)]| chosen.iter().map(|(n, _)| (*n, Sectors::All)).collect::<Kept>();
     let mut all: Vec<Kept> = (0..=unsynced.len()).map(|len| whole(&unsynced[..len])).collect();
+
     let (first, last) = unsynced.split_at(unsynced.len().saturating_sub(SUBSETS_OF));
     for mask in 0u32..1 << last.len() {
         let chosen = last.iter().enumerate().filter(|(i, _)| mask & (1 << i) != 0).map(|(_, change)| *change);
         let chosen: Vec<_> = first.iter().copied().chain(chosen).collect();
         all.push(whole(&chosen));
     }
+
     // One write is torn; of the other changes all survive, or only the earlier ones, or none.
     for (i, (n, sectors)) in unsynced.iter().enumerate() {
         for torn in tears(u32::try_from(*sectors).unwrap(), deep) {
@@ -194,6 +199,7 @@ fn subsets(unsynced: &[(u64, usize)], deep: bool) -> Vec<Kept> {
             }
         }
     }
+
     all
 }
 
@@ -203,6 +209,7 @@ fn tears(sectors: u32, deep: bool) -> Vec<Sectors> {
     if deep && sectors <= 9 {
         return (1..(1u64 << sectors) - 1).map(Sectors::Mask).collect();
     }
+
     let step = (sectors / 8).max(1);
     let places = (0..sectors).filter(|at| at % step == 0 || *at + 1 == sectors);
     let all = places.flat_map(|at| {

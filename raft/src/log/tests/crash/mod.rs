@@ -11,13 +11,13 @@
 //!
 //! `HIGHWATER_CRASH=deep` (with `-- --nocapture every_crash`, to see progress) also tries each subset of the sectors of
 //! small writes, recovers twice from every state, and interrupts more recoveries. If there are more than
-//! [`DEEP_STATES`] such states it tries a sample, the same in each run: a few minutes in a debug build.
+//! [`DEEP_STATES_MAX`] such states it tries a sample, the same in each run: a few minutes in a debug build.
 
 mod medium;
 mod workload;
 
 use super::*;
-use medium::{Files, Medium, SECTOR, SUBSETS_OF, State as Left};
+use medium::{Files, Medium, SECTOR, SUBSETS_OF, State};
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash, Hasher},
@@ -28,8 +28,8 @@ use workload::{Life, Logical, Seen, checkpoint, is_content, live, offset_at, sta
 const RECOVERED_TWICE: usize = 4;
 /// Sampling interval: every n-th recovery is also interrupted by a power loss at each of its steps.
 const BROKEN_OFF: usize = 200;
-/// Sampling interval that replaces `BROKEN_OFF` in a `deep` run. Interrupting one recovery costs about fifty more
-/// recoveries, so interrupting all would take hours.
+/// Sampling interval that replaces `INTERRUPT_INTERVAL` in a `deep` run. Interrupting one recovery costs about fifty
+/// more recoveries, so interrupting all would take hours.
 const DEEP_BROKEN_OFF: usize = 40;
 /// Maximum number of states that a `deep` run tries in addition to the usual ones.
 const DEEP_STATES: usize = 50_000;
@@ -62,19 +62,22 @@ fn every_crash_leaves_what_was_acknowledged() {
         let life = live().await;
         reaches_what_it_is_for(&life);
         let further = deep.then(|| Further::of(&life));
+
         let mut counts = Counts { points: life.steps.len() + 1, ..Counts::default() };
         let mut medium = Medium::default();
-        let mut known: BTreeMap<Left, usize> = BTreeMap::new();
+        let mut known: BTreeMap<State, usize> = BTreeMap::new();
         for point in 0..=life.steps.len() {
             if let Some(step) = point.checked_sub(1) {
                 medium.take(&life.steps[step]);
             }
             counts.unsynced = counts.unsynced.max(medium.unsynced());
+
             let (acked, asked) = life.bounds(point);
             let mut states = medium.states(false);
             if let Some(further) = &further {
                 states.extend(medium.states(true).into_iter().filter(|left| further.takes(left)));
             }
+
             for left in states {
                 let held = match known.get(&left) {
                     Some(held) => *held,
@@ -83,22 +86,28 @@ fn every_crash_leaves_what_was_acknowledged() {
                         if deep && counts.states.is_multiple_of(PROGRESS) {
                             eprintln!("step {point} of {}: {counts:?}", life.steps.len());
                         }
+
                         let files = medium.files(&left);
                         let each = |n: usize| counts.states.is_multiple_of(n);
                         let broken_off = each(if deep { DEEP_BROKEN_OFF } else { BROKEN_OFF });
                         let often = Often { twice: deep || each(RECOVERED_TWICE), broken_off };
+
                         let held = recovered(&life, files, (acked, asked), often, &mut counts).await;
                         let held = held.unwrap_or_else(|why| panic!("step {point}, {left:?}: {why}"));
                         known.insert(left.clone(), held);
                         held
                     }
                 };
-                assert!((acked..=asked).contains(&held), "step {point}: holds {held} of {acked}..={asked}; {left:?}");
+                assert!(
+                    (acked..=asked).contains(&held),
+                    "step {point}: recovered up to operation {held}, expected {acked}..={asked}; {left:?}"
+                );
             }
             known.retain(|_, held| *held >= acked);
         }
         counts
     });
+
     eprintln!("{counts:?}");
     // With more changes some subsets would be left out.
     assert!(counts.unsynced.max(counts.unsynced_in_recovery) <= SUBSETS_OF, "{counts:?}");
@@ -112,22 +121,24 @@ struct Further {
 
 impl Further {
     fn of(life: &Life) -> Self {
-        let (mut medium, mut all) = (Medium::default(), BTreeSet::new());
+        let mut medium = Medium::default();
+        let mut all = BTreeSet::new();
         for step in &life.steps {
             medium.take(step);
             all.extend(medium.states(true).iter().map(number));
         }
+
         let each = all.len().div_ceil(DEEP_STATES).max(1);
-        eprintln!("{} states: beside the usual ones one of {each} is taken", all.len());
+        eprintln!("{} states: sampling 1 in {each} in addition to the usual ones", all.len());
         Self { each: each as u64 }
     }
 
-    fn takes(&self, left: &Left) -> bool {
+    fn takes(&self, left: &State) -> bool {
         number(left).is_multiple_of(self.each)
     }
 }
 
-fn number(left: &Left) -> u64 {
+fn number(left: &State) -> u64 {
     let mut hasher = DefaultHasher::new();
     left.hash(&mut hasher);
     hasher.finish()
@@ -146,18 +157,24 @@ fn reaches_what_it_is_for(life: &Life) {
         });
         count.count()
     };
+
     let retired = named(&|from, to| from.ends_with(".wal") && (to.is_empty() || to.contains("spare-")));
     let reused = named(&|from, to| from.contains("spare-") && to.ends_with(".wal"));
     let segments = named(&|_, to| to.ends_with(".seg"));
     let gone = named(&|from, to| from.ends_with(".seg") && to.is_empty());
     let bases = named(&|_, to| to.ends_with(".base"));
     let restarts = named(&|_, to| to.ends_with("/restart"));
+
     let reached = [retired, reused, segments, gone, bases, restarts];
-    assert!(reached.iter().all(|count| *count > 0), "retired, reused, segments, gone, bases, restarts: {reached:?}");
+    assert!(
+        reached.iter().all(|count| *count > 0),
+        "the workload must cover each of [WAL files retired, WAL files reused, segments created, \
+         segments deleted, base checkpoints, restart checkpoints]: {reached:?}"
+    );
 }
 
-/// Shows that the crash check can fail: if the syncs of the folder `groups` are left out, a group's folder may be lost,
-/// and that is noticed.
+/// Shows that the crash check can fail: if the syncs of the directory `groups` are left out, a group's directory may be
+/// lost, and the check detects that.
 #[test]
 fn a_folder_whose_name_is_not_synced_is_missed() {
     use crate::testing::disk::Step;
@@ -173,7 +190,7 @@ fn a_folder_whose_name_is_not_synced_is_missed() {
         }
         None
     });
-    assert!(why.as_ref().is_some_and(|why| why.starts_with("group ")), "{why:?}");
+    assert!(why.as_ref().is_some_and(|why| why.starts_with("Raft group ")), "{why:?}");
 }
 
 /// Recovers from `files`, and returns the number of the operation after which the workload had the recovered state.
@@ -188,14 +205,16 @@ async fn recovered(
     let (seen, disk) = open(files.clone()).await?;
     let held = place(life, &seen, bounds)?;
     let steps = disk.journal();
+
     if often.twice {
         // The second start finds all that the first one wrote.
         let now = disk.files().into_iter().map(|(path, _)| (path.clone(), disk.content(&path).unwrap())).collect();
-        let (again, _) = open(now).await.map_err(|why| format!("the second start: {why}"))?;
+        let (again, _) = open(now).await.map_err(|why| format!("second recovery failed: {why}"))?;
         if again != seen {
-            return Err(format!("the second start finds {again:?}, the first {seen:?}"));
+            return Err(format!("second recovery found {again:?}, but the first found {seen:?}"));
         }
     }
+
     if often.broken_off {
         counts.recoveries_broken += 1;
         let mut medium = Medium::of(&files);
@@ -207,14 +226,20 @@ async fn recovered(
                 if !known.insert(left.clone()) {
                     continue;
                 }
+
                 counts.states_in_recovery += 1;
-                let (found, _) = open(medium.files(&left)).await.map_err(|why| format!("broken off at {at}: {why}"))?;
+                let (found, _) = open(medium.files(&left))
+                    .await
+                    .map_err(|why| format!("recovery interrupted at step {at}: {why}"))?;
                 if found != seen {
-                    return Err(format!("broken off at {at}, {left:?}: {found:?}, else {seen:?}"));
+                    return Err(format!(
+                        "recovery interrupted at step {at}, {left:?}: found {found:?}, expected {seen:?}"
+                    ));
                 }
             }
         }
     }
+
     Ok(held)
 }
 
@@ -222,7 +247,10 @@ fn place(life: &Life, seen: &Seen, (acked, asked): (usize, usize)) -> Result<usi
     let found = (acked..=asked).rev().find(|n| life.seen[*n] == *seen);
     found.ok_or_else(|| {
         let before = (0..life.seen.len()).rev().find(|n| life.seen[*n] == *seen);
-        format!("acknowledged {acked}, asked for {asked}, found that of {before:?}: {seen:?}")
+        format!(
+            "expected the state after an operation from {acked} (last acknowledged) to {asked} (last requested), \
+             found the state after {before:?}: {seen:?}"
+        )
     })
 }
 
@@ -244,15 +272,17 @@ async fn read_all(disk: &Arc<SimDisk>) -> Result<Seen, String> {
     let tasks = TaskSet::default();
     let env = Env::simulated(5, 1_700_000_000_000, tasks.clone());
     let directory = Directory::open(disk.clone(), tiny(), env).await.map_err(|error| error.to_string())?;
+
     let mut seen = Seen::default();
     for (id, replica, health) in directory.groups() {
         if let Health::Faulty(why) = health {
-            return Err(format!("group {id}: {why}"));
+            return Err(format!("Raft group {id}: {why}"));
         }
         let group = directory.group(id).unwrap();
         seen.groups.insert(id, read(&group, replica).await?);
     }
     seen.notes.extend(directory.noted("cluster").map(|value| ("cluster".to_owned(), value)));
+
     if let Some(why) = directory.damaged() {
         return Err(why);
     }
@@ -267,33 +297,37 @@ async fn read(group: &Group, replica: ReplicaId) -> Result<Logical, String> {
     for found in group.read(from, u64::MAX, usize::MAX).await.map_err(|error| error.to_string())? {
         let id = LogId { term: found.term, index: found.index };
         if !is_content(group.id(), id, &found) || id.index != from + entries.len() as u64 {
-            return Err(format!("group {}: {id:?} is another entry", group.id()));
+            return Err(format!("Raft group {}: entry {id:?} has the wrong content or index", group.id()));
         }
         entries.push(id);
     }
+
     let last = entries.last().copied().or(purged);
     if group.last() != last {
-        return Err(format!("group {}: ends at {last:?}, says {:?}", group.id(), group.last()));
+        return Err(format!("Raft group {}: log ends at {last:?}, but last() returns {:?}", group.id(), group.last()));
     }
+
     let restart = group.restart_checkpoint();
     let fits = restart.as_ref().map(|c| c.last) >= purged && restart.as_ref().map(|c| c.last) <= last;
     if !fits || restart.as_ref().is_some_and(|found| *found != checkpoint(found.last)) {
-        return Err(format!("group {}: restarts from {restart:?}", group.id()));
+        return Err(format!("Raft group {}: invalid restart checkpoint {restart:?}", group.id()));
     }
+
     served(group).await?;
     Ok(Logical { replica: replica.0, vote: group.vote(), purged, entries })
 }
 
 /// Checks that all applied entries, in segments too, can be read.
 async fn served(group: &Group) -> Result<(), String> {
-    let (mut next, end) = (group.start_offset(), group.applied().map_or(0, |id| offset_at(id.index + 1)));
+    let mut next = group.start_offset();
+    let end = group.applied().map_or(0, |id| offset_at(id.index + 1));
     while next < end {
         let found = group.read_applied(next, usize::MAX).await.map_err(|error| error.to_string())?;
-        let Some(last) = found.last() else { return Err(format!("nothing at offset {next} of {end}")) };
+        let Some(last) = found.last() else { return Err(format!("no entry at offset {next}, below end offset {end}")) };
         for applied in &found {
             let id = LogId { term: applied.entry.term, index: applied.entry.index };
             if applied.stamp != stamp(id.index) || !is_content(group.id(), id, &applied.entry) {
-                return Err(format!("group {}: {id:?} is served as another entry", group.id()));
+                return Err(format!("Raft group {}: applied entry {id:?} has the wrong content or stamp", group.id()));
             }
         }
         next = last.stamp.offset_end;
@@ -311,7 +345,9 @@ fn a_synced_sector_that_is_gone_is_said() {
         let left = medium.states(false).into_iter().next_back().unwrap();
         let files = medium.files(&left);
         let newest = *life.seen.last().as_ref().unwrap();
-        let (mut sectors, mut said) = (0, 0);
+
+        let mut sectors = 0;
+        let mut said = 0;
         for (path, content) in files.iter().filter(|(path, _)| path.ends_with(".wal")) {
             for at in (0..content.len()).step_by(SECTOR) {
                 let mut hurt = files.clone();
@@ -319,19 +355,21 @@ fn a_synced_sector_that_is_gone_is_said() {
                 if gone.iter().all(|byte| *byte == 0) {
                     continue;
                 }
+
                 gone.fill(0);
                 sectors += 1;
                 match open(hurt).await {
                     Err(_) => said += 1,
                     // The sector held padding, a footer, or data that are also in a segment.
-                    Ok((seen, _)) => assert_eq!(seen, *newest, "{path} at {at}: silently lost"),
+                    Ok((seen, _)) => assert_eq!(seen, *newest, "{path} at {at}: data was silently lost"),
                 }
             }
         }
         (sectors, said)
     });
-    eprintln!("{sectors} sectors, {said} said to be damaged");
-    assert!(said > sectors / 4, "{said} of {sectors}");
+
+    eprintln!("{sectors} sectors zeroed, {said} reported as damaged");
+    assert!(said > sectors / 4, "only {said} of {sectors} zeroed sectors were reported as damaged");
 }
 
 /// If the newest WAL file is missing and the start is interrupted at any step, the next start still reports the loss.
@@ -342,16 +380,19 @@ fn a_newest_file_that_is_gone_is_said_by_every_start() {
         let directory = node.open_with(tiny()).await;
         let group = create(&directory, G).await;
         for _ in 0..4 {
-            vote(&group, b"given").await.unwrap();
+            vote(&group, b"voted").await.unwrap();
         }
         sealed().await;
         node.kill();
+
         let all = node.disk.files().into_iter();
         let mut files: Files = all.map(|(path, _)| (path.clone(), node.disk.content(&path).unwrap())).collect();
-        let [_, newest] = &node.wal_files()[..] else { panic!("two files: {:?}", node.wal_files()) };
+        let [_, newest] = &node.wal_files()[..] else { panic!("expected two WAL files, found {:?}", node.wal_files()) };
         files.remove(newest);
+
         let disk = holding(files.clone());
-        read_all(&disk).await.expect_err("the first start");
+        read_all(&disk).await.expect_err("the first recovery must report the missing file");
+
         let mut medium = Medium::of(&files);
         let mut known = BTreeSet::new();
         for (at, step) in disk.journal().iter().enumerate() {
@@ -359,7 +400,7 @@ fn a_newest_file_that_is_gone_is_said_by_every_start() {
             for left in medium.states(false) {
                 if known.insert(left.clone()) {
                     let found = read_all(&holding(medium.files(&left))).await;
-                    assert!(found.is_err(), "broken off at {at}, {left:?}: nothing is said of {newest}");
+                    assert!(found.is_err(), "interrupted at step {at}, {left:?}: missing {newest} was not reported");
                 }
             }
         }

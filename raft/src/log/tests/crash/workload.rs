@@ -37,7 +37,7 @@ pub(super) struct Seen {
     pub(super) notes: BTreeMap<String, Bytes>,
 }
 
-/// Makes the entry with this id: its content follows from group, term and index.
+/// Builds the entry with this id: its content follows from group, term and index.
 fn content(group: GroupId, id: LogId) -> Entry {
     let len = usize::try_from((id.index * 379 + group.0 * 97) % 900).unwrap();
     entry(id.index, id.term, len)
@@ -72,7 +72,8 @@ pub(super) struct Life {
     pub(super) steps: Vec<Step>,
     /// Expected state after each operation; the first is that of an unused directory.
     pub(super) seen: Vec<Seen>,
-    /// Pairs of (disk steps so far, operation number): `asked` has one per request, `acked` one per acknowledgement.
+    /// Pairs of (disk steps so far, operation number): `requested` has one per request, `acked` one per
+    /// acknowledgement.
     pub(super) asked: Vec<(usize, usize)>,
     pub(super) acked: Vec<(usize, usize)>,
 }
@@ -85,12 +86,13 @@ impl Life {
     }
 }
 
-/// Future that ends when an operation is acknowledged. A caller that does not want to wait drops it.
+/// Future that completes when an operation is acknowledged. A caller that does not want to wait drops it.
 struct Wait(tokio::sync::oneshot::Receiver<()>);
 
 impl IntoFuture for Wait {
     type Output = ();
     type IntoFuture = futures_util::future::BoxFuture<'static, ()>;
+
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move { self.0.await.unwrap() })
     }
@@ -120,6 +122,7 @@ pub(super) async fn live() -> Life {
         asked: Vec::new(),
         acked: Arc::default(),
     };
+
     run.script().await;
     let acked = run.acked.lock().clone();
     Life { steps: run.node.disk.journal(), seen: run.seen, asked: run.asked, acked }
@@ -134,14 +137,17 @@ impl Run {
         self.append(G, 1, 2);
         self.append(H, 1, 1).await;
         sealed().await;
+
         self.vote(G, b"two");
         // Requested together, so they share one frame.
         self.append(G, 1, 2);
         self.append(H, 1, 2);
         self.truncate(G, 2);
         self.append(G, 2, 2).await;
+
         self.create(K).await;
         self.append(K, 1, 1);
+
         for round in 0..9 {
             self.append(G, 2 + round / 4, 3).await;
             self.apply(G, 3);
@@ -154,18 +160,22 @@ impl Run {
                 self.remove(K).await;
             }
         }
+
         sealed().await;
         self.trim(G).await;
         self.append(G, 5, 2);
         self.append(H, 4, 1).await;
+
         self.install(H, 5).await;
         self.append(H, 5, 2).await;
         self.note("cluster", b"another").await;
+
         for _ in 0..4 {
             self.append(G, 6, 3).await;
             self.append(H, 6, 2).await;
             self.apply(G, 2);
         }
+
         self.truncate(H, 1);
         self.append(H, 7, 1);
         self.vote(G, b"four").await;
@@ -181,7 +191,9 @@ impl Run {
         self.seen.push(seen);
         let n = self.seen.len() - 1;
         self.asked.push((self.node.disk.journal_len(), n));
-        let (acked, disk) = (self.acked.clone(), self.node.disk.clone());
+
+        let acked = self.acked.clone();
+        let disk = self.node.disk.clone();
         let (tx, rx) = tokio::sync::oneshot::channel();
         let done = move |result: io::Result<()>| {
             result.unwrap();
@@ -201,6 +213,7 @@ impl Run {
         });
         let made = super::super::create(&self.directory, group).await;
         done(Ok(()));
+
         let newest: Arc<Mutex<Option<Checkpoint>>> = Arc::default();
         self.newest.insert(group, newest.clone());
         made.set_checkpointer(Box::new(move |reply| {
@@ -265,7 +278,7 @@ impl Run {
 
     async fn trim(&mut self, group: GroupId) {
         let applied = self.groups[&group].applied().unwrap();
-        let upto = self.groups[&group].trim(offset_at(applied.index)).expect("a segment ends there");
+        let upto = self.groups[&group].trim(offset_at(applied.index)).expect("a segment must end at this offset");
         let (done, wait) = self.asks(|seen| {
             let logical = seen.groups.get_mut(&group).unwrap();
             logical.purged = Some(upto);

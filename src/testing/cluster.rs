@@ -25,7 +25,7 @@ use std::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-/// Wall-clock time at which clusters begin, in milliseconds since 1970: 2026-01-01.
+/// Wall-clock time at which clusters start, in milliseconds since 1970: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
 /// Virtual time for which the cluster's helpers wait for a condition; after that the test panics and names the
 /// condition.
@@ -78,7 +78,7 @@ impl Builder {
     /// If the test panics, if the cluster does not come up, or if called within a runtime: call it from a plain
     /// `#[test]`.
     pub fn run<F: Future>(self, test: impl FnOnce(TestCluster) -> F) -> F::Output {
-        let runtime = super::runtime(self.seed).expect("the system gives a runtime");
+        let runtime = super::runtime(self.seed).expect("failed to build the tokio runtime");
         tokio::task::LocalSet::new().block_on(&runtime, async move {
             eprintln!("{self}");
             let cluster = TestCluster(Rc::new(Inner::new(self)));
@@ -103,10 +103,10 @@ impl Builder {
     /// Describes the cluster. Unless `replays` (a seed reproduces a run exactly in this build), adds how to enable
     /// exact replay.
     pub(super) fn says(&self, replays: bool) -> String {
-        let cluster = format!("a simulated cluster of {} nodes from seed {}", self.nodes, self.seed);
+        let cluster = format!("simulated cluster of {} nodes with seed {}", self.nodes, self.seed);
         match replays {
             true => cluster,
-            false => format!("{cluster}, which another run only comes close to: {}", super::HOW_TO_REPLAY),
+            false => format!("{cluster} (not exactly reproducible): {}", super::HOW_TO_REPLAY),
         }
     }
 }
@@ -168,7 +168,7 @@ impl TestCluster {
     pub async fn client(&self) -> Client {
         let dialer = self.0.dialer();
         let host = Arc::new(Outside { env: self.0.env.clone() });
-        within("a node to welcome a client", async || {
+        within("a node to accept a client", async || {
             let builder = Client::builder().dialer(dialer.clone()).host(host.clone()).name("test");
             let builder = self.nodes().fold(builder, |builder, node| builder.bootstrap(format!("node-{node}")));
             builder.connect().await.ok()
@@ -213,7 +213,7 @@ impl TestCluster {
     /// If the node fails to start.
     pub async fn start(&self, node: NodeId) {
         if let Err(why) = self.0.start(node).await {
-            panic!("node {node} does not start: {why}");
+            panic!("failed to start node {node}: {why}");
         }
     }
 
@@ -222,23 +222,23 @@ impl TestCluster {
         self.0.hub.partition(a.into(), b.into());
     }
 
-    /// Cuts a node off from all others, those that are down included. Clients reach it still.
+    /// Cuts a node off from all others, those that are down included. Clients can still reach it.
     pub fn isolate(&self, node: NodeId) {
         self.nodes().filter(|other| *other != node).for_each(|other| self.partition(node, other));
     }
 
-    /// Cuts all clients off from all nodes for the duration `time`.
+    /// Cuts all clients off from all nodes for `duration`.
     pub fn deafen_clients(&self, time: Duration) {
         self.0.dialers().iter().for_each(|dialer| dialer.deafen(time));
     }
 
-    /// Delays a node's frames to clients until `time` has passed.
+    /// Delays a node's frames to clients until `duration` has passed.
     #[cfg(test)]
     pub(crate) fn lag_clients(&self, node: NodeId, time: Duration) {
         self.0.dialers().iter().for_each(|dialer| dialer.lag(node.0, time));
     }
 
-    /// Cuts all clients off from a node: their dials get no answer.
+    /// Cuts all clients off from a node: their dials get no response.
     #[cfg(test)]
     pub(crate) fn part_clients(&self, node: NodeId) {
         self.0.dialers().iter().for_each(|dialer| dialer.part(node.0));
@@ -288,31 +288,35 @@ impl Inner {
         let now_ms = EPOCH_MS + u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(0);
         let env = Env::simulated(self.env.random_u64(), now_ms, tasks.clone());
         let (goes_on, ended) = oneshot::channel();
+
         let builder = {
             let mut places = self.places.borrow_mut();
-            let place = places.get_mut(&id).ok_or("there is no such node")?;
+            let place = places.get_mut(&id).ok_or("node not found")?;
             if place.server.node.is_some() {
                 return Ok(());
             }
             if place.starting.is_some() {
-                return Err("it is being started already".into());
+                return Err("node is already starting".into());
             }
             (place.starting, place.stopped) = (Some(goes_on), None);
             place.server.boot(env, tasks.clone())
         };
+
         let started = tokio::select! {
             biased;
             _ = ended => return Ok(()),
             started = tasks.tag(builder.start()) => started,
         };
         let node = started.inspect_err(|_| self.end(id, Outage::Killed)).map_err(|error| error.to_string())?;
+
         let mut places = self.places.borrow_mut();
-        let place = places.get_mut(&id).ok_or("there is no such node")?;
+        let place = places.get_mut(&id).ok_or("node not found")?;
         place.starting = None;
-        let (runs, cluster) = (place.server.serve(node), Rc::downgrade(self));
+        let runs = place.server.serve(node);
+        let cluster = Rc::downgrade(self);
         tasks.spawn_local(async move {
             if let (Err(error), Some(cluster)) = (runs.run().await, cluster.upgrade()) {
-                // A separate task ends the node: this one belongs to the node, and cannot end itself.
+                // A separate task stops the node: this one belongs to the node, and cannot abort itself.
                 let life = Rc::downgrade(&runs);
                 tokio::task::spawn_local(async move { cluster.gave_up(id, &life, error.to_string()) });
             }
@@ -320,7 +324,7 @@ impl Inner {
         Ok(())
     }
 
-    /// Records that a node stopped by itself. Does nothing if `life`, the instance that stopped, was already ended: a
+    /// Records that a node stopped by itself. Does nothing if `instance` was already taken down: a
     /// newer one may be running.
     fn gave_up(&self, id: NodeId, life: &Weak<Node>, why: String) {
         let is_it = |known: &Rc<Node>| std::ptr::eq(Rc::as_ptr(known), life.as_ptr());
@@ -333,7 +337,7 @@ impl Inner {
         }
     }
 
-    /// Ends a node that is running or starting, and cuts its client connections.
+    /// Stops a node that is running or starting, and cuts its client connections.
     fn end(&self, id: NodeId, outage: Outage) {
         if let Some(place) = self.places.borrow_mut().get_mut(&id)
             && (place.starting.take().is_some() || place.server.node.is_some())
@@ -359,7 +363,7 @@ impl Inner {
 
 impl Builder {
     fn of(&self, id: NodeId) -> Config {
-        let mut config = Config::local(u16::try_from(id.0).expect("few nodes"), self.nodes);
+        let mut config = Config::local(u16::try_from(id.0).expect("node id should fit in u16"), self.nodes);
         config.cluster.name = "test".into();
         config.cluster.home_groups = self.coordinators;
         // The threshold is low because a simulated disk is small.
@@ -372,7 +376,7 @@ impl Builder {
     }
 }
 
-/// Polls `look` until it returns a value; panics after `BOUND`.
+/// Calls `poll` until it returns a value; panics after `WAIT_TIMEOUT`.
 async fn within<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     let looking = async {
         loop {
@@ -383,7 +387,7 @@ async fn within<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
         }
     };
     let found = tokio::time::timeout(BOUND, looking).await;
-    found.unwrap_or_else(|_| panic!("waited {} virtual s for {what}", BOUND.as_secs()))
+    found.unwrap_or_else(|_| panic!("timed out after {} s of virtual time waiting for {what}", BOUND.as_secs()))
 }
 
 /// The clock, randomness and task spawner of a client. They belong to no node, so a node's outage does not affect them.
@@ -395,9 +399,11 @@ impl Host for Outside {
     fn now_ms(&self) -> i64 {
         i64::try_from(self.env.now_ms()).unwrap_or(i64::MAX)
     }
+
     fn random_u64(&self) -> u64 {
         self.env.random_u64()
     }
+
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         self.env.spawn_local(task);
     }
@@ -417,7 +423,7 @@ mod tests {
             // The closed clients' pending work ends.
             tokio::time::sleep(BOUND).await;
             let newest = cluster.client().await;
-            assert_eq!(cluster.0.dialers.borrow().len(), 2, "of the first and the last");
+            assert_eq!(cluster.0.dialers.borrow().len(), 2, "only the first and the last dialer should remain");
             assert_eq!(cluster.0.dialers().len(), 2);
             drop((kept, newest));
         });

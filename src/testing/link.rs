@@ -1,5 +1,5 @@
 //! Simulated client connections, which break when the node dies or the client is partitioned from it. A connection
-//! carries *links*, ordered in-memory streams of frames, at the latency and bandwidth of the client's [`Line`].
+//! carries ordered in-memory streams of frames, at the latency and bandwidth of the client's [`Line`].
 
 use crate::{
     client::Dialer,
@@ -21,7 +21,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// Maximum frames in flight to a client per link; further ones wait at the node.
+/// Maximum frames in flight to a client per stream; further ones wait at the node.
 const UNDER_WAY_MAX: usize = 1_024;
 
 /// A function that connects to a simulated node, or fails if the node is down.
@@ -95,7 +95,7 @@ pub struct SimDialer {
     line: Arc<Line>,
     /// The line's two directions: to the nodes, and from them.
     directions: [Direction; 2],
-    /// Nodes that are unreachable until they are [joined](Self::join).
+    /// Nodes that are unreachable until [`heal`](Self::heal) is called for them.
     parted: Arc<Mutex<BTreeSet<u32>>>,
     /// Time until which no node can be reached.
     deaf_until: Arc<Mutex<Option<Instant>>>,
@@ -113,7 +113,7 @@ impl SimDialer {
         Self { directions: [direction(), direction()], line: line.into(), ..Self::default() }
     }
 
-    /// Breaks all connections to a node, and makes no new ones until the node is [joined](Self::join).
+    /// Breaks all connections to a node, and makes no new ones until [`heal`](Self::heal) is called for it.
     pub fn part(&self, node: u32) {
         self.parted.lock().insert(node);
         self.cut(node);
@@ -124,14 +124,14 @@ impl SimDialer {
         self.parted.lock().remove(&node);
     }
 
-    /// Cuts the client off from all nodes for the duration `time`. Frames in flight to the client are lost.
+    /// Cuts the client off from all nodes for `duration`. Frames in flight to the client are lost.
     pub fn deafen(&self, time: Duration) {
         *self.deaf_until.lock() = Some(Instant::now() + time);
         let open = std::mem::take(&mut *self.open.lock());
-        open.iter().for_each(|(_, connection)| connection.cut("cut off"));
+        open.iter().for_each(|(_, connection)| connection.cut("network unreachable"));
     }
 
-    /// Delays a node's frames on the open connections until `time` has passed; none is lost.
+    /// Delays a node's frames on the open connections until `duration` has passed; none is lost.
     pub fn lag(&self, node: u32, time: Duration) {
         let open = self.open.lock();
         for (_, connection) in open.iter().filter(|(to, _)| *to == node) {
@@ -144,7 +144,7 @@ impl SimDialer {
         let mut open = self.open.lock();
         open.retain(|(to, connection)| {
             if *to == node {
-                connection.cut("cut");
+                connection.cut("connection reset");
             }
             *to != node
         });
@@ -156,18 +156,20 @@ impl Dialer for SimDialer {
         let to = node.map(|node| node.0).or_else(|| address.strip_prefix("node-").and_then(|n| n.parse().ok()));
         let this = self.clone();
         Box::pin(async move {
-            let to = to.ok_or_else(|| LinkClosed("no such node".into()))?;
+            let to = to.ok_or_else(|| LinkClosed("node not found".into()))?;
             let delay = this.line.delay_to(to);
             tokio::time::sleep(delay).await;
+
             let deaf_until = *this.deaf_until.lock();
             if deaf_until.is_some_and(|until| Instant::now() < until) {
-                return Err(LinkClosed("cut off".into()));
+                return Err(LinkClosed("network unreachable".into()));
             }
             if this.parted.lock().contains(&to) {
-                // The dial gets no answer and times out.
+                // The dial gets no response and times out.
                 tokio::time::sleep(SILENCE).await;
-                return Err(LinkClosed("cut off".into()));
+                return Err(LinkClosed("connection timed out".into()));
             }
+
             let inner = DOORS.with_borrow(|doors| match doors.get(&to) {
                 Some(door) => door(),
                 None => Err(LinkClosed(format!("node {to} is down"))),
@@ -208,18 +210,17 @@ impl Connection for SimConnection {
     fn open(&self) -> BoxFuture<'_, Result<Link, LinkClosed>> {
         Box::pin(async move {
             let Link { sender, receiver } = self.inner.open().await?;
-            let (delay, cut, [to, from]) = (self.delay, self.cut.clone(), self.directions.clone());
-            let (under_way, ended, lags_until) = (VecDeque::new(), None, self.lags_until.clone());
+            let [outbound, inbound] = self.directions.clone();
             Ok(Link {
-                sender: Box::new(LateSender { inner: sender, delay, direction: to }),
+                sender: Box::new(LateSender { inner: sender, delay: self.delay, direction: outbound }),
                 receiver: Box::new(LateReceiver {
                     inner: receiver,
-                    delay,
-                    direction: from,
-                    cut,
-                    lags_until,
-                    under_way,
-                    ended,
+                    delay: self.delay,
+                    direction: inbound,
+                    cut: self.cut.clone(),
+                    lags_until: self.lags_until.clone(),
+                    under_way: VecDeque::new(),
+                    ended: None,
                 }),
             })
         })
@@ -249,8 +250,8 @@ impl LinkSender for LateSender {
     }
 }
 
-/// A receiver that delivers a frame `delay` after taking it from the node's end of the link. If the client is waiting,
-/// that is `delay` after the node sent the frame. Frames that are sent together arrive together.
+/// A receiver that delivers a frame `delay` after taking it from the node's end of the stream. If the client is
+/// waiting, that is `delay` after the node sent the frame. Frames that are sent together arrive together.
 struct LateReceiver {
     inner: Box<dyn LinkReceiver>,
     delay: Duration,
@@ -259,7 +260,7 @@ struct LateReceiver {
     lags_until: Arc<Mutex<Option<Instant>>>,
     /// Frames in flight, in order, with the arrival times of their first and last bytes.
     under_way: VecDeque<(Range<Instant>, Frame)>,
-    /// The reason why the link closed, reported after the frames in flight.
+    /// The reason why the stream closed, reported after the frames in flight.
     ended: Option<LinkClosed>,
 }
 
@@ -273,8 +274,9 @@ impl LateReceiver {
             if let (None, Some(ended)) = (arrives, &self.ended) {
                 return Err(ended.clone());
             }
+
             let takes_more = self.ended.is_none() && self.under_way.len() < UNDER_WAY_MAX;
-            // Cancel-safe: a frame taken from the inner link stays in `under_way` until it is returned.
+            // Cancel-safe: a frame taken from the inner stream stays in `in_flight` until it is returned.
             tokio::select! {
                 biased;
                 taken = self.inner.receive(), if takes_more => match taken {
@@ -307,8 +309,8 @@ impl LinkReceiver for LateReceiver {
         self.under_way.front().is_some_and(|(comes, _)| comes.start <= Instant::now())
     }
 
-    /// Sets the gate (the admission check of incoming frames) on the inner link; it does not apply to frames already in
-    /// flight.
+    /// Sets the gate (the admission check of incoming frames) on the inner stream; it does not apply to frames already
+    /// in flight.
     fn set_gate(&mut self, gate: Gate) {
         self.inner.set_gate(gate);
     }
@@ -327,7 +329,7 @@ mod tests {
         Frame::new(n, Done {})
     }
 
-    /// Opens a link, and returns the client's connection, the node's connection, the client's end and the node's end.
+    /// Opens a stream, and returns the client's connection, the node's connection, the client's end and the node's end.
     async fn linked() -> (SimConnection, MemoryConnection, Link, Link) {
         let (inner, node) = memory_connection();
         let client = SimConnection {
@@ -368,16 +370,18 @@ mod tests {
         let begun = Instant::now();
         at_node.sender.send(vec![frame(1)]).await.unwrap();
         for _ in 0..3 {
-            timeout(SHORT, link.receiver.receive()).await.expect_err("it is under way");
+            timeout(SHORT, link.receiver.receive()).await.expect_err("the frame should still be in flight");
         }
+
         let second = Instant::now();
         at_node.sender.send(vec![frame(2)]).await.unwrap();
         drop(at_node);
+
         assert_eq!(link.receiver.receive().await.unwrap(), frame(1));
         assert!(took_one_delay(begun), "{:?}", begun.elapsed());
         assert_eq!(link.receiver.receive().await.unwrap(), frame(2));
         assert!(took_one_delay(second), "{:?}", second.elapsed());
-        link.receiver.receive().await.expect_err("the end comes behind all frames");
+        link.receiver.receive().await.expect_err("the stream should close after the last frame");
     }
 
     #[tokio::test(start_paused = true)]
@@ -385,13 +389,17 @@ mod tests {
         let (inner, node) = memory_connection();
         let directions = [(); 2].map(|()| Direction { rate: NonZeroU64::new(1_000_000), ..Direction::default() });
         let client = SimConnection { inner, delay: DELAY, directions, cut: Arc::default(), lags_until: Arc::default() };
-        let (mut one, mut other) = (client.open().await.unwrap(), client.open().await.unwrap());
-        let (mut node_one, mut node_other) = (node.accept().await.unwrap(), node.accept().await.unwrap());
+        let mut one = client.open().await.unwrap();
+        let mut other = client.open().await.unwrap();
+        let mut node_one = node.accept().await.unwrap();
+        let mut node_other = node.accept().await.unwrap();
+
         let begun = Instant::now();
         let large = || vec![frame(1).with_body(vec![vec![0; 500_000].into()])];
         node_one.sender.send(large()).await.unwrap();
         node_other.sender.send(large()).await.unwrap();
         let (a, b) = tokio::join!(one.receiver.receive(), other.receiver.receive());
+
         assert!(a.is_ok() && b.is_ok());
         assert!(
             (Duration::from_secs(1)..Duration::from_millis(1_020)).contains(&begun.elapsed()),
@@ -408,12 +416,14 @@ mod tests {
         let client = SimConnection { inner, delay: DELAY, directions, cut: Arc::default(), lags_until: Arc::default() };
         let mut link = client.open().await.unwrap();
         let mut at_node = node.accept().await.unwrap();
+
         timeout(SHORT, link.receiver.receive()).await.expect_err("nothing was sent");
         assert!(!link.receiver.is_arriving());
+
         at_node.sender.send(vec![frame(1).with_body(vec![vec![0; 5_000].into()])]).await.unwrap();
-        timeout(SHORT, link.receiver.receive()).await.expect_err("it is under way");
-        assert!(!link.receiver.is_arriving(), "it is on its way still");
-        timeout(DELAY, link.receiver.receive()).await.expect_err("it takes 5 s");
+        timeout(SHORT, link.receiver.receive()).await.expect_err("the frame should still be in flight");
+        assert!(!link.receiver.is_arriving(), "the first byte should not have arrived yet");
+        timeout(DELAY, link.receiver.receive()).await.expect_err("the frame should take 5 s to arrive");
         assert!(link.receiver.is_arriving());
         assert!(link.receiver.receive().await.is_ok());
         assert!(!link.receiver.is_arriving());
@@ -435,8 +445,8 @@ mod tests {
     async fn a_cut_takes_what_is_under_way() {
         let (client, _node, mut link, mut at_node) = linked().await;
         at_node.sender.send(vec![frame(1)]).await.unwrap();
-        timeout(SHORT, link.receiver.receive()).await.expect_err("it is under way");
-        client.cut("cut off");
-        assert_eq!(link.receiver.receive().await.unwrap_err().0, "cut off");
+        timeout(SHORT, link.receiver.receive()).await.expect_err("the frame should still be in flight");
+        client.cut("network unreachable");
+        assert_eq!(link.receiver.receive().await.unwrap_err().0, "network unreachable");
     }
 }

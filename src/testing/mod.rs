@@ -19,20 +19,20 @@
 //! use std::time::Duration;
 //!
 //! // #[test]
-//! fn an_order_outlives_its_leader() {
+//! fn order_survives_leader_power_loss() {
 //!     let read = TestCluster::builder().seed(7).run(|cluster| async move {
 //!         let client = cluster.client().await;
 //!         let orders: TopicName = "orders".parse().unwrap();
 //!         client.admin().create_topic(NewTopic::new(orders.clone())).await.unwrap();
 //!
-//!         // The leader loses power while the record is on its way; the producer sends again by itself.
+//!         // The leader loses power while the record is in flight; the producer retries automatically.
 //!         let leader = cluster.leader(&orders, 0).await;
 //!         let producer = client.producer().build();
 //!         let receipt = producer.send(Record::new(orders.clone(), "one")).await.unwrap();
 //!         cluster.lose_power(leader);
 //!         assert_eq!(receipt.await.unwrap().offset, Some(0));
 //!
-//!         // A minute passes at once. Then the node comes back with what its disk kept.
+//!         // A minute passes instantly. Then the node restarts from the data on its disk.
 //!         tokio::time::sleep(Duration::from_secs(60)).await;
 //!         cluster.start(leader).await;
 //!         let mut consumer = client.consumer().assign([(orders, 0, Position::Earliest)]).await.unwrap();
@@ -40,7 +40,7 @@
 //!     });
 //!     assert_eq!(read, 1);
 //! }
-//! # an_order_outlives_its_leader();
+//! # order_survives_leader_power_loss();
 //! ```
 //!
 //! **The service under test** takes a [`Client`](crate::client::Client) and runs beside the test as a task
@@ -52,9 +52,9 @@
 //!
 //! **Faults**: [`kill`](TestCluster::kill), [`lose_power`](TestCluster::lose_power) and [`start`](TestCluster::start)
 //! act on a node; [`partition`](TestCluster::partition), [`isolate`](TestCluster::isolate) and
-//! [`heal`](TestCluster::heal) on the links between nodes; [`deafen_clients`](TestCluster::deafen_clients) on the links
-//! to clients. Through [`disk`](TestCluster::disk) a node's disk fills up, stalls, fails a sync (the node stops, and
-//! [`stopped`](TestCluster::stopped) says why) or flips bits.
+//! [`heal`](TestCluster::heal) on the links between nodes; [`isolate_clients`](TestCluster::isolate_clients) on the
+//! links to clients. Through [`disk`](TestCluster::disk) a node's disk fills up, stalls, fails a sync (the node stops,
+//! and [`stopped`](TestCluster::stopped) returns the reason) or flips bits.
 //!
 //! **Many seeds** are tested by a loop around `run`: each seed gives another interleaving. A failed test shows its
 //! cluster's seed on standard error, and that seed alone reproduces the failure.
@@ -62,7 +62,7 @@
 //! **Replay.** All randomness comes from the seed, except the order in which tokio polls ready branches of `select!`:
 //! seeding that needs tokio built with `--cfg tokio_unstable`. [`REPLAYS`] says whether this build has the flag, and
 //! [`HOW_TO_REPLAY`] how to set it. Without it tests still run, but a seed reproduces a run only approximately. Each
-//! cluster says on standard error which case applies.
+//! cluster prints which case applies to standard error.
 //!
 //! **Invariant:** nothing here runs outside of the test's thread, sleeps in real time or touches a file or a socket.
 
@@ -85,8 +85,9 @@ pub use server::Server;
 pub const REPLAYS: bool = cfg!(tokio_unstable);
 
 /// Instructions for enabling [`REPLAYS`] in a build that lacks it.
-pub const HOW_TO_REPLAY: &str = "tokio has no seeded scheduler without `--cfg tokio_unstable`: put \
-    `[build]\nrustflags = [\"--cfg\", \"tokio_unstable\"]` into .cargo/config.toml and unset RUSTFLAGS, which would replace it";
+pub const HOW_TO_REPLAY: &str = "tokio's scheduler cannot be seeded without `--cfg tokio_unstable`; add \
+    `[build]\nrustflags = [\"--cfg\", \"tokio_unstable\"]` to .cargo/config.toml and unset RUSTFLAGS, which would \
+    override it";
 
 /// Builds a runtime with a paused clock and, with [`REPLAYS`], a seeded scheduler.
 ///

@@ -30,15 +30,16 @@ impl Certificates {
     /// # Panics
     /// When `cluster` is not a valid cluster name.
     pub fn new(cluster: &str, seed: u64, nodes: impl IntoIterator<Item = (NodeId, IpAddr)>) -> Self {
-        let authority = Authority::seeded(cluster, FOR_DAYS, seed).expect("the name of a cluster");
+        let authority = Authority::seeded(cluster, FOR_DAYS, seed).expect("invalid cluster name");
         let ca = authority.certificate_pem().to_owned();
         let issue = |(node, address): (NodeId, IpAddr)| {
-            let issued =
-                authority.issue_node(node, &[address.to_string()], FOR_DAYS).expect("an address is a good host");
+            let issued = authority
+                .issue_node(node, &[address.to_string()], FOR_DAYS)
+                .expect("an IP address should be a valid host");
             (node, Pem { ca: ca.clone(), certificate: issued.certificate_pem, key: issued.key_pem })
         };
         let nodes = nodes.into_iter().map(issue).collect();
-        Self { roots: authority.roots().expect("its own certificate is readable"), ca, nodes }
+        Self { roots: authority.roots().expect("the generated CA certificate should parse"), ca, nodes }
     }
 
     /// Returns a node's certificate, key and CA.
@@ -47,7 +48,7 @@ impl Certificates {
     /// If no certificate was issued for the node.
     pub fn of(&self, node: NodeId) -> Pem {
         let found = self.nodes.iter().find(|(of, _)| *of == node);
-        found.map(|(_, pem)| pem.clone()).unwrap_or_else(|| panic!("no certificate was made for node {node}"))
+        found.map(|(_, pem)| pem.clone()).unwrap_or_else(|| panic!("no certificate was issued for node {node}"))
     }
 
     /// The CA's certificate.
@@ -61,13 +62,14 @@ impl Certificates {
     /// # Panics
     /// If `address` is not an address of `host`.
     pub fn dialer(&self, env: &Env, host: &dyn Datagrams, address: IpAddr) -> Arc<QuicDialer> {
-        let socket = host.bind(SocketAddr::new(address, 0)).expect("the address of the host");
+        let socket =
+            host.bind(SocketAddr::new(address, 0)).expect("failed to bind to the address on the simulated host");
         let mut config = EndpointConfig::default();
         take_large_packets(&mut config);
         let socket = highwater_raft::env::Socket::Simulated(socket);
-        let endpoint = env.endpoint(config, None, socket).expect("a simulated socket is taken by any runtime");
-        let tls = tls::client_config(&self.roots, None).expect("its own CA is good");
+        let endpoint = env.endpoint(config, None, socket).expect("any runtime should accept a simulated socket");
+        let tls = tls::client_config(&self.roots, None).expect("the generated CA should be valid");
         let prepared = QuicDialer::over(endpoint, tls, |config| env.seed_dialling(config));
-        Arc::new(prepared.expect("the provider has what QUIC needs"))
+        Arc::new(prepared.expect("the crypto provider should support QUIC"))
     }
 }

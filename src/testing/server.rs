@@ -44,7 +44,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Makes a server with an empty disk; nothing runs on it.
+    /// Creates a server with an empty disk; nothing runs on it.
     pub fn new(config: Config, env: Env, limits: SimLimits, hub: Option<Hub>) -> Self {
         let disk = SimDisk::new(env.clone(), limits);
         Self { config, disk, env, tasks: TaskSet::default(), node: None, hub, last_outage: Outage::Killed }
@@ -58,7 +58,8 @@ impl Server {
             Outage::PowerLost => self.disk.restart_losing_unsynced(env.clone()),
         };
         (self.env, self.tasks) = (env.clone(), tasks);
-        let (id, boot) = (self.config.node.id, BootId(env.random_u64()));
+        let id = self.config.node.id;
+        let boot = BootId(env.random_u64());
         let builder = Node::builder(self.config.clone()).env(env).boot(boot).disk(self.disk.clone());
         match &self.hub {
             Some(hub) => builder.network(hub.join(id.into(), boot, &self.env)).native_address(format!("node-{id}")),
@@ -68,7 +69,8 @@ impl Server {
 
     /// Lets simulated clients reach the node that has started.
     pub fn serve(&mut self, node: Node) -> Rc<Node> {
-        let (id, node) = (self.config.node.id, Rc::new(node));
+        let id = self.config.node.id;
+        let node = Rc::new(node);
         let door = Rc::downgrade(&node);
         let closed = move || LinkClosed(format!("node {id} is down"));
         link::set_door(id.0, Some(Box::new(move || Ok(door.upgrade().ok_or_else(closed)?.local()))));

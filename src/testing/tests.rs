@@ -36,7 +36,10 @@ async fn read(client: &Client, records: usize) -> Vec<String> {
     let mut consumer = client.consumer().assign([(orders(), 0, Position::Earliest)]).await.unwrap();
     let mut read = Vec::new();
     while read.len() < records {
-        let polled = timeout(BOUND, consumer.poll(Duration::from_secs(1))).await.expect("it was acknowledged").unwrap();
+        let polled = timeout(BOUND, consumer.poll(Duration::from_secs(1)))
+            .await
+            .expect("acknowledged records should be readable")
+            .unwrap();
         read.extend(polled.iter().map(|record| String::from_utf8_lossy(record.value.as_deref().unwrap()).into_owned()));
     }
     read
@@ -47,6 +50,7 @@ fn a_leader_that_is_cut_off_gives_way_and_comes_back() {
     TestCluster::builder().seed(3).run(|cluster| async move {
         let (client, producer, leader) = begin(&cluster).await;
         assert_eq!(send(&producer, "one").await, Some(0));
+
         cluster.isolate(leader);
         assert_eq!(timeout(BOUND, send(&producer, "two")).await, Ok(Some(1)));
         let another = async {
@@ -54,7 +58,8 @@ fn a_leader_that_is_cut_off_gives_way_and_comes_back() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        timeout(BOUND, another).await.expect("the others elect one of them");
+        timeout(BOUND, another).await.expect("the other nodes should elect a new leader");
+
         cluster.heal();
         for node in cluster.nodes().filter(|node| *node != leader) {
             cluster.kill(node);
@@ -70,6 +75,7 @@ fn a_node_that_is_killed_while_it_starts_stays_down() {
     TestCluster::builder().seed(5).run(|cluster| async move {
         let (client, producer, leader) = begin(&cluster).await;
         assert_eq!(send(&producer, "one").await, Some(0));
+
         for outage in [TestCluster::kill, TestCluster::lose_power] {
             cluster.kill(leader);
             tokio::join!(cluster.start(leader), async { outage(&cluster, leader) });
@@ -77,6 +83,7 @@ fn a_node_that_is_killed_while_it_starts_stays_down() {
             assert!(cluster.node(leader).is_none());
             cluster.start(leader).await;
         }
+
         // With another node down, the restarted one is needed for a majority.
         let other = cluster.nodes().find(|node| *node != leader).unwrap();
         cluster.kill(other);
@@ -90,18 +97,21 @@ fn a_node_that_is_cut_off_hears_nobody_who_starts_later() {
     TestCluster::builder().seed(6).run(|cluster| async move {
         let (_client, producer, _) = begin(&cluster).await;
         send(&producer, "one").await;
-        let [one, two, three] = cluster.nodes().collect::<Vec<_>>()[..] else { panic!("there are three nodes") };
+        let [one, two, three] = cluster.nodes().collect::<Vec<_>>()[..] else { panic!("expected three nodes") };
+
         cluster.kill(two);
         cluster.isolate(one);
         cluster.start(two).await;
         tokio::time::sleep(Duration::from_secs(5)).await;
         cluster.kill(three);
+
         // Nodes 1 and 2 would be a majority.
         let mut receipt = producer.send(Record::new(orders(), "two")).await.unwrap();
         let early = timeout(BOUND, &mut receipt).await;
-        assert!(early.is_err(), "a majority took it: {early:?}");
+        assert!(early.is_err(), "the record was acknowledged without a majority: {early:?}");
+
         cluster.heal();
-        let acked = timeout(BOUND, receipt).await.expect("now they are one").unwrap();
+        let acked = timeout(BOUND, receipt).await.expect("the healed nodes should form a majority").unwrap();
         assert_eq!(acked.offset, Some(1));
     });
 }
@@ -111,11 +121,14 @@ fn all_lose_power_and_clients_are_cut_off_and_nothing_is_lost() {
     TestCluster::builder().seed(4).run(|cluster| async move {
         let (client, producer, _) = begin(&cluster).await;
         send(&producer, "one").await;
-        let (begun, began_ms) = (Instant::now(), cluster.now_ms());
+
+        let begun = Instant::now();
+        let began_ms = cluster.now_ms();
         cluster.deafen_clients(Duration::from_secs(2));
         assert_eq!(timeout(BOUND, send(&producer, "two")).await, Ok(Some(1)));
-        assert!(begun.elapsed() >= Duration::from_secs(2), "nobody could have heard of it before");
+        assert!(begun.elapsed() >= Duration::from_secs(2), "the send should wait until the isolation ends");
         assert_eq!(u128::from(cluster.now_ms() - began_ms), begun.elapsed().as_millis());
+
         cluster.nodes().for_each(|node| cluster.lose_power(node));
         assert!(cluster.nodes().all(|node| cluster.node(node).is_none()));
         for node in cluster.nodes() {
@@ -129,6 +142,7 @@ fn all_lose_power_and_clients_are_cut_off_and_nothing_is_lost() {
 fn a_node_whose_disk_fails_stops_and_says_why() {
     TestCluster::builder().seed(5).run(|cluster| async move {
         let (client, producer, leader) = begin(&cluster).await;
+
         cluster.disk(leader).fail_next_sync();
         assert_eq!(timeout(BOUND, send(&producer, "one")).await, Ok(Some(0)));
         let stopped = async {
@@ -136,11 +150,13 @@ fn a_node_whose_disk_fails_stops_and_says_why() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        timeout(BOUND, stopped).await.expect("it does not go on");
+        timeout(BOUND, stopped).await.expect("the node should stop");
+
         let why = cluster.stopped(leader).unwrap_or_default();
         assert!(why.contains("simulated sync failure"), "{why}");
+
         cluster.start(leader).await;
-        assert_eq!(cluster.stopped(leader), None, "that was its last life");
+        assert_eq!(cluster.stopped(leader), None, "a restart should clear the stop reason");
         assert_eq!(read(&client, 1).await, ["one"]);
     });
 }
@@ -151,10 +167,12 @@ async fn course(cluster: TestCluster) -> Vec<String> {
     let begun = Instant::now();
     let seen = RefCell::new(Vec::new());
     let note = |what: String| seen.borrow_mut().push(format!("{} µs: {what}", begun.elapsed().as_micros()));
+
     let (client, producer, leader) = begin(&cluster).await;
-    note(format!("node {leader} leads"));
+    note(format!("leader is node {leader}"));
     let builder = client.consumer().start(Position::Earliest).session(Duration::from_secs(2));
     let mut member = builder.subscribe("invoicing".parse().unwrap(), [orders()]).await.unwrap();
+
     let consume = async {
         let mut given = BTreeSet::new();
         while given.len() < 24 {
@@ -163,13 +181,16 @@ async fn course(cluster: TestCluster) -> Vec<String> {
                     for record in &records {
                         given.insert(record.offset);
                         let Delivery { offset, leader_epoch, timestamp, redelivered, .. } = record;
-                        note(format!("given {offset} of epoch {leader_epoch}, {timestamp} ms, again: {redelivered}"));
+                        note(format!(
+                            "received {offset}, epoch {leader_epoch}, {timestamp} ms, redelivered: {redelivered}"
+                        ));
                     }
                 }
                 Err(error) => note(error.to_string()),
             }
         }
     };
+
     let produce = async {
         for n in 0..24 {
             let leader = cluster.leader(&orders(), 0).await;
@@ -181,8 +202,9 @@ async fn course(cluster: TestCluster) -> Vec<String> {
                 20 => cluster.kill(leader),
                 _ => {}
             }
+
             let acked = producer.send(Record::new(orders(), "an order")).await.unwrap().await.unwrap();
-            note(format!("{n} at {:?} in {}, leader was {leader}", acked.offset, acked.leader_epoch));
+            note(format!("{n} acked at {:?} in epoch {}, leader was {leader}", acked.offset, acked.leader_epoch));
             cluster.heal();
             for node in cluster.nodes() {
                 note(format!("{node}: {:?}", cluster.stopped(node)));
@@ -190,7 +212,8 @@ async fn course(cluster: TestCluster) -> Vec<String> {
             }
         }
     };
-    timeout(2 * BOUND, async { tokio::join!(produce, consume) }).await.expect("every order is given");
+
+    timeout(2 * BOUND, async { tokio::join!(produce, consume) }).await.expect("every record should be delivered");
     seen.into_inner()
 }
 
@@ -200,18 +223,18 @@ fn a_seed_is_a_course_to_the_microsecond_with_all_that_goes_wrong() {
     let hash = |course: &[String]| digest(course.iter().map(String::as_bytes));
     let first = run(1);
     assert!(first.iter().any(|line| line.contains("simulated sync failure")), "{first:#?}");
-    assert_ne!(hash(&first), hash(&run(2)), "the seed decides");
+    assert_ne!(hash(&first), hash(&run(2)), "different seeds should give different traces");
     if REPLAYS {
         let again = run(1);
         let parts = first.iter().zip(&again).find(|(one, other)| one != other);
-        assert_eq!(hash(&first), hash(&again), "the same until {parts:?}");
+        assert_eq!(hash(&first), hash(&again), "traces diverge at {parts:?}");
     }
 }
 
 #[test]
 fn each_cluster_says_which_it_is_and_what_the_build_lacks() {
     let builder = TestCluster::builder().nodes(5).seed(9);
-    let which = "a simulated cluster of 5 nodes from seed 9";
+    let which = "simulated cluster of 5 nodes with seed 9";
     assert_eq!(builder.says(true), which);
     let lacking = builder.says(false);
     assert!(lacking.starts_with(which) && lacking.ends_with(HOW_TO_REPLAY), "{lacking}");
@@ -231,31 +254,34 @@ fn damage(cluster: &TestCluster, node: NodeId, value: &[u8]) {
             return disk.flip_bit(&path, at as u64, 2);
         }
     }
-    panic!("node {node} has it in no file");
+    panic!("record not found in any WAL file of node {node}");
 }
 
-/// Checks that clients are told when a partition is offline. Two of its three replicas are damaged: both followers if
-/// `leader_survives`, else the leader and a follower.
+/// Checks that clients get an error when a partition is offline. Two of its three replicas are damaged: both followers
+/// if `leader_survives`, else the leader and a follower.
 fn offline(seed: u64, leader_survives: bool) {
     TestCluster::builder().seed(seed).run(|cluster| async move {
         let (client, producer, leader) = begin(&cluster).await;
         for value in ["value 0", "value 1", "value 2", "value 3"] {
             send(&producer, value).await;
         }
+
         let at_end = || client.consumer().assign([(orders(), 0, Position::Latest)]);
         let mut waiting = at_end().await.unwrap();
         assert!(waiting.poll(Duration::from_secs(1)).await.unwrap().is_empty());
 
         let followers = cluster.nodes().filter(|node| *node != leader);
-        let damaged: Vec<_> = if leader_survives { followers.collect() } else { followers.take(1).chain([leader]).collect() };
+        let damaged: Vec<_> =
+            if leader_survives { followers.collect() } else { followers.take(1).chain([leader]).collect() };
         for node in &damaged {
             cluster.kill(*node);
         }
-        let under_way = producer.send(Record::new(orders(), "under way")).await.unwrap();
+        let under_way = producer.send(Record::new(orders(), "in flight")).await.unwrap();
         for node in &damaged {
             damage(&cluster, *node, b"value 1");
             cluster.start(*node).await;
         }
+
         let said = async {
             loop {
                 let topic = client.admin().describe_topic(&orders()).await.unwrap();
@@ -265,33 +291,50 @@ fn offline(seed: u64, leader_survives: bool) {
                 }
             }
         };
-        let mut said = timeout(BOUND, said).await.expect("the controller hears of the damage");
+        let mut said = timeout(BOUND, said).await.expect("the partition should be reported offline");
+
         said.damaged.sort_unstable();
         let mut expected = damaged.clone();
         expected.sort_unstable();
         assert_eq!(said.damaged, expected);
 
         let soon = Duration::from_secs(5);
-        let outcome = timeout(soon, under_way).await.expect("long before its delivery timeout");
+        let outcome = timeout(soon, under_way).await.expect("the send should fail before its delivery timeout");
         assert!(matches!(outcome, Err(ProduceError::Offline { .. })), "{outcome:?}");
+
         let receipt = producer.send(Record::new(orders(), "later")).await.unwrap();
-        let error = timeout(soon, receipt).await.expect("long before its delivery timeout").unwrap_err();
+        let error =
+            timeout(soon, receipt).await.expect("the send should fail before its delivery timeout").unwrap_err();
         assert!(matches!(error, ProduceError::Offline { maybe_appended: false, .. }), "{error:?}");
         let text = error.to_string();
-        assert!(text.contains("offline") && damaged.iter().all(|node| text.contains(&format!("node {node}"))), "{text}");
+        assert!(
+            text.contains("offline") && damaged.iter().all(|node| text.contains(&format!("node {node}"))),
+            "{text}"
+        );
         assert!(error.advice().contains("delete the topic and create it again"), "{}", error.advice());
 
-        let is_offline = |error: &ConsumeError| matches!(error, ConsumeError::Refused { refused, .. } if refused.code == Code::Offline);
+        let is_offline = |error: &ConsumeError| match error {
+            ConsumeError::Refused { refused, .. } => refused.code == Code::Offline,
+            _ => false,
+        };
         let error = waiting.poll(soon).await.unwrap_err();
         assert!(is_offline(&error), "{error:?}");
-        assert!(waiting.poll(soon).await.unwrap().is_empty(), "it is said once");
+        assert!(waiting.poll(soon).await.unwrap().is_empty(), "the error should be reported once");
         let error = at_end().await.unwrap().poll(soon).await.unwrap_err();
         assert!(is_offline(&error), "{error:?}");
-        let mut pushed = at_end().await.unwrap().listen(consumer::Credit::default(), |_: Delivery| std::future::ready(()));
-        let error = timeout(soon, pushed.failed()).await.expect("it is told");
+
+        let mut pushed =
+            at_end().await.unwrap().listen(consumer::Credit::default(), |_: Delivery| std::future::ready(()));
+        let error = timeout(soon, pushed.failed()).await.expect("the listener should fail");
         assert!(is_offline(&error), "{error:?}");
-        let listed = timeout(soon, client.admin().list_offsets(&orders(), Position::Latest)).await.expect("it is told");
-        assert!(matches!(&listed, Err(AdminError::Partition { refused, .. }) if refused.code == Code::Offline), "{listed:?}");
+
+        let listed = timeout(soon, client.admin().list_offsets(&orders(), Position::Latest))
+            .await
+            .expect("list_offsets should fail promptly");
+        assert!(
+            matches!(&listed, Err(AdminError::Partition { refused, .. }) if refused.code == Code::Offline),
+            "{listed:?}"
+        );
     });
 }
 
@@ -305,14 +348,14 @@ fn an_offline_partition_whose_leader_is_damaged_says_so() {
     offline(12, false);
 }
 
-/// Cuts clients off as soon as a node's metadata satisfies `seen`, which is before the client gets its answer.
+/// Cuts clients off as soon as a node's metadata satisfies `condition`, which is before the client gets its response.
 async fn cut_off_when(cluster: &TestCluster, seen: impl Fn(&Metadata) -> bool) {
     let changed = async {
         while !cluster.nodes().filter_map(|node| cluster.node(node)).any(|node| seen(&node.controller().metadata())) {
             tokio::time::sleep(Duration::from_micros(50)).await;
         }
     };
-    timeout(BOUND, changed).await.expect("it is done");
+    timeout(BOUND, changed).await.expect("the metadata should change");
     cluster.deafen_clients(Duration::from_millis(300));
 }
 
@@ -323,11 +366,14 @@ fn what_is_repeated_over_a_broken_connection_is_answered_as_the_first_time() {
         let admin = client.admin();
         let is_there = |metadata: &Metadata| metadata.topics.contains_key(&orders());
         let create = || admin.create_topic(NewTopic::new(orders()).partitions(3));
+
         let (made, ()) = tokio::join!(create(), cut_off_when(&cluster, is_there));
         assert_eq!(made.unwrap().partitions, 3);
         let error = create().await.unwrap_err();
-        assert_eq!(error.code(), Some(Code::TopicExists), "another request is another topic");
-        let (name, is_gone) = (orders(), |metadata: &Metadata| !is_there(metadata));
+        assert_eq!(error.code(), Some(Code::TopicExists), "a new request should not count as a retry");
+
+        let name = orders();
+        let is_gone = |metadata: &Metadata| !is_there(metadata);
         let (deleted, ()) = tokio::join!(admin.delete_topic(&name), cut_off_when(&cluster, is_gone));
         deleted.unwrap();
     });

@@ -27,9 +27,9 @@ pub(in crate::client) struct Group {
     pub(in crate::client) committed: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) delivered: BTreeMap<TopicPartition, u64>,
     pub(in crate::client) start: Option<Position>,
-    /// Default session time-out of the coordinator in milliseconds, for members that set none; absent: 10 s.
+    /// Default session timeout of the coordinator in milliseconds, for members that set none; absent: 10 s.
     pub(in crate::client) session_ms: Option<u32>,
-    /// Log of the group's events in words, which tests compare with what they expect.
+    /// Text log of the consumer group's events, which tests assert on.
     pub(in crate::client) story: Vec<String>,
 }
 
@@ -39,14 +39,14 @@ impl Group {
         self.target = assignments;
     }
 
-    /// Returns a name such as `member-1` from the member's place in `members`, since its real id is random.
+    /// Returns a name such as `member-1` from the member's index in `members`, since its real id is random.
     fn alias(&self, member: &MemberId) -> String {
         let place = self.members.iter().position(|m| m == member);
-        place.map_or_else(|| "a stranger".into(), |place| format!("member-{}", place + 1))
+        place.map_or_else(|| "unknown member".into(), |place| format!("member-{}", place + 1))
     }
 
     pub(super) fn join(&mut self, join: Join) -> Joined {
-        let named = join.member.expect("a client names itself");
+        let named = join.member.expect("the client should supply its member id");
         if !self.members.contains(&named) {
             self.members.push(named.clone());
         }
@@ -57,8 +57,8 @@ impl Group {
         Joined { member: named, session_ms, created: false, start }
     }
 
-    /// Handles a heartbeat; returns an answer if the member's generation is not the current one. `arrives` is false
-    /// when a waiting heartbeat is only checked again.
+    /// Handles a heartbeat; returns a response if the member's generation is not the current one. `is_new_request` is
+    /// false when a parked heartbeat is only checked again.
     pub(super) fn heartbeat(
         &mut self,
         heartbeat: &Heartbeat,
@@ -66,14 +66,16 @@ impl Group {
     ) -> Result<Option<HeartbeatAnswer>, Refused> {
         let member = &heartbeat.member;
         if !self.members.contains(member) {
-            return Err(Refused::new(Code::UnknownMember, "who is that?"));
+            return Err(Refused::new(Code::UnknownMember, "unknown member"));
         }
+
         if arrives {
             for OwnedPartition { topic, partition, delivered } in &heartbeat.owned {
                 if *delivered > 0 {
                     self.delivered.insert(TopicPartition { topic: *topic, partition: *partition }, *delivered);
                 }
             }
+
             if heartbeat.generation.0 == self.generation {
                 let owns = |at: &TopicPartition| {
                     heartbeat.owned.iter().any(|o| (o.topic, o.partition) == (at.topic, at.partition))
@@ -83,15 +85,17 @@ impl Group {
                     self.owner.iter().filter(|(at, owner)| *owner == member && !owns(at)).map(|(at, _)| *at).collect();
                 for at in given_up.into_iter().filter(|at| !target.iter().any(|(_, t)| t == at)) {
                     let who = self.alias(member);
-                    self.story.push(format!("{who} gave up {} at {:?}", at.partition, self.committed.get(&at)));
+                    self.story.push(format!("{who} released {} at {:?}", at.partition, self.committed.get(&at)));
                     self.owner.remove(&at);
                     self.generation += 1;
                 }
             }
         }
+
         if heartbeat.generation.0 == self.generation {
             return Ok(None);
         }
+
         let mut assigned = Vec::new();
         for (name, at) in self.target.get(member).cloned().unwrap_or_default() {
             let owner = self.owner.entry(at).or_insert_with(|| {
@@ -133,9 +137,10 @@ impl Group {
         let mut refused = Vec::new();
         if let Some(member) = &commit.member {
             let last = self.commits.entry(member.clone()).or_default();
-            assert!(commit.n >= *last, "{member} made commit {} after commit {last}", commit.n);
+            assert!(commit.n >= *last, "{member} sent commit {} after commit {last}", commit.n);
             *last = commit.n;
         }
+
         for (i, offset) in commit.offsets.iter().enumerate() {
             let at = TopicPartition { topic: offset.topic, partition: offset.partition };
             if commit.member.is_some() && self.owner.get(&at) != commit.member.as_ref() {

@@ -1,5 +1,5 @@
-//! A simulated network line of limited bandwidth, which carries one record batch at a time in each direction. Frames
-//! without records do not wait, since the links (streams) of a real connection are interleaved.
+//! A simulated network path of limited bandwidth, which carries one record batch at a time in each direction. Frames
+//! without records do not wait, since the streams of a real connection are interleaved.
 
 use crate::{
     client::pool::lock,
@@ -21,7 +21,7 @@ impl Line {
         Arc::new(Self { bytes_per_second, free_at: Mutex::new(Instant::now()) })
     }
 
-    /// Queues these frames behind all earlier ones, and returns the time at which they arrive.
+    /// Queues these frames after all earlier ones, and returns the time at which they arrive.
     fn through(&self, frames: &[Frame]) -> Instant {
         let bytes: usize = frames.iter().flat_map(|frame| &frame.body).map(bytes::Bytes::len).sum();
         if bytes == 0 {
@@ -34,7 +34,7 @@ impl Line {
     }
 }
 
-/// A connection with limited bandwidth: a `Line` for each direction.
+/// A connection with limited bandwidth: a `Throttle` for each direction.
 pub(super) struct Slow {
     pub(super) inner: Arc<dyn Connection>,
     pub(super) up: Arc<Line>,
@@ -96,7 +96,7 @@ impl LinkReceiver for SlowReceiver {
                 }
             };
             sleep_until(at).await;
-            Ok(self.coming.take().expect("it was there a moment ago").0)
+            Ok(self.coming.take().expect("a frame should be in flight").0)
         })
     }
 

@@ -31,7 +31,7 @@ use tokio::{sync::watch, time::Instant};
 #[derive(Clone)]
 pub(super) struct World {
     pub(super) state: Arc<Mutex<State>>,
-    /// Counter that rises with each change that a parked request may wait for.
+    /// Counter that is incremented on each change that a parked request may wait for.
     pub(super) moved: Arc<watch::Sender<u64>>,
     connections: Arc<Mutex<BTreeMap<NodeId, Vec<Arc<MemoryConnection>>>>>,
 }
@@ -63,17 +63,17 @@ impl World {
     /// Closes all connections of a node.
     pub(super) fn cut(&self, node: u32) {
         for connection in lock(&self.connections).remove(&NodeId(node)).unwrap_or_default() {
-            connection.close("cut by the test");
+            connection.close("closed by the test");
         }
     }
 
-    /// Makes a node silent: new dials hang, requests get no answer, and its connections stay open, so clients see no
+    /// Makes a node silent: new dials hang, requests get no response, and its connections stay open, so clients see no
     /// error.
     pub(super) fn silence(&self, node: u32) {
         self.with(|state| state.silent.insert(NodeId(node)));
     }
 
-    /// Makes a silenced node answer again, on new connections.
+    /// Makes a silenced node respond again, on new connections.
     pub(super) fn restore(&self, node: u32) {
         self.with(|state| state.silent.remove(&NodeId(node)));
         self.cut(node);
@@ -92,16 +92,19 @@ impl Dialer for World {
         Box::pin(async move {
             let (way, line) = world.with(|state| (state.dial, state.line));
             tokio::time::sleep(way).await;
+
             if lock(&world.state).silent.contains(&node) {
                 return std::future::pending().await;
             }
             if lock(&world.state).down.contains(&node) {
                 return Err(LinkClosed("connection refused".into()));
             }
+
             let (ours, theirs) = memory_connection();
             let theirs = Arc::new(theirs);
             lock(&world.connections).entry(node).or_default().push(theirs.clone());
             drop(tokio::spawn(serve::serve(world, node, theirs)));
+
             let ours: Arc<dyn Connection> = Arc::new(ours);
             Ok(match line.map(Line::new) {
                 Some(up) => Arc::new(Slow { inner: ours, up, down: Line::new(line.unwrap_or(1)) }),

@@ -1,4 +1,4 @@
-//! Server side of the fake cluster in the client's tests: answers the requests on a node's connections.
+//! Server side of the fake cluster in the client's tests: handles the requests on a node's connections.
 
 use super::{Fault, World, state::State};
 use crate::{
@@ -29,6 +29,7 @@ async fn serve_link(world: World, node: NodeId, connection: Arc<MemoryConnection
         if lock(&world.state).silent.contains(&node) {
             return std::future::pending().await;
         }
+
         let body = frame.body();
         let is_unready = lock(&world.state).unready.contains(&node);
         let answer = match frame.message {
@@ -51,10 +52,12 @@ async fn serve_link(world: World, node: NodeId, connection: Arc<MemoryConnection
             Message::Heartbeat(heartbeat) => Some((heartbeat_answer(&world, node, &heartbeat).await, Vec::new())),
             message => Some((answer(&world, node, message), Vec::new())),
         };
+
         let Some((message, body)) = answer else { continue };
         if lock(&world.state).silent.contains(&node) {
             return std::future::pending().await;
         }
+
         let parts = body.iter().flat_map(|batch| [batch.slice(..16), batch.slice(16..)]);
         let body = parts.collect();
         if link.sender.send(vec![Frame { correlation: frame.correlation, message, body }]).await.is_err() {
@@ -121,11 +124,13 @@ async fn heartbeat_answer(world: &World, node: NodeId, heartbeat: &crate::api::H
             }
             state.groups.entry(heartbeat.group.clone()).or_default().heartbeat(heartbeat, arrives)
         };
+
         if arrives {
             world.moved.send_modify(|n| *n += 1);
             moved.mark_unchanged();
         }
         arrives = false;
+
         match outcome {
             Err(refused) => return refused.into(),
             Ok(Some(answer)) => return answer.into(),
@@ -158,11 +163,13 @@ async fn produced(
         state.seen.push((at, node, sequence));
         state.faults.pop_front().unwrap_or(Fault::None)
     });
+
     let append = |state: &mut State| match state.produce(at, node, body.clone()) {
         Ok(produced) => produced.into(),
         Err(refused) => Message::from(refused),
     };
     let refuse = |code: Code| Message::from(Refused::new(code, format!("scripted: {code:?}")));
+
     let message = match fault {
         Fault::None => world.with(append),
         Fault::Refuse(code) => refuse(code),
@@ -172,11 +179,11 @@ async fn produced(
         }
         Fault::AppendAndCut => {
             let _ = world.with(append);
-            connection.close("cut after the append");
+            connection.close("connection closed after the append");
             return None;
         }
         Fault::Cut => {
-            connection.close("cut before the append");
+            connection.close("connection closed before the append");
             return None;
         }
         Fault::Delay(delay) => {
@@ -213,16 +220,18 @@ fn read(
         high_watermark: 0,
         bytes: 0,
     };
+
     let Some(part) = state.parts.get(&at).filter(|_| said.refused.is_none()) else { return Some((said, Vec::new())) };
     (said.log_start, said.high_watermark) = (part.start, part.known.unwrap_or(part.end));
     if wanted.offset > said.high_watermark {
-        said.refused = Some(Refused::new(Code::NotReady, "above the watermark"));
+        said.refused = Some(Refused::new(Code::NotReady, "offset above the high watermark"));
         return Some((said, Vec::new()));
     }
     if wanted.offset < part.start {
-        said.refused = Some(Refused::new(Code::OffsetOutOfRange, "gone"));
+        said.refused = Some(Refused::new(Code::OffsetOutOfRange, "offset below the log start"));
         return Some((said, Vec::new()));
     }
+
     let batches = part.read(wanted.offset, bytes_max);
     if batches.is_empty() {
         return None;
@@ -239,6 +248,7 @@ async fn fetched(world: &World, node: NodeId, fetch: Fetch) -> (Fetched, Vec<Byt
         state.fetches.push((node, fetch.partitions.iter().map(|p| (p.partition, p.offset)).collect()));
         state.fetch_bytes_max = state.fetch_bytes_max.max(fetch.bytes_max);
     }
+
     loop {
         moved.mark_unchanged();
         let mut out = Fetched::default();
@@ -254,6 +264,7 @@ async fn fetched(world: &World, node: NodeId, fetch: Fetch) -> (Fetched, Vec<Byt
                 break;
             }
         }
+
         if !out.partitions.is_empty() || Instant::now() >= deadline {
             return (out, body);
         }
@@ -270,19 +281,22 @@ impl Drop for Subscribed {
     }
 }
 
-/// Serves a push subscription: delivers records within the credit (records and bytes) that the client grants, and notes
-/// the largest unused record credit in `credit_out_max`.
+/// Serves a push subscription: delivers records within the credit (records and bytes) that the client grants, and
+/// records the largest unused record credit in `unused_credit_max`.
 async fn push(world: World, node: NodeId, mut link: Link, subscribe: Subscribe) {
     world.with(|state| (state.subscriptions, state.subscribed) = (state.subscriptions + 1, state.subscribed + 1));
     let _subscribed = Subscribed(world.clone());
     let is_silent = || lock(&world.state).silent.contains(&node);
+
     let mut moved = world.moved.subscribe();
-    let (mut records, mut bytes) = (u64::from(subscribe.records), u64::from(subscribe.bytes));
+    let mut records = u64::from(subscribe.records);
+    let mut bytes = u64::from(subscribe.bytes);
     let mut wanted = subscribe.partitions;
     loop {
         if is_silent() {
             return std::future::pending().await;
         }
+
         moved.mark_unchanged();
         let mut sent = false;
         let mut refused = Vec::new();
@@ -297,12 +311,14 @@ async fn push(world: World, node: NodeId, mut link: Link, subscribe: Subscribe) 
                 }
                 continue;
             }
+
             let batch = crate::batch::Batch::parse(batches[0].clone()).unwrap();
             let left = batch.header().base_offset.unsigned_abs() + u64::from(batch.count()) - want.offset;
             let take = left.min(records);
             if take == 0 || bytes < u64::from(said.bytes) {
                 continue;
             }
+
             (records, bytes) = (records - take, bytes - u64::from(said.bytes));
             want.offset += take;
             sent = true;
@@ -312,10 +328,12 @@ async fn push(world: World, node: NodeId, mut link: Link, subscribe: Subscribe) 
                 return;
             }
         }
+
         wanted.retain(|want| !refused.contains(&(want.topic, want.partition)));
         if sent {
             continue;
         }
+
         tokio::select! {
             frame = link.receiver.receive() => match frame.map(|frame| frame.message) {
                 Ok(Message::Grant(grant)) => {

@@ -12,24 +12,24 @@ use std::{
     time::Duration,
 };
 
-/// A fault that hits the next produce request, once.
+/// A fault that affects the next produce request, once.
 #[derive(Clone, Debug)]
 pub(in crate::client) enum Fault {
     /// The request is handled normally; this lets a script place a fault on a later request.
     None,
-    /// The batch is refused with this code, and not appended.
+    /// The batch is rejected with this code, and not appended.
     Refuse(Code),
-    /// The batch is appended, yet the answer is a refusal with this code.
+    /// The batch is appended, but the response is an error with this code.
     AppendAndRefuse(Code),
-    /// The batch is appended, and the connection breaks before the answer.
+    /// The batch is appended, and the connection breaks before the response.
     AppendAndCut,
     /// The connection breaks before the batch is appended.
     Cut,
-    /// The node waits this long before it appends the batch and answers.
+    /// The node waits this long before it appends the batch and responds.
     Delay(Duration),
-    /// The batch is appended, leadership moves to the node with this id, and the answer is `OutcomeUnknown`.
+    /// The batch is appended, leadership moves to the node with this id, and the response is `OutcomeUnknown`.
     AppendAndMove(u32),
-    /// Leadership moves to the given node, and the former leader refuses the batch.
+    /// Leadership moves to the given node, and the former leader rejects the batch.
     Move(u32),
 }
 
@@ -37,12 +37,12 @@ pub(in crate::client) enum Fault {
 pub(in crate::client) struct State {
     pub(in crate::client) nodes: u32,
     pub(in crate::client) silent: BTreeSet<NodeId>,
-    /// Whether metadata requests are answered at once, without waiting for a change.
+    /// Whether metadata requests get a response immediately, without waiting for a change.
     pub(in crate::client) hasty: bool,
     pub(in crate::client) down: BTreeSet<NodeId>,
-    /// Nodes that have just started, and refuse all requests but `Hello`.
+    /// Nodes that have just started, and reject all requests but `Hello`.
     pub(in crate::client) unready: BTreeSet<NodeId>,
-    /// Nodes that answer a look-up of a group's coordinator without naming a node.
+    /// Nodes that return no node when asked for a consumer group's coordinator.
     pub(in crate::client) without_coordinator: BTreeSet<NodeId>,
     /// Nodes that report another cluster id in their handshake.
     pub(in crate::client) foreign: BTreeSet<NodeId>,
@@ -57,7 +57,7 @@ pub(in crate::client) struct State {
     pub(in crate::client) faults: VecDeque<Fault>,
     /// Partition, receiving node and base sequence number of each produce request, in the order of arrival.
     pub(in crate::client) seen: Vec<(TopicPartition, NodeId, u32)>,
-    /// Number of batches that were refused as too large.
+    /// Number of batches that were rejected as too large.
     pub(in crate::client) too_large: u32,
     pub(in crate::client) fetches: Vec<(NodeId, Vec<(u32, u64)>)>,
     pub(in crate::client) fetch_bytes_max: u32,
@@ -73,7 +73,7 @@ pub(in crate::client) struct State {
     pub(in crate::client) subscribed: u32,
     /// Number of records that push subscriptions have delivered.
     pub(in crate::client) pushed: u64,
-    /// Partitions whose leader refuses all requests, each with the error code that it answers.
+    /// Partitions whose leader rejects all requests, each with the error code that it returns.
     pub(in crate::client) refusing: BTreeMap<TopicPartition, Code>,
 }
 
@@ -86,8 +86,8 @@ pub(in crate::client) struct Part {
     pub(in crate::client) log: Vec<(u64, Batch)>,
     pub(in crate::client) start: u64,
     pub(in crate::client) end: u64,
-    /// Stale high watermark that a new leader reports in fetch answers, until an offset look-up makes it learn the real
-    /// end.
+    /// Stale high watermark that a new leader reports in fetch responses, until an offset lookup makes it learn the
+    /// real end.
     pub(in crate::client) known: Option<u64>,
     pub(in crate::client) producers: BTreeMap<(ProducerId, u16), VecDeque<Appended>>,
 }
@@ -177,7 +177,8 @@ impl State {
             partitions: (0..*partitions)
                 .map(|partition| {
                     let at = TopicPartition { topic: *id, partition };
-                    let (part, offline) = (&self.parts[&at], self.offline.contains(&at));
+                    let part = &self.parts[&at];
+                    let offline = self.offline.contains(&at);
                     let leader = (!self.silent.contains(&part.leader) && !offline).then_some(part.leader);
                     PartitionMetadata { leader, leader_epoch: part.epoch, offline, ..PartitionMetadata::default() }
                 })
@@ -205,7 +206,7 @@ impl State {
         (part.leader != node).then(|| Refused {
             leader: Some(part.leader),
             leader_epoch: part.epoch,
-            ..Refused::new(Code::NotLeader, format!("node {} leads", part.leader))
+            ..Refused::new(Code::NotLeader, format!("the leader is node {}", part.leader))
         })
     }
 
@@ -223,7 +224,7 @@ impl State {
         batch.check_produced().unwrap();
         if self.batch_bytes_max(at.topic).is_some_and(|most| batch.bytes().len() > most) {
             self.too_large += 1;
-            return Err(Refused::new(Code::BatchTooLarge, "over the topic's max.batch.bytes"));
+            return Err(Refused::new(Code::BatchTooLarge, "batch exceeds the topic's max.batch.bytes"));
         }
         self.parts.get_mut(&at).unwrap().produce(batch)
     }
@@ -239,6 +240,7 @@ impl Part {
             voters: 3,
             ..Produced::default()
         };
+
         if let Some(producer) = batch.producer() {
             let known = self.producers.get(&(producer.id, producer.epoch));
             let next =
@@ -249,19 +251,22 @@ impl Part {
                 (produced.base_offset, produced.duplicate) = (Some(*base), true);
                 return Ok(produced);
             }
+
             if known.is_none() && producer.sequence != 0 {
-                return Err(Refused::new(Code::UnknownProducer, "who is that?"));
+                return Err(Refused::new(Code::UnknownProducer, "unknown producer"));
             }
             if producer.sequence != next {
-                let text = format!("sequence {} where {next} was expected", producer.sequence);
+                let text = format!("invalid sequence {}: expected {next}", producer.sequence);
                 return Err(Refused::new(Code::OutOfOrderSequence, text));
             }
+
             let last = self.producers.entry((producer.id, producer.epoch)).or_default();
             last.push_back((producer.sequence, count, self.end));
             if last.len() > 5 {
                 last.pop_front();
             }
         }
+
         self.push(batch);
         Ok(produced)
     }

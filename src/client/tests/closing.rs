@@ -1,4 +1,4 @@
-//! Tests of a client that is closed while requests are under way, or whose background tasks are aborted.
+//! Tests of a client that is closed while requests are in flight, or whose background tasks are aborted.
 
 use crate::{
     client::{
@@ -22,10 +22,12 @@ async fn a_connection_that_is_made_while_the_client_is_closed_is_closed_too() {
     let client = world.client().await;
     client.nodes().await.unwrap();
     let cluster = client.inner.cluster.clone();
+
     let dialling = async { cluster.connection(NodeId(2)).await.map(drop) };
     let (made, ()) = tokio::join!(dialling, async { client.close() });
+
     assert_eq!(made, Err(RequestError::Closed));
-    assert_eq!(client.stats().connections, 2, "it was under way");
+    assert_eq!(client.stats().connections, 2, "the dial should have been in progress");
     assert_eq!(cluster.connection(NodeId(2)).await.err(), Some(RequestError::Closed));
 }
 
@@ -68,14 +70,16 @@ async fn whoever_waits_is_told_when_the_clients_tasks_are_gone() {
     let mut alone = client.consumer().assign([(topic.clone(), 0, Position::Latest)]).await.unwrap();
     let mut member = client.consumer().subscribe("g".parse().unwrap(), [topic.clone()]).await.unwrap();
     assert_eq!(alone.poll(SOON).await, Ok(Vec::new()));
+
     world.silence(1);
     let receipt = producer.send(record()).await.unwrap();
     tokio::time::sleep(SOON).await;
     lock(&host.tasks).iter().for_each(AbortHandle::abort);
-    timeout(SOON, receipt).await.expect("it has its outcome").unwrap_err();
+
+    timeout(SOON, receipt).await.expect("the receipt should resolve").unwrap_err();
     assert_eq!(timeout(SOON, producer.send(record())).await.unwrap().err(), Some(SendError::Closed));
     assert_eq!(timeout(SOON, producer.close()).await.unwrap(), Ok(()));
-    assert!(timeout(SOON, alone.next()).await.expect("it ends").is_none());
+    assert!(timeout(SOON, alone.next()).await.expect("the stream should end").is_none());
     assert_eq!(timeout(SOON, member.poll(SOON * 2)).await.unwrap(), Err(ConsumeError::Closed));
     timeout(SOON, member.close()).await.unwrap().unwrap_err();
     assert_eq!(timeout(SOON, client.nodes()).await.unwrap(), Err(RequestError::Closed));
@@ -95,7 +99,7 @@ async fn a_member_ends_with_any_of_its_tasks() {
         assert_eq!(member.poll(SOON).await, Ok(Vec::new()));
         assert_eq!(lock(&host.tasks).len(), 4);
         lock(&host.tasks)[nth].abort();
-        assert!(timeout(SOON, member.next()).await.expect("it ends").is_none(), "{nth}");
+        assert!(timeout(SOON, member.next()).await.expect("the stream should end").is_none(), "{nth}");
     }
 }
 
@@ -111,6 +115,7 @@ async fn a_listener_goes_on_when_a_task_that_takes_its_records_falls() {
         lock(&into).push(delivery.offset);
         std::future::ready(())
     });
+
     for nth in 0..2 {
         world.with(|state| state.append(&topic, 0, &["x"]));
         tokio::time::sleep(SOON).await;

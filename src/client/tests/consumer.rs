@@ -1,4 +1,4 @@
-//! Tests of consumers outside of a group, which are given their partitions or topics directly.
+//! Tests of consumers outside of a consumer group, which are assigned their partitions or topics directly.
 
 use crate::{
     batch::{Compression, RecordHeader},
@@ -29,7 +29,7 @@ async fn take(consumer: &mut Consumer, n: usize) -> Vec<Delivery> {
     let mut given = Vec::new();
     while given.len() < n {
         let more = consumer.poll(LONG).await.unwrap();
-        assert!(!more.is_empty(), "{} of {n} came", given.len());
+        assert!(!more.is_empty(), "received only {} of {n} records", given.len());
         given.extend(more);
     }
     assert_eq!(given.len(), n);
@@ -43,6 +43,7 @@ async fn reads_in_order_and_waits_at_the_end() {
     world.with(|state| (0..3).for_each(|p| state.append(&topic, p, &["a", "b", "c"])));
     let client = world.client().await;
     let mut consumer = reader(&client, &topic, 3, Position::Earliest).await;
+
     let given = take(&mut consumer, 9).await;
     for partition in 0..3 {
         let of: Vec<_> = given.iter().filter(|d| d.partition == partition).map(|d| (d.offset, value(d))).collect();
@@ -52,7 +53,7 @@ async fn reads_in_order_and_waits_at_the_end() {
     let begun = Instant::now();
     assert_eq!(consumer.poll(Duration::from_secs(30)).await.unwrap(), []);
     assert_eq!(begun.elapsed().as_secs(), 30);
-    // One long poll per node and second while nothing comes.
+    // One long poll per node and second while the topic is idle.
     assert!(client.stats().fetch_requests < 3 * 33, "{:?}", client.stats());
 
     let begun = Instant::now();
@@ -73,16 +74,19 @@ async fn starts_where_it_is_told() {
     let topic = world.topic("t", 1);
     world.with(|state| state.append(&topic, 0, &["0", "1", "2", "3", "4"]));
     let client = world.client().await;
+
     let mut consumer = reader(&client, &topic, 1, Position::Offset(3)).await;
     assert_eq!(take(&mut consumer, 2).await[0].offset, 3);
     consumer.seek(&topic, 0, Position::Offset(1)).unwrap();
     assert_eq!(take(&mut consumer, 4).await[0].offset, 1);
     consumer.seek(&topic, 0, Position::Earliest).unwrap();
     assert_eq!(take(&mut consumer, 5).await[0].offset, 0);
+
     let mut latest = reader(&client, &topic, 1, Position::Latest).await;
     assert_eq!(latest.poll(Duration::from_secs(1)).await.unwrap(), []);
     world.with(|state| state.append(&topic, 0, &["5"]));
     assert_eq!(take(&mut latest, 1).await[0].offset, 5);
+
     let unknown = client.consumer().assign([(topic.clone(), 1, Position::Earliest)]).await.err();
     assert_eq!(unknown, Some(ConsumeError::UnknownPartition { topic, partition: 1 }));
 }
@@ -93,10 +97,12 @@ async fn a_paused_partition_gives_nothing_and_the_others_go_on() {
     let topic = world.topic("t", 2);
     let client = world.client().await;
     let mut consumer = reader(&client, &topic, 2, Position::Earliest).await;
+
     consumer.pause(&topic, 0).unwrap();
     world.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["x", "y"])));
     assert!(take(&mut consumer, 2).await.iter().all(|d| d.partition == 1));
     assert_eq!(consumer.poll(Duration::from_secs(1)).await.unwrap(), []);
+
     consumer.resume(&topic, 0).unwrap();
     assert!(take(&mut consumer, 2).await.iter().all(|d| d.partition == 0));
     assert!(matches!(consumer.pause(&topic, 7), Err(ConsumeError::NotAssigned { .. })));
@@ -108,6 +114,7 @@ async fn follows_leaders_through_moves_cuts_and_silence() {
     let topic = world.topic("t", 2);
     let client = world.client().await;
     let mut consumer = reader(&client, &topic, 2, Position::Earliest).await;
+
     let mut expected = 0;
     for round in 0..6u32 {
         match round {
@@ -122,6 +129,7 @@ async fn follows_leaders_through_moves_cuts_and_silence() {
             5 => world.restore(3),
             _ => {}
         }
+
         world.with(|state| state.append(&topic, 0, &["x", "y"]));
         let begun = Instant::now();
         let given = take(&mut consumer, 2).await;
@@ -129,6 +137,7 @@ async fn follows_leaders_through_moves_cuts_and_silence() {
         assert!(begun.elapsed() < Duration::from_millis(2_500), "round {round}: {:?}", begun.elapsed());
         expected += 2;
     }
+
     let stats = client.stats();
     assert!(stats.fetch_refused_not_leader > 0, "{stats:?}");
     assert_eq!((stats.refused_twice, stats.sent_after_refusal), (0, 0), "{stats:?}");
@@ -141,6 +150,7 @@ async fn what_retention_took_is_handled_as_asked() {
     for n in 0..10 {
         world.with(|state| state.append(&topic, 0, &[&n.to_string()]));
     }
+
     let start = |state: &mut crate::client::testing::State| {
         let at = state.at(&topic, 0);
         let part = state.parts.get_mut(&at).unwrap();
@@ -148,20 +158,24 @@ async fn what_retention_took_is_handled_as_asked() {
         part.log.retain(|(base, _)| *base >= 4);
     };
     world.with(start);
+
     let client = world.client().await;
-    let at = |policy| client.consumer().out_of_range(policy).assign([(topic.clone(), 0, Position::Offset(2))]);
+    let with_policy = |policy| client.consumer().out_of_range(policy).assign([(topic.clone(), 0, Position::Offset(2))]);
     let removed = Notice::Removed { topic: topic.clone(), partition: 0, offsets: 2..4 };
-    let mut earliest = at(OutOfRange::Earliest).await.unwrap();
+
+    let mut earliest = with_policy(OutOfRange::Earliest).await.unwrap();
     assert_eq!(take(&mut earliest, 6).await[0].offset, 4);
     assert_eq!(earliest.notices(), std::slice::from_ref(&removed));
-    assert_eq!(earliest.notices(), [], "it is said once");
-    let mut latest = at(OutOfRange::Latest).await.unwrap();
+    assert_eq!(earliest.notices(), [], "the notice should be reported once");
+
+    let mut latest = with_policy(OutOfRange::Latest).await.unwrap();
     assert_eq!(latest.poll(Duration::from_secs(1)).await.unwrap(), []);
     assert_eq!(latest.notices(), [removed]);
     assert_eq!(client.stats().records_removed, 4);
     world.with(|state| state.append(&topic, 0, &["10"]));
     assert_eq!(take(&mut latest, 1).await[0].offset, 10);
-    let mut failing = at(OutOfRange::Error).await.unwrap();
+
+    let mut failing = with_policy(OutOfRange::Error).await.unwrap();
     let error = failing.poll(LONG).await.unwrap_err();
     assert_eq!(error.to_string(), "t/0 begins at offset 4, offset 2 is gone");
     assert_eq!(failing.poll(Duration::from_secs(1)).await.unwrap(), []);
@@ -176,16 +190,19 @@ async fn a_position_above_the_end_is_handled_as_asked() {
     world.with(|state| state.append(&topic, 0, &["0", "1", "2"]));
     let client = world.client().await;
     let at = |policy| client.consumer().out_of_range(policy).assign([(topic.clone(), 0, Position::Offset(9))]);
+
     let mut failing = at(OutOfRange::Error).await.unwrap();
     let error = failing.poll(LONG).await.unwrap_err();
     assert_eq!(error.to_string(), "t/0 ends at offset 3, offset 9 is not there yet");
     assert_eq!(failing.poll(LONG).await.unwrap(), []);
-    assert_eq!(world.with(|state| state.questions.clone()), [Position::Offset(9)], "it is asked once");
+    assert_eq!(world.with(|state| state.questions.clone()), [Position::Offset(9)], "expected one offset query");
     assert_eq!(client.stats().fetch_requests, 1);
     failing.seek(&topic, 0, Position::Offset(2)).unwrap();
     assert_eq!(take(&mut failing, 1).await[0].offset, 2);
+
     let mut earliest = at(OutOfRange::Earliest).await.unwrap();
     assert_eq!(take(&mut earliest, 3).await[0].offset, 0);
+
     let mut latest = at(OutOfRange::Latest).await.unwrap();
     assert_eq!(latest.poll(Duration::from_secs(1)).await.unwrap(), []);
     world.with(|state| state.append(&topic, 0, &["3"]));
@@ -203,11 +220,13 @@ async fn a_position_that_a_new_leader_does_not_know_yet_stays() {
     let builder = client.consumer().out_of_range(OutOfRange::Error);
     let mut consumer = builder.assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     take(&mut consumer, 3).await;
+
     world.with(|state| {
         state.lead(&topic, 0, 2);
         let at = state.at(&topic, 0);
         state.parts.get_mut(&at).unwrap().known = Some(1);
     });
+
     assert_eq!(consumer.poll(LONG).await.unwrap(), []);
     assert_eq!(world.with(|state| state.questions.clone()), [Position::Earliest, Position::Offset(3)]);
     assert_eq!(consumer.position(&topic, 0), Some(3));
@@ -224,6 +243,7 @@ async fn what_was_fetched_before_retention_took_it_is_given() {
     let builder = client.consumer().poll_records_max(1);
     let mut consumer = builder.assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     assert_eq!(take(&mut consumer, 1).await[0].offset, 0);
+
     world.with(|state| {
         (5..10).for_each(|n| state.append(&topic, 0, &[&n.to_string()]));
         let at = state.at(&topic, 0);
@@ -231,9 +251,10 @@ async fn what_was_fetched_before_retention_took_it_is_given() {
         part.start = 8;
         part.log.retain(|(base, _)| *base >= 8);
     });
+
     tokio::time::sleep(Duration::from_secs(2)).await;
     let asked = client.stats().fetch_requests;
-    assert!(asked < 15, "{asked} fetches while the program does not look");
+    assert!(asked < 15, "{asked} fetches while the application was not polling");
     let offsets: Vec<_> = take(&mut consumer, 6).await.iter().map(|d| d.offset).collect();
     assert_eq!(offsets, [1, 2, 3, 4, 8, 9]);
 }
@@ -246,15 +267,18 @@ async fn fetches_ahead_no_more_than_the_buffer_holds() {
     for _ in 0..100 {
         world.with(|state| state.append(&topic, 0, &[&text]));
     }
+
     let client = world.client().await;
     let builder = client.consumer().prefetch_bytes(100_000).poll_records_max(1);
     let mut consumer = builder.assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     assert_eq!(consumer.poll(LONG).await.unwrap().len(), 1);
+
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(world.with(|state| state.fetch_bytes_max) <= 100_000);
     let ahead =
         |world: &World| world.with(|state| state.fetches.iter().flat_map(|(_, p)| p.iter().map(|(_, o)| *o)).max());
     assert!(ahead(&world).unwrap() <= 11, "{:?}", ahead(&world));
+
     for offset in 1..100 {
         assert_eq!(consumer.poll(LONG).await.unwrap()[0].offset, offset);
     }
@@ -269,10 +293,12 @@ async fn the_smallest_buffer_is_a_buffer_too() {
     let client = world.client().await;
     let all = (0..3).map(|partition| (topic.clone(), partition, Position::Earliest));
     let mut consumer = client.consumer().prefetch_bytes(1).poll_records_max(1).assign(all).await.unwrap();
+
     assert_eq!(consumer.poll(LONG).await.unwrap().len(), 1);
     tokio::time::sleep(Duration::from_secs(5)).await;
     let ahead = world.with(|state| state.fetches.iter().flat_map(|(_, p)| p.iter().map(|(_, o)| *o)).max());
     assert!(ahead <= Some(3), "{ahead:?}");
+
     for _ in 1..100 {
         assert_eq!(consumer.poll(LONG).await.unwrap().len(), 1);
     }
@@ -296,6 +322,7 @@ async fn damage_is_said_and_not_given() {
     let topic = world.topic("t", 1);
     world.with(|state| state.append(&topic, 0, &["good"]));
     world.with(|state| state.append(&topic, 0, &["bad"]));
+
     world.with(|state| {
         let at = state.at(&topic, 0);
         let (_, batch) = &mut state.parts.get_mut(&at).unwrap().log[1];
@@ -303,12 +330,14 @@ async fn damage_is_said_and_not_given() {
         *bytes.last_mut().unwrap() ^= 1;
         *batch = crate::batch::Batch::trusted(bytes.into()).unwrap();
     });
+
     let client = world.client().await;
     let mut consumer = reader(&client, &topic, 1, Position::Earliest).await;
     let mut outcomes = Vec::new();
     for _ in 0..2 {
         outcomes.push(consumer.poll(LONG).await);
     }
+
     let given: Vec<_> = outcomes.iter().filter_map(|o| o.as_ref().ok()).flatten().map(value).collect();
     assert_eq!(given, ["good"]);
     assert!(outcomes.iter().any(|o| matches!(o, Err(ConsumeError::Damaged { offset: 1, .. }))), "{outcomes:?}");
@@ -324,19 +353,21 @@ async fn who_catches_up_with_a_small_buffer_reads_from_all_leaders() {
     for _ in 0..100 {
         world.with(|state| (0..3).for_each(|p| state.append(&topic, p, &[&text])));
     }
+
     let client = world.client().await;
     let all = (0..3).map(|partition| (topic.clone(), partition, Position::Earliest));
     let mut consumer = client.consumer().prefetch_bytes(64_000).poll_records_max(1).assign(all).await.unwrap();
+
     let mut given = [0; 3];
     for _ in 0..150 {
         given[take(&mut consumer, 1).await[0].partition as usize] += 1;
-        // Fetches are quicker than the program.
+        // Fetches are faster than the application.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(given.iter().all(|n| *n >= 30), "{given:?}");
 }
 
-/// A partition that a node keeps refusing is requested in a second fetch, without restarting the slow fetch of the
+/// A partition that a node keeps rejecting is requested in a second fetch, without restarting the slow fetch of the
 /// node's other partition.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
@@ -346,6 +377,7 @@ async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
     for _ in 0..120 {
         world.with(|state| state.append(&topic, 0, &[&text]));
     }
+
     world.with(|state| {
         let refusing = state.at(&topic, 1);
         // The offline partition is requested again each second.
@@ -353,16 +385,18 @@ async fn a_partition_that_is_refused_does_not_begin_a_slow_fetch_anew() {
         // At this bandwidth the other partition's records take four seconds.
         state.line = Some(3_000_000);
     });
+
     let client = world.client().await;
     let all = (0..2).map(|partition| (topic.clone(), partition, Position::Offset(0)));
     let mut consumer = client.consumer().assign(all).await.unwrap();
+
     let begun = Instant::now();
     assert!(matches!(consumer.poll(LONG).await, Err(error) if error.goes_on()));
     take(&mut consumer, 120).await;
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
 }
 
-/// An offset look-up that waits at a silent leader goes to the new leader as soon as one is elected.
+/// An offset lookup that waits at a silent leader goes to the new leader as soon as one is elected.
 #[tokio::test(start_paused = true)]
 async fn a_position_is_not_waited_for_at_a_leader_that_is_replaced() {
     let world = World::new(2);
@@ -370,6 +404,7 @@ async fn a_position_is_not_waited_for_at_a_leader_that_is_replaced() {
     world.with(|state| state.append(&topic, 0, &["a"]));
     let client = world.client().await;
     client.topic(&topic).await.unwrap();
+
     world.silence(1);
     let mut consumer = reader(&client, &topic, 1, Position::Earliest).await;
     let begun = Instant::now();
@@ -391,6 +426,7 @@ async fn who_waits_for_records_is_told_that_the_client_was_closed() {
     let mut streamed = reader(&client, &topic, 2, Position::Earliest).await;
     paused.poll(Duration::from_secs(1)).await.unwrap();
     (0..2).for_each(|partition| paused.pause(&topic, partition).unwrap());
+
     let closing = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         client.close();
@@ -398,6 +434,7 @@ async fn who_waits_for_records_is_told_that_the_client_was_closed() {
     let begun = Instant::now();
     let (polled, paused, streamed, ()) =
         tokio::join!(polled.poll(LONG), paused.poll(LONG), tokio::time::timeout(LONG, streamed.next()), closing);
+
     assert_eq!((polled, paused), (Err(ConsumeError::Closed), Err(ConsumeError::Closed)));
     assert_eq!(streamed, Ok(None));
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
@@ -414,7 +451,7 @@ async fn a_wait_of_nothing_is_no_reason_to_ask_without_a_pause() {
     assert!(client.stats().fetch_requests <= 100, "{:?}", client.stats());
 }
 
-/// An unreadable partition is reported once, by an error that names it. Other partitions go on meanwhile, and the
+/// An unreadable partition is reported once, by an error that names it. Other partitions continue meanwhile, and the
 /// unreadable one resumes when it is repaired.
 #[tokio::test(start_paused = true)]
 async fn a_partition_that_cannot_be_read_is_no_silence() {
@@ -423,17 +460,20 @@ async fn a_partition_that_cannot_be_read_is_no_silence() {
     let client = world.client().await;
     let mut consumer = reader(&client, &topic, 2, Position::Earliest).await;
     let damaged = world.with(|state| state.at(&topic, 1));
+
     // A short failure is not reported: the node may repair the log from its peers.
     world.with(|state| state.refusing.insert(damaged, Code::Internal));
     assert_eq!(consumer.poll(Duration::from_secs(3)).await.unwrap(), []);
     world.with(|state| state.refusing.remove(&damaged));
     assert_eq!(consumer.poll(Duration::from_secs(3)).await.unwrap(), []);
+
     world.with(|state| state.refusing.insert(damaged, Code::Internal));
     let begun = Instant::now();
     let told = consumer.poll(Duration::from_secs(60)).await;
     assert!(matches!(&told, Err(ConsumeError::Refused { partition: 1, .. })), "{told:?}");
     assert!(begun.elapsed() > Duration::from_secs(4), "{:?}", begun.elapsed());
-    assert_eq!(consumer.poll(Duration::from_secs(60)).await.unwrap(), [], "it is said once");
+    assert_eq!(consumer.poll(Duration::from_secs(60)).await.unwrap(), [], "the error should be reported once");
+
     world.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["a"])));
     assert_eq!(take(&mut consumer, 1).await[0].partition, 0);
     world.with(|state| state.refusing.remove(&damaged));
@@ -449,6 +489,7 @@ async fn a_record_arrives_as_it_was_sent() {
     let client = world.client().await;
     let text = Bytes::from("x".repeat(5_000));
     let empty = Some(Bytes::new());
+
     let mut sent = Vec::new();
     // The last round uses the topic's compression, with values too small to be compressed.
     for compression in [Some(Compression::Lz4), Some(Compression::Zstd), Some(Compression::None), None] {
@@ -469,14 +510,17 @@ async fn a_record_arrives_as_it_was_sent() {
                 ];
                 let timestamp = Some(i64::try_from(sent.len()).unwrap() + 7);
                 let record = Record { topic: topic.clone(), partition: Some(0), timestamp, key, value, headers };
+
                 producer.send(record.clone()).await.unwrap().await.unwrap();
                 sent.push(record);
             }
         }
     }
+
     let used: std::collections::BTreeSet<_> = world
         .with(|state| state.batches(&topic, 0).iter().map(|(_, compression)| format!("{compression:?}")).collect());
     assert_eq!(used.into_iter().collect::<Vec<_>>(), ["Lz4", "None", "Zstd"]);
+
     let mut consumer = reader(&client, &topic, 1, Position::Earliest).await;
     let given = take(&mut consumer, sent.len()).await;
     for (given, sent) in given.into_iter().zip(sent) {
@@ -491,22 +535,27 @@ async fn a_record_arrives_as_it_was_sent() {
 #[tokio::test(start_paused = true)]
 async fn partitions_that_are_added_to_a_followed_topic_are_consumed_too() {
     let world = World::new(2);
-    let (topic, other) = (world.topic("t", 1), world.topic("other", 1));
+    let topic = world.topic("t", 1);
+    let other = world.topic("other", 1);
     world.with(|state| state.append(&topic, 0, &["before"]));
     let client = world.client().await;
+
     // The client's metadata predates the partitions that are added before the consumer starts.
     client.topic(&topic).await.unwrap();
     world.with(|state| {
         state.add_partitions(&topic, 2);
         state.append(&topic, 1, &["before"]);
     });
+
     let mut consumer = client.consumer().follow([topic.clone(), other.clone()], Position::Latest).await.unwrap();
     assert_eq!(consumer.poll(Duration::from_secs(1)).await.unwrap(), []);
+
     world.with(|state| {
         state.add_partitions(&topic, 4);
         (0..4).for_each(|p| state.append(&topic, p, &["a", "b"]));
         state.append(&other, 0, &["c"]);
     });
+
     let begun = Instant::now();
     let mut given: Vec<_> = take(&mut consumer, 9).await.iter().map(|d| (d.partition, value(d))).collect();
     given.sort();
@@ -514,6 +563,7 @@ async fn partitions_that_are_added_to_a_followed_topic_are_consumed_too() {
     assert_eq!(given.iter().map(|(partition, value)| format!("{partition}{value}")).collect::<Vec<_>>(), values);
     assert!(begun.elapsed() < Duration::from_secs(4), "{:?}", begun.elapsed());
     assert_eq!(consumer.assignment().len(), 5);
+
     // Watching for added partitions costs few metadata requests while nothing changes.
     let before = client.stats().metadata_answers;
     assert_eq!(consumer.poll(Duration::from_secs(60)).await.unwrap(), []);

@@ -34,12 +34,14 @@ async fn a_consumer_is_told_and_asks_no_more() {
     let client = world.client().await;
     let mut consumer = reader(&client, &topic).await;
     assert_eq!(consumer.poll(LONG).await.unwrap().len(), 1);
+
     delete(&world, &topic);
     let begun = Instant::now();
     assert_eq!(consumer.poll(LONG).await, Err(is_gone(&topic)));
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
+
     let before = client.stats();
-    assert_eq!(consumer.poll(LONG).await.unwrap(), [], "it is said once");
+    assert_eq!(consumer.poll(LONG).await.unwrap(), [], "the error should be reported once");
     let after = client.stats();
     assert_eq!(after.fetch_requests, before.fetch_requests);
     assert!(after.metadata_answers <= before.metadata_answers + 2, "{after:?}");
@@ -52,6 +54,7 @@ async fn a_consumer_whose_node_is_gone_too_is_told() {
     let client = world.client().await;
     let mut consumer = reader(&client, &topic).await;
     assert_eq!(consumer.poll(SOON).await.unwrap(), []);
+
     world.silence(1);
     delete(&world, &topic);
     let begun = Instant::now();
@@ -65,6 +68,7 @@ async fn a_producer_keeps_no_worker_for_topics_that_are_gone() {
     let client = world.client().await;
     let producer = client.producer().build();
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+
     let mut seen = Vec::new();
     for n in 0..24 {
         let topic = world.topic(&format!("t-{n}"), 3);
@@ -73,12 +77,14 @@ async fn a_producer_keeps_no_worker_for_topics_that_are_gone() {
             producer.send(record).await.unwrap().await.unwrap();
         }
         seen.push(tasks());
+
         delete(&world, &topic);
         // The fake cluster derives topic ids from the number of topics: this extra topic keeps an id from being used
         // again.
         world.topic(&format!("stays-{n}"), 1);
         tokio::time::sleep(LONG).await;
     }
+
     // The number of tasks stops growing once all pipelines of both connections exist.
     assert!(seen[23] <= seen[17], "tasks after each topic: {seen:?}");
 }
@@ -96,7 +102,7 @@ async fn a_listener_is_told() {
     assert_eq!(failed, is_gone(&topic));
 }
 
-/// Assigns these partitions to the group's only member.
+/// Assigns these partitions to the consumer group's only member.
 fn assign(world: &World, partitions: &[(&TopicName, u32)]) {
     world.with(|state| {
         let all: Vec<_> =
@@ -124,15 +130,19 @@ async fn values(consumer: &mut Consumer, n: usize) -> Vec<String> {
     given
 }
 
-/// A deleted topic is no error for a group member, whose assignment is up to the coordinator; its other topics go on.
+/// A deleted topic is no error for a group member, whose assignment is up to the coordinator; its other topics
+/// continue.
 #[tokio::test(start_paused = true)]
 async fn a_member_goes_on_with_its_other_topics_and_with_the_next_of_the_same_name() {
     let world = World::new(1);
-    let (topic, kept, next) = (world.topic("t", 2), world.topic("kept", 1), world.topic("next", 2));
+    let topic = world.topic("t", 2);
+    let kept = world.topic("kept", 1);
+    let next = world.topic("next", 2);
     world.with(|state| {
         state.append(&topic, 1, &["a"]);
         state.append(&kept, 0, &["b"]);
     });
+
     let client = world.client().await;
     let builder = client.consumer().start(Position::Earliest);
     let mut consumer = builder.subscribe(group(), [topic.clone(), kept.clone()]).await.unwrap();
@@ -147,7 +157,7 @@ async fn a_member_goes_on_with_its_other_topics_and_with_the_next_of_the_same_na
     };
     let before = asked();
     assert_eq!(consumer.poll(Duration::from_secs(5)).await.unwrap(), []);
-    assert!(asked() <= before + 10, "{} fetches of what is gone", asked() - before);
+    assert!(asked() <= before + 10, "{} fetches of the deleted topic", asked() - before);
     world.with(|state| state.append(&kept, 0, &["c"]));
     assert_eq!(values(&mut consumer, 1).await, ["c"]);
 

@@ -36,16 +36,19 @@ async fn a_slow_listener_holds_its_credit_and_no_more() {
     let values: Vec<_> = values.iter().map(String::as_str).collect();
     // Batches of 50 records, five times the credit.
     world.with(|state| (0..12).for_each(|p| state.append(&topic, p, &values)));
+
     let client = world.client().await;
     let seen = Seen::default();
     let consumer = client.consumer().assign((0..12).map(|p| (topic.clone(), p, Position::Earliest))).await.unwrap();
     let credit = Credit { records: 10, bytes: 8 << 20 };
     let listening = consumer.listen(credit, record(&seen, Duration::from_millis(10)));
+
     let mut held_max = 0;
     for _ in 0..1_000 {
         tokio::time::sleep(Duration::from_millis(7)).await;
         held_max = held_max.max(listening.held());
     }
+
     assert!((1..=10).contains(&held_max), "{held_max}");
     assert!(world.with(|state| state.credit_out_max) <= 10);
     let seen = seen.lock().clone();
@@ -54,8 +57,12 @@ async fn a_slow_listener_holds_its_credit_and_no_more() {
         let offsets: Vec<_> = seen.iter().filter(|(p, _)| *p == partition).map(|(_, o)| *o).collect();
         assert_eq!(offsets, (0..50).collect::<Vec<_>>());
     }
+
     let subscriptions = client.stats().subscriptions;
-    assert!((3..=4).contains(&subscriptions), "one per node, of which one may have sat on too much: {subscriptions}");
+    assert!(
+        (3..=4).contains(&subscriptions),
+        "expected one subscription per node, plus at most one to reclaim credit: {subscriptions}"
+    );
     assert_eq!(client.stats().fetch_requests, 0);
     listening.stop().await.unwrap();
 }
@@ -68,6 +75,7 @@ async fn a_listener_follows_leaders() {
     let seen = Seen::default();
     let consumer = client.consumer().assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     let listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
+
     for round in 0..4u32 {
         match round {
             1 => world.with(|state| state.lead(&topic, 0, 2)),
@@ -78,6 +86,7 @@ async fn a_listener_follows_leaders() {
         world.with(|state| state.append(&topic, 0, &["x"]));
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+
     assert_eq!(*seen.lock(), [(0, 0), (0, 1), (0, 2), (0, 3)]);
     let stats = client.stats();
     assert!(stats.fetch_refused_not_leader > 0, "{stats:?}");
@@ -94,8 +103,10 @@ async fn a_listener_leaves_a_node_that_says_nothing_any_more() {
     let seen = Seen::default();
     let consumer = client.consumer().assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     let listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
+
     world.with(|state| state.append(&topic, 0, &["a"]));
     tokio::time::sleep(Duration::from_secs(10)).await;
+
     world.silence(1);
     world.with(|state| {
         state.lead(&topic, 0, 2);
@@ -115,6 +126,7 @@ async fn partitions_that_move_one_by_one_share_subscriptions() {
     let seen = Seen::default();
     let consumer = client.consumer().assign((0..40).map(|p| (topic.clone(), p, Position::Earliest))).await.unwrap();
     let listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
+
     for partition in (0..40).step_by(2) {
         world.with(|state| {
             state.lead(&topic, partition, 2);
@@ -122,16 +134,20 @@ async fn partitions_that_move_one_by_one_share_subscriptions() {
         });
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
+
     let subscribed = world.with(|state| state.subscribed);
     assert!((1..=4).contains(&subscribed), "{subscribed}");
     let mut seen = std::mem::take(&mut *seen.lock());
     seen.sort_unstable();
-    assert!(seen.into_iter().eq((0..40).flat_map(|p| (0..20).map(move |offset| (p, offset)))), "each once");
+    assert!(
+        seen.into_iter().eq((0..40).flat_map(|p| (0..20).map(move |offset| (p, offset)))),
+        "each record should be delivered once"
+    );
     listening.stop().await.unwrap();
 }
 
-/// Ends a group member's listener by calling `end` while the listener handles the second of three records; checks that
-/// the member commits two records and leaves.
+/// Stops a group member's listener by calling `stop` while the listener handles the second of three records; checks
+/// that the member commits two records and leaves.
 async fn in_a_group(end: impl AsyncFnOnce(Listening)) {
     let world = World::new(1);
     let topic = world.topic("t", 1);
@@ -140,21 +156,24 @@ async fn in_a_group(end: impl AsyncFnOnce(Listening)) {
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
+
     world.with(|state| {
         let at = (topic.clone(), state.at(&topic, 0));
         let group = state.groups.get_mut(&group).unwrap();
         let assignments = [(group.members[0].clone(), vec![at])].into();
         group.assign(assignments);
     });
+
     let seen = Seen::default();
     let listening = consumer.listen(Credit::default(), record(&seen, Duration::from_secs(1)));
     tokio::time::sleep(Duration::from_millis(1_900)).await;
     end(listening).await;
-    assert_eq!(seen.lock().len(), 2, "the one in hand is finished");
+
+    assert_eq!(seen.lock().len(), 2, "the record in progress should be finished");
     world.with(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [2]);
-        assert_eq!(group.members, [], "it left");
+        assert_eq!(group.members, [], "the member should have left");
     });
 }
 
@@ -200,7 +219,7 @@ fn refuse(world: &World, topic: &crate::types::TopicName, partition: u32, code: 
     });
 }
 
-/// A partition that is offline or unreadable does not hold up the listener's other partitions, and resumes when it is
+/// A partition that is offline or unreadable does not block the listener's other partitions, and resumes when it is
 /// back.
 #[tokio::test(start_paused = true)]
 async fn a_listener_outlives_a_partition_that_is_offline() {
@@ -212,6 +231,7 @@ async fn a_listener_outlives_a_partition_that_is_offline() {
         let all = (0..2).map(|p| (topic.clone(), p, Position::Latest));
         let mut listening =
             client.consumer().assign(all).await.unwrap().listen(Credit::default(), record(&seen, Duration::ZERO));
+
         tokio::time::sleep(Duration::from_secs(1)).await;
         refuse(&world, &topic, 1, Some(code));
         world.cut(2);
@@ -219,18 +239,20 @@ async fn a_listener_outlives_a_partition_that_is_offline() {
         world.with(|state| (0..2).for_each(|p| state.append(&topic, p, &["x"])));
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(seen.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0], "{code:?}");
+
         refuse(&world, &topic, 1, None);
         tokio::time::sleep(Duration::from_secs(3)).await;
         assert_eq!(seen.lock().iter().map(|(p, _)| *p).collect::<Vec<_>>(), [0, 1], "{code:?}");
+
         let told = listening.failed().await;
         assert!(told.goes_on() && matches!(&told, ConsumeError::Refused { partition: 1, .. }), "{told:?}");
         let more = tokio::time::timeout(Duration::from_secs(60), listening.failed()).await;
-        assert!(more.is_err(), "it goes on: {more:?}");
+        assert!(more.is_err(), "the listener should keep running: {more:?}");
         listening.stop().await.unwrap();
     }
 }
 
-/// A listener that ends with an error commits the records that it has handled, and leaves its group at once.
+/// A listener that stops with an error commits the records that it has handled, and leaves its group at once.
 #[tokio::test(start_paused = true)]
 async fn a_listener_that_fails_leaves_its_group() {
     let world = World::new(1);
@@ -240,23 +262,26 @@ async fn a_listener_that_fails_leaves_its_group() {
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest).auto_commit(Some(Duration::from_secs(3_600)));
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
+
     world.with(|state| {
         let all = (0..2).map(|p| (topic.clone(), state.at(&topic, p))).collect();
         let group = state.groups.get_mut(&group).unwrap();
         let assignments = [(group.members[0].clone(), all)].into();
         group.assign(assignments);
     });
+
     let seen = Seen::default();
     let mut listening = consumer.listen(Credit::default(), record(&seen, Duration::ZERO));
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(seen.lock().len(), 2);
+
     refuse(&world, &topic, 1, Some(Code::Denied));
     world.cut(1);
     let failed = tokio::time::timeout(Duration::from_secs(20), listening.failed()).await.unwrap();
     assert!(matches!(failed, ConsumeError::Refused { partition: 1, .. }), "{failed:?}");
     world.with(|state| {
         let group = &state.groups[&group];
-        assert_eq!(group.members, [], "it left");
+        assert_eq!(group.members, [], "the member should have left");
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [1, 1]);
     });
 }
@@ -264,13 +289,13 @@ async fn a_listener_that_fails_leaves_its_group() {
 /// A record whose handling fails is not done: the next member gets it.
 #[tokio::test(start_paused = true)]
 async fn a_listener_that_cannot_handle_a_record_ends_before_it() {
-    let handle = |delivery: Delivery| std::future::ready(if delivery.offset == 1 { Err("no ink") } else { Ok(()) });
+    let handle = |delivery: Delivery| std::future::ready(if delivery.offset == 1 { Err("injected") } else { Ok(()) });
     ends_before_the_second_record(fallible(handle), Duration::ZERO).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_listener_that_panics_leaves_its_group_before_that_record() {
-    let handle = |delivery: Delivery| async move { assert_ne!(delivery.offset, 1, "no ink") };
+    let handle = |delivery: Delivery| async move { assert_ne!(delivery.offset, 1, "injected panic") };
     ends_before_the_second_record(handle, Duration::from_millis(100)).await;
 }
 
@@ -282,18 +307,20 @@ async fn ends_before_the_second_record(listener: impl crate::client::consumer::L
     let group: crate::types::GroupName = "g".parse().unwrap();
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group.clone(), [topic.clone()]).await.unwrap();
+
     world.with(|state| {
         let at = (topic.clone(), state.at(&topic, 0));
         let group = state.groups.get_mut(&group).unwrap();
         let assignments = [(group.members[0].clone(), vec![at])].into();
         group.assign(assignments);
     });
+
     let mut listening = consumer.listen(Credit::default(), listener);
     assert_eq!(listening.failed().await, ConsumeError::Closed);
     tokio::time::sleep(leaves_within).await;
     world.with(|state| {
         let group = &state.groups[&group];
         assert_eq!(group.committed.values().copied().collect::<Vec<_>>(), [1]);
-        assert_eq!(group.members, [], "it left");
+        assert_eq!(group.members, [], "the member should have left");
     });
 }

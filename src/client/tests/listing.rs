@@ -1,4 +1,5 @@
-//! Tests of listing groups, topics and offsets: with silent coordinators, right after changes, and for missing names.
+//! Tests of listing consumer groups, topics and offsets: with silent coordinators, right after changes, and for missing
+//! names.
 
 use crate::{
     client::{
@@ -50,6 +51,7 @@ fn a_list_of_groups_says_which_coordinators_are_lost_while_their_nodes_list_othe
             let builder = client.consumer().start(Position::Earliest);
             consumers.push(builder.subscribe(name.clone(), ["orders".parse().unwrap()]).await.unwrap());
         }
+
         let found = client.admin().groups().await.unwrap();
         assert_eq!((found.groups.len(), found.homes_missing.len()), (24, 0));
 
@@ -58,7 +60,8 @@ fn a_list_of_groups_says_which_coordinators_are_lost_while_their_nodes_list_othe
         cluster.kill(nodes[1]);
         tokio::time::sleep(Duration::from_secs(5)).await;
         let found = client.admin().groups().await.unwrap();
-        // A live node may be in `missing` too: it answers with an error if it has lost coordinators and has no groups
+
+        // A live node may be in `missing` too: it responds with an error if it has lost coordinators and has no groups
         // to list.
         assert!([nodes[0], nodes[1]].iter().all(|node| found.missing.contains_key(node)), "{:?}", found.missing);
         let is_lost = |name: &GroupName| {
@@ -75,9 +78,11 @@ fn who_changed_a_topic_sees_it_changed() {
     TestCluster::builder().seed(32).run(|cluster| async move {
         let orders: TopicName = "orders".parse().unwrap();
         cluster.client().await.admin().create_topic(NewTopic::new(orders.clone())).await.unwrap();
-        // The isolated node still answers clients, but hears of no change.
+
+        // The isolated node still serves clients, but receives no metadata changes.
         cluster.isolate(cluster.nodes().last().unwrap());
         tokio::time::sleep(Duration::from_secs(5)).await;
+
         let mut changed = 0;
         for n in 0..12 {
             let admin = cluster.client().await.admin();
@@ -98,10 +103,12 @@ fn who_changed_a_topic_sees_it_changed() {
 fn partitions_that_another_client_added_are_listed() {
     TestCluster::builder().seed(34).run(|cluster| async move {
         let orders: TopicName = "orders".parse().unwrap();
-        let (client, other) = (cluster.client().await, cluster.client().await);
+        let client = cluster.client().await;
+        let other = cluster.client().await;
         other.admin().create_topic(NewTopic::new(orders.clone())).await.unwrap();
         let listed = async || client.admin().list_offsets(&orders, Position::Latest).await.unwrap();
         assert_eq!(listed().await.into_keys().collect::<Vec<_>>(), [0]);
+
         other.admin().alter_topic(&orders, Vec::new(), 3).await.unwrap();
         // By then every node knows the new partitions.
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -117,11 +124,13 @@ fn a_group_is_not_moved_behind_the_end_and_is_told_so_at_once() {
         let orders: TopicName = "orders".parse().unwrap();
         admin.create_topic(NewTopic::new(orders.clone())).await.unwrap();
         client.producer().build().send(Record::new(orders.clone(), "one")).await.unwrap().await.unwrap();
+
         let group = "readers".parse().unwrap();
         let builder = client.consumer().start(Position::Earliest);
         let mut consumer = builder.subscribe("readers".parse().unwrap(), [orders.clone()]).await.unwrap();
         while consumer.poll(Duration::from_secs(1)).await.unwrap().is_empty() {}
         consumer.close().await.unwrap();
+
         let begun = Instant::now();
         let error = admin.reset_group(&group, &[], Position::Offset(2)).await.unwrap_err();
         assert_eq!(error.code(), Some(Code::OffsetOutOfRange), "{error}");
@@ -140,6 +149,7 @@ fn a_reader_above_the_end_is_told_so_and_one_at_the_end_never_is() {
         let producer = client.producer().build();
         let send = async || producer.send(Record::new(orders.clone(), "one")).await.unwrap().await.unwrap();
         send().await;
+
         let reader = async |offset| {
             let builder = client.consumer().out_of_range(OutOfRange::Error);
             builder.assign([(orders.clone(), 0, Position::Offset(offset))]).await.unwrap()
@@ -157,6 +167,7 @@ fn a_reader_above_the_end_is_told_so_and_one_at_the_end_never_is() {
             assert_eq!(at_end.poll(Duration::from_secs(5)).await.unwrap(), []);
             cluster.start(leader).await;
         }
+
         send().await;
         assert_eq!(at_end.poll(minute).await.unwrap()[0].offset, 1);
     });

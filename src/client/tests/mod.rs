@@ -1,4 +1,4 @@
-//! The client against a cluster in memory, in virtual time.
+//! Tests of the client against an in-memory cluster, in virtual time.
 
 mod closing;
 mod consumer;

@@ -24,7 +24,7 @@ async fn offsets(consumer: &mut Consumer, n: usize) -> Vec<u64> {
     let mut given = Vec::new();
     while given.len() < n {
         let more = consumer.poll(Duration::from_secs(20)).await.unwrap();
-        assert!(!more.is_empty(), "{} of {n} came", given.len());
+        assert!(!more.is_empty(), "received only {} of {n} records", given.len());
         given.extend(more.iter().map(|delivery| delivery.offset));
     }
     given
@@ -37,6 +37,7 @@ fn a_position_by_time_is_the_first_of_several_records_with_that_time() {
         client.admin().create_topic(NewTopic::new(topic())).await.unwrap();
         let base = i64::try_from(cluster.now_ms()).unwrap();
         send(&client, [1, 2, 2, 2, 3, 3].map(|time| base + time)).await;
+
         let mut found = Vec::new();
         for time in 0..5 {
             let from = [(topic(), 0, Position::Time(base + time))];
@@ -48,8 +49,8 @@ fn a_position_by_time_is_the_first_of_several_records_with_that_time() {
     assert_eq!(found, [Some(0), Some(0), Some(1), Some(4), None]);
 }
 
-/// When retention removes records before a group reads them, the consumer gets a notice of them, and they do not count
-/// as the group's lag.
+/// When retention removes records before a consumer group reads them, the consumer gets a notice of them, and they do
+/// not count as the group's lag.
 #[test]
 fn what_retention_removes_before_a_group_reads_it_is_said_and_is_no_lag() {
     TestCluster::builder().nodes(1).run(|cluster| async move {
@@ -57,11 +58,13 @@ fn what_retention_removes_before_a_group_reads_it_is_said_and_is_no_lag() {
         client.admin().create_topic(NewTopic::new(topic()).setting("retention.ms", "3000")).await.unwrap();
         let now = || i64::try_from(cluster.now_ms()).unwrap();
         send(&client, (0..10).map(|_| now())).await;
+
         let group: GroupName = "g".parse().unwrap();
         let join = || client.consumer().start(Position::Earliest).subscribe(group.clone(), [topic()]);
         let mut consumer = join().await.unwrap();
         offsets(&mut consumer, 10).await;
         consumer.close().await.unwrap();
+
         send(&client, (0..90).map(|_| now())).await;
         tokio::time::sleep(Duration::from_secs(120)).await;
         send(&client, (0..5).map(|_| now())).await;

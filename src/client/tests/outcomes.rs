@@ -31,11 +31,13 @@ async fn time_runs_out_for_all_at_once_while_no_node_answers() {
     client.topic(&topic).await.unwrap();
     (1..=3).for_each(|node| world.silence(node));
     let producer = client.producer().delivery_timeout(Duration::from_secs(3)).build();
+
     let begun = Instant::now();
     let mut receipts = Vec::new();
     for partition in 0..12 {
         receipts.push(producer.send(Record::new(topic.clone(), "x").partition(partition)).await.unwrap());
     }
+
     for receipt in receipts {
         assert!(matches!(receipt.await, Err(ProduceError::TimedOut { .. })));
     }
@@ -53,13 +55,15 @@ async fn a_closed_client_fails_what_is_under_way_and_what_comes() {
     for partition in 0..2 {
         producer.send(record(partition)).await.unwrap().await.unwrap();
     }
+
     world.silence(1);
     let sent = producer.send(record(0)).await.unwrap();
     let waiting = patient.send(record(1)).await.unwrap();
     tokio::time::sleep(SOON).await;
     client.close();
+
     for receipt in [sent, waiting] {
-        let error = timeout(SOON, receipt).await.expect("it has its outcome").unwrap_err();
+        let error = timeout(SOON, receipt).await.expect("the receipt should resolve").unwrap_err();
         assert!(error.to_string().contains("closed"), "{error}");
     }
     for producer in [&producer, &patient] {
@@ -75,16 +79,19 @@ async fn a_failure_that_no_receipt_told_is_told_by_the_next_flush() {
     let send = || producer.send(Record::new(topic.clone(), "x"));
     world
         .with(|state| state.faults.extend([Fault::Refuse(Code::BadBatch), Fault::None, Fault::Refuse(Code::BadBatch)]));
+
     drop(send().await.unwrap());
     tokio::time::sleep(SOON).await;
     drop(send().await.unwrap());
     tokio::time::sleep(SOON).await;
     // This failure is reported by its receipt, so the flush does not count it.
     send().await.unwrap().await.unwrap_err();
+
     let error = producer.flush().await.unwrap_err();
     assert_eq!(error.failures, 1, "{error}");
     assert!(matches!(error.first, ProduceError::Refused { .. }), "{error}");
     producer.flush().await.unwrap();
+
     world.with(|state| state.faults.push_back(Fault::Refuse(Code::BadBatch)));
     drop(send().await.unwrap());
     tokio::time::sleep(SOON).await;
@@ -142,19 +149,22 @@ async fn batches_that_have_become_too_large_are_sent_in_parts() {
         let value = |n: u32| format!("{n:0100}");
         let send = |n: u32| producer.send(Record::new(topic.clone(), value(n)));
         send(0).await.unwrap().await.unwrap();
+
         world.with(|state| state.faults.push_back(Fault::Delay(Duration::from_millis(300))));
         let mut receipts = Vec::new();
         for n in 1..2_000 {
             receipts.push(send(n).await.unwrap());
         }
         world.with(|state| state.set(&topic, &[("max.batch.bytes", "2048")]));
+
         for (n, receipt) in (1..).zip(receipts) {
             let acked = receipt.await.unwrap_or_else(|error| panic!("record {n}: {error}"));
             assert_eq!(acked.offset, Some(n));
         }
         let expected: Vec<_> = (0..2_000).map(value).collect();
         assert_eq!(world.with(|state| state.values(&topic, 0)), expected);
-        // The producer now knows the new limit, so no further batch is refused.
+
+        // The producer now knows the new limit, so no further batch is rejected.
         let refused = world.with(|state| state.too_large);
         assert!(refused > 0);
         for n in 0..100 {
@@ -170,11 +180,13 @@ async fn a_record_that_is_too_large_fails_alone() {
     let (world, topic, client) = one_node(&[]).await;
     let producer = client.producer().linger(Duration::from_millis(10)).build();
     world.with(|state| state.set(&topic, &[("max.batch.bytes", "1024")]));
+
     let mut receipts = Vec::new();
     for n in 0..8 {
         let value = vec![b'x'; if n == 3 { 2_000 } else { 10 }];
         receipts.push(producer.send(Record::new(topic.clone(), value)).await.unwrap());
     }
+
     for (n, receipt) in receipts.into_iter().enumerate() {
         match receipt.await {
             Err(ProduceError::Refused { refused, .. }) if n == 3 => assert_eq!(refused.code, Code::BatchTooLarge),
@@ -207,12 +219,14 @@ async fn records_without_a_key_leave_a_partition_that_goes_offline() {
     let producer = client.producer().build();
     let record = || Record::new(topic.clone(), "x");
     let first = producer.send(record()).await.unwrap().await.unwrap().partition;
+
     world.with(|state| {
         let at = state.at(&topic, first);
         state.offline.insert(at);
         state.metadata_version += 1;
     });
     client.nodes().await.unwrap();
+
     for _ in 0..10 {
         assert_ne!(producer.send(record()).await.unwrap().await.unwrap().partition, first);
     }
@@ -238,6 +252,7 @@ async fn what_is_null_and_what_is_empty_stays_so() {
     let (_world, topic, client) = one_node(&[]).await;
     let producer = client.producer().build();
     let fields = [None, Some(Bytes::new()), Some(Bytes::from("x"))];
+
     let mut sent = Vec::new();
     for key in &fields {
         for value in &fields {
@@ -248,10 +263,11 @@ async fn what_is_null_and_what_is_empty_stays_so() {
             sent.push((record.key, record.value, record.headers));
         }
     }
+
     let mut consumer = client.consumer().assign([(topic, 0, Position::Earliest)]).await.unwrap();
     let mut given = Vec::new();
     while given.len() < sent.len() {
-        let records = timeout(SOON, consumer.poll(SOON * 2)).await.expect("there is more").unwrap();
+        let records = timeout(SOON, consumer.poll(SOON * 2)).await.expect("more records should arrive").unwrap();
         given.extend(records.into_iter().map(|record| (record.key, record.value, record.headers)));
     }
     assert_eq!(given, sent);
@@ -262,17 +278,20 @@ async fn what_is_null_and_what_is_empty_stays_so() {
 #[tokio::test(start_paused = true)]
 async fn a_batch_is_read_as_it_was_compressed() {
     let (world, topic, client) = one_node(&[("compression", "zstd")]).await;
-    let (as_the_topic, lz4) = (client.producer().build(), client.producer().compression(Compression::Lz4).build());
+    let as_the_topic = client.producer().build();
+    let lz4 = client.producer().compression(Compression::Lz4).build();
     let values = ["a".repeat(5_000), "b".repeat(5_000), "c".into()];
     for (producer, value) in [(&as_the_topic, 0), (&lz4, 1), (&lz4, 2)] {
         producer.send(Record::new(topic.clone(), values[value].clone())).await.unwrap().await.unwrap();
     }
+
     let codecs: Vec<_> = world.with(|state| state.batches(&topic, 0)).into_iter().map(|(_, codec)| codec).collect();
     assert_eq!(codecs, [Compression::Zstd, Compression::Lz4, Compression::None]);
+
     let mut consumer = client.consumer().assign([(topic, 0, Position::Earliest)]).await.unwrap();
     let mut given = Vec::new();
     while given.len() < 3 {
-        let records = timeout(SOON, consumer.poll(SOON * 2)).await.expect("there is more").unwrap();
+        let records = timeout(SOON, consumer.poll(SOON * 2)).await.expect("more records should arrive").unwrap();
         given.extend(records.into_iter().map(|record| String::from_utf8(record.value.unwrap().to_vec()).unwrap()));
     }
     assert_eq!(given, values);
@@ -294,6 +313,7 @@ mod published {
                 |topic: &TopicName, n: u32| publisher.send(Publish(Record::new(topic.clone(), n.to_string())));
             let nowhere: Vec<_> = (0..20).map(|n| publish(&"nowhere".parse().unwrap(), n)).collect();
             let good: Vec<_> = (0..20).map(|n| publish(&topic, n)).collect();
+
             let begun = Instant::now();
             for answer in futures_util::future::join_all(good).await {
                 answer.unwrap().unwrap();
@@ -304,6 +324,7 @@ mod published {
             }
             assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
         };
+
         LocalSet::new().run_until(published).await;
         let expected: Vec<_> = (0..20).map(|n| n.to_string()).collect();
         assert_eq!(world.with(|state| state.values(&topic, 0)), expected);

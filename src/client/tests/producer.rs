@@ -52,11 +52,13 @@ async fn survives(faults: &[Fault]) -> (World, Client) {
     world.with(|state| state.faults.extend(faults.iter().cloned()));
     let client = world.client().await;
     let producer = small(&client);
+
     let receipts = send(&producer, &topic, 0..40).await;
     for (i, receipt) in receipts.into_iter().enumerate() {
         let acked = receipt.await.unwrap_or_else(|e| panic!("record {i} after {faults:?}: {e}"));
         assert_eq!(acked.offset, Some(i as u64), "after {faults:?}");
     }
+
     assert_eq!(world.with(|state| state.values(&topic, 0)), numbers(0..40), "after {faults:?}");
     let stats = client.stats();
     assert_eq!((stats.refused_twice, stats.sent_after_refusal), (0, 0), "after {faults:?}: {stats:?}");
@@ -69,17 +71,20 @@ async fn keys_choose_partitions_and_offsets_are_dense() {
     let topic = world.topic("t", 6);
     let client = world.client().await;
     let producer = client.producer().build();
+
     let mut receipts = Vec::new();
     for n in 0..600u32 {
         let record = Record::new(topic.clone(), n.to_string()).key((n % 50).to_string());
         receipts.push(producer.send(record).await.unwrap());
     }
     producer.flush().await.unwrap();
+
     let mut by_partition = std::collections::BTreeMap::<u32, Vec<u64>>::new();
     for receipt in receipts {
         let acked = receipt.await.unwrap();
         by_partition.entry(acked.partition).or_default().push(acked.offset.unwrap());
     }
+
     assert!(by_partition.len() > 3, "{by_partition:?}");
     for offsets in by_partition.values() {
         assert_eq!(*offsets, (0..offsets.len() as u64).collect::<Vec<_>>());
@@ -94,6 +99,7 @@ async fn a_linger_that_ends_between_two_looks_sends_the_batch() {
     let topic = world.topic("t", 1);
     let client = world.client().await;
     let producer = client.producer().linger(Duration::from_millis(2)).build();
+
     let_time_pass(Some((7, Duration::from_micros(600))));
     let mut waits = Vec::new();
     for _ in 0..5_000 {
@@ -105,12 +111,14 @@ async fn a_linger_that_ends_between_two_looks_sends_the_batch() {
         }));
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+
     producer.close().await.unwrap();
     let mut longest = Duration::ZERO;
     for wait in waits {
         longest = longest.max(wait.await.unwrap());
     }
     let_time_pass(None);
+
     assert!(longest < Duration::from_secs(1), "a record waited for {longest:?}");
 }
 
@@ -118,8 +126,8 @@ async fn a_linger_that_ends_between_two_looks_sends_the_batch() {
 async fn a_moved_leader_is_followed_and_each_request_refused_once() {
     let (world, client) = survives(&[Fault::None, Fault::None, Fault::Move(2)]).await;
     let refused = client.stats().produce_refused_not_leader;
-    assert!((1..=5).contains(&refused), "{refused} of at most five in flight were refused");
-    // Requests that node 1 saw after its first refusal were already in flight then.
+    assert!((1..=5).contains(&refused), "expected 1 to 5 in-flight requests to be rejected, got {refused}");
+    // Requests that node 1 saw after its first rejection were already in flight then.
     let seen = world.with(|state| state.seen.clone());
     let at_1: Vec<_> = seen.iter().filter(|(_, node, _)| node.0 == 1).map(|(_, _, sequence)| *sequence).collect();
     assert_eq!(at_1, (0..u32::try_from(2 + refused).unwrap()).collect::<Vec<_>>());
@@ -132,13 +140,16 @@ async fn losses_refusals_and_repeats_keep_order_and_never_duplicate() {
     assert!(duplicates(&client) > 0);
     let (_, client) = survives(&[Fault::None, Fault::AppendAndRefuse(Code::TimedOut)]).await;
     assert!(duplicates(&client) > 0);
+
     survives(&[Fault::Cut]).await;
     for code in [Code::Overloaded, Code::NotReady, Code::NoQuorum, Code::TimedOut, Code::DiskFull, Code::Internal] {
         survives(&[Fault::None, Fault::Refuse(code)]).await;
         survives(&[Fault::Refuse(code), Fault::None, Fault::Refuse(code), Fault::AppendAndRefuse(code)]).await;
     }
+
     let (_, client) = survives(&[Fault::None, Fault::AppendAndMove(2), Fault::None, Fault::AppendAndMove(3)]).await;
     assert!(duplicates(&client) > 0);
+
     survives(&[Fault::None, Fault::Refuse(Code::OutOfOrderSequence)]).await;
     survives(&[Fault::Move(2), Fault::Move(3), Fault::Move(1), Fault::AppendAndCut, Fault::Move(2)]).await;
 }
@@ -161,6 +172,7 @@ async fn any_mixture_of_faults() {
                 _ => Fault::None,
             })
             .collect();
+
         survives(&faults).await;
     }
 }
@@ -181,7 +193,7 @@ async fn a_node_that_falls_silent_is_left_when_another_leads() {
 }
 
 /// Time that a producer may take to switch to a new leader: a few network delays for metadata, dial and batch, plus one
-/// pause between metadata requests.
+/// backoff between metadata requests.
 const NEWS: Duration = Duration::from_millis(12 + 20);
 
 /// However long an election takes, the client learns its outcome at once, without repeated metadata requests.
@@ -190,6 +202,7 @@ async fn a_new_leader_is_known_as_soon_as_there_is_one() {
     for wait in (300..4_000).step_by(97).map(Duration::from_millis) {
         let (world, topic, client, producer) = begun().await;
         let before = client.stats();
+
         world.silence(1);
         let receipts = send(&producer, &topic, 3..10).await;
         let campaign = Duration::from_millis(60);
@@ -198,18 +211,21 @@ async fn a_new_leader_is_known_as_soon_as_there_is_one() {
         world.with(|state| state.lead(&topic, 0, 1));
         tokio::time::sleep(campaign).await;
         world.with(|state| state.lead(&topic, 0, 3));
+
         let elected = Instant::now();
         for receipt in receipts {
             receipt.await.unwrap();
         }
+
         // Early on the client may ask the silent node first, and asks the others only 200 ms later.
         let hedged = if wait < Duration::from_millis(500) { Duration::from_millis(200) } else { Duration::ZERO };
         assert!(elected.elapsed() < NEWS + hedged, "after {wait:?}: {:?}", elected.elapsed());
+
         let after = client.stats();
         // At most one new connection, to the new leader.
         assert!(after.connections <= before.connections + 1, "after {wait:?}: {after:?}");
         let asked = u128::from(after.metadata_answers - before.metadata_answers);
-        assert!(asked <= 4 + wait.as_millis() / 700, "after {wait:?}: {asked} answers");
+        assert!(asked <= 4 + wait.as_millis() / 700, "after {wait:?}: {asked} metadata responses");
     }
 }
 
@@ -222,7 +238,7 @@ async fn nodes_that_do_not_wait_are_asked_by_pauses() {
     let receipts = send(&producer, &topic, 3..10).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     let asked = client.stats().metadata_answers - before;
-    assert!(asked <= 5_000 / 250 + 5, "{asked} answers");
+    assert!(asked <= 5_000 / 250 + 5, "{asked} metadata responses");
     world.with(|state| state.lead(&topic, 0, 2));
     for receipt in receipts {
         receipt.await.unwrap();
@@ -297,6 +313,7 @@ async fn linger_gathers_and_flush_does_not_wait_for_it() {
     let topic = world.topic("t", 1);
     let client = world.client().await;
     let producer = client.producer().linger(Duration::from_millis(500)).build();
+
     let begun = Instant::now();
     let receipts = send(&producer, &topic, 0..10).await;
     for receipt in receipts {
@@ -304,6 +321,7 @@ async fn linger_gathers_and_flush_does_not_wait_for_it() {
     }
     assert!(begun.elapsed() >= Duration::from_millis(500));
     assert_eq!(client.stats().produce_requests, 1);
+
     let begun = Instant::now();
     let _ = send(&producer, &topic, 10..20).await;
     producer.flush().await.unwrap();
@@ -322,11 +340,14 @@ async fn a_full_buffer_makes_senders_wait() {
     for _ in 0..4 {
         drop(producer.send(record()).await.unwrap());
     }
+
     let begun = Instant::now();
     drop(producer.send(record()).await.unwrap());
     assert!(begun.elapsed() >= Duration::from_millis(250), "{:?}", begun.elapsed());
+
     let large = Record::new(topic.clone(), vec![0; 5_000]);
     assert!(matches!(producer.send(large).await, Err(SendError::TooLarge { .. })));
+
     producer.close().await.unwrap();
     assert_eq!(producer.send(record()).await.err(), Some(SendError::Closed));
 }
@@ -338,15 +359,18 @@ async fn a_record_whose_time_is_up_says_what_happened() {
     world.with(|state| state.faults.extend(std::iter::repeat_n(Fault::Refuse(Code::NoQuorum), 1_000)));
     let client = world.client().await;
     let producer = client.producer().delivery_timeout(Duration::from_secs(3)).build();
+
     let begun = Instant::now();
     let receipt = send(&producer, &topic, 0..1).await.remove(0);
     let error = receipt.await.unwrap_err();
     assert_eq!(begun.elapsed().as_secs(), 3);
     let ProduceError::TimedOut { sends, maybe_appended, last, .. } = error else { panic!("{error}") };
     assert!(sends > 3 && maybe_appended && last.contains("NoQuorum"), "{sends} {last}");
-    // The retry pause ends with nothing to send. A worker that spun on it would keep the paused clock from advancing.
+
+    // The retry backoff ends with nothing to send. A worker that spun on it would keep the paused clock from advancing.
     tokio::time::sleep(Duration::from_secs(60)).await;
-    // Later records are numbered anew.
+
+    // Later records get new sequence numbers.
     world.with(|state| state.faults.clear());
     for receipt in send(&producer, &topic, 1..5).await {
         receipt.await.unwrap();
@@ -363,10 +387,12 @@ async fn a_forgotten_producer_goes_on_under_a_new_epoch() {
     for receipt in send(&producer, &topic, 0..10).await {
         receipt.await.unwrap();
     }
+
     world.with(|state| state.parts.values_mut().for_each(|part| part.producers.clear()));
     for receipt in send(&producer, &topic, 10..20).await {
         receipt.await.unwrap();
     }
+
     assert_eq!(world.with(|state| state.values(&topic, 0)), numbers(0..20));
     let known =
         world.with(|state| state.parts.values().flat_map(|part| part.producers.keys().copied()).collect::<Vec<_>>());
@@ -382,11 +408,13 @@ async fn a_forgotten_producer_gives_up_what_may_be_in_the_log() {
     for receipt in send(&producer, &topic, 0..2).await {
         receipt.await.unwrap();
     }
+
     world.with(|state| {
         state.faults.extend([Fault::AppendAndRefuse(Code::TimedOut), Fault::Refuse(Code::UnknownProducer)]);
     });
     let receipt = send(&producer, &topic, 2..3).await.remove(0);
     assert!(matches!(receipt.await, Err(ProduceError::OutcomeUnknown { .. })));
+
     for receipt in send(&producer, &topic, 3..6).await {
         receipt.await.unwrap();
     }
@@ -400,6 +428,7 @@ async fn without_numbers_an_unknown_outcome_is_an_error_and_nothing_is_there_twi
     world.with(|state| state.faults.extend([Fault::None, Fault::AppendAndRefuse(Code::OutcomeUnknown)]));
     let client = world.client().await;
     let producer = client.producer().idempotent(false).batch_bytes(1).build();
+
     for (i, receipt) in send(&producer, &topic, 0..5).await.into_iter().enumerate() {
         match receipt.await {
             Err(error @ ProduceError::OutcomeUnknown { .. }) if i == 1 => {
@@ -419,11 +448,13 @@ async fn a_topic_says_how_batches_are_made_where_the_producer_does_not() {
     world.with(|state| state.set(&topic, &settings));
     let client = world.client().await;
     let producer = client.producer().linger(Duration::from_millis(5)).build();
+
     let text = |n: u32| Record::new(topic.clone(), n.to_string().repeat(500));
     for n in 0..20 {
         drop(producer.send(text(n)).await.unwrap());
     }
     producer.flush().await.unwrap();
+
     let sizes = world.with(|state| state.batches(&topic, 0));
     assert!(sizes.len() > 3, "{sizes:?}");
     assert!(sizes.iter().all(|(len, codec)| *len < 1_000 && *codec == Compression::Zstd), "{sizes:?}");
@@ -436,6 +467,7 @@ async fn a_refused_batch_fails_alone() {
     world.with(|state| state.faults.extend([Fault::None, Fault::None, Fault::Refuse(Code::BadBatch)]));
     let client = world.client().await;
     let producer = small(&client);
+
     let receipts = send(&producer, &topic, 0..20).await;
     for (i, receipt) in receipts.into_iter().enumerate() {
         match receipt.await {
@@ -443,6 +475,7 @@ async fn a_refused_batch_fails_alone() {
             outcome => drop(outcome.unwrap()),
         }
     }
+
     let expected: Vec<_> = numbers(0..20).into_iter().filter(|n| n != "2").collect();
     assert_eq!(world.with(|state| state.values(&topic, 0)), expected);
 }
@@ -456,6 +489,7 @@ async fn an_unknown_topic_is_said_soon() {
     let error = producer.send(Record::new("nowhere".parse().unwrap(), "x")).await.err().unwrap();
     assert!(matches!(error, SendError::Lookup(_)), "{error}");
     assert!(begun.elapsed() < Duration::from_secs(2));
+
     let topic = world.topic("t", 2);
     let error = producer.send(Record::new(topic, "x").partition(2)).await.err().unwrap();
     assert_eq!(error.to_string(), "topic t has partitions 0 to 1, not 2");

@@ -1,4 +1,4 @@
-//! Tests of a client's choice of nodes, its time-outs, and the answers it accepts.
+//! Tests of a client's choice of nodes, its timeouts, and the responses it accepts.
 
 use crate::{
     api::{Code, FindGroup, InitProducer, Message, Refused},
@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 
 const SOON: Duration = Duration::from_secs(1);
 
-/// Bandwidth of the simulated network in bytes per second; `LARGE` is the size of a large record in bytes.
+/// Bandwidth of the simulated network.
 const RATE: u32 = 1_000_000;
 const LARGE: usize = 250_000;
 
@@ -27,17 +27,19 @@ async fn an_answer_that_takes_long_to_arrive_arrives() {
         (0..12).for_each(|_| state.append(&topic, 0, &[&large]));
         state.line = Some(RATE);
     });
+
     let client = world.client().await;
     let mut consumer = client.consumer().assign([(topic, 0, Position::Earliest)]).await.unwrap();
-    let (mut given, begun) = (0, Instant::now());
+    let mut given = 0;
+    let begun = Instant::now();
     while given < 12 {
-        assert!(begun.elapsed() < Duration::from_secs(10), "{given} of 12 records came");
+        assert!(begun.elapsed() < Duration::from_secs(10), "received only {given} of 12 records");
         given += consumer.poll(SOON).await.unwrap().len();
     }
     assert_eq!(client.stats().connections_lost, 0);
 }
 
-/// Slow transmission causes no time-out or retry, although the produce requests of 16 partitions share one connection
+/// Slow transmission causes no timeout or retry, although the produce requests of 16 partitions share one connection
 /// of low bandwidth.
 #[tokio::test(start_paused = true)]
 async fn batches_that_take_long_to_leave_are_sent_once() {
@@ -46,11 +48,13 @@ async fn batches_that_take_long_to_leave_are_sent_once() {
     world.with(|state| state.line = Some(RATE / 10));
     let client = world.client().await;
     let producer = client.producer().build();
+
     let mut receipts = Vec::new();
     for partition in (0..16).chain(0..16) {
         let record = Record::new(topic.clone(), vec![0; LARGE]).partition(partition);
         receipts.push(producer.send(record).await.unwrap());
     }
+
     for receipt in receipts {
         receipt.await.unwrap();
     }
@@ -65,7 +69,7 @@ async fn each_question_begins_with_another_node() {
     client.nodes().await.unwrap();
     let first = || match client.inner.cluster.targets().into_iter().next() {
         Some(Target::Node(node)) => node,
-        _ => panic!("nodes are known"),
+        _ => panic!("the first target should be a known node"),
     };
     let mut asked = [first(), first(), first()];
     asked.sort_unstable();
@@ -85,7 +89,7 @@ async fn a_node_that_knows_no_coordinator_does_not_answer_for_the_others() {
     }
 }
 
-/// A leader that refuses with `NotLeader` is retried soon, since the client may learn of an election before the new
+/// A leader that responds with `NotLeader` is retried soon, since the client may learn of an election before the new
 /// leader does.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_does_not_know_its_role_yet_is_asked_again_soon() {
@@ -99,7 +103,7 @@ async fn a_leader_that_does_not_know_its_role_yet_is_asked_again_soon() {
         world.with(|state| state.faults.extend(vec![Fault::Refuse(Code::NotLeader); refusals]));
         let begun = Instant::now();
         producer.send(record()).await.unwrap().await.unwrap();
-        assert!(begun.elapsed() < Duration::from_millis(500), "after {refusals} refusals: {:?}", begun.elapsed());
+        assert!(begun.elapsed() < Duration::from_millis(500), "after {refusals} rejections: {:?}", begun.elapsed());
         let stats = client.stats();
         assert_eq!((stats.refused_twice, stats.sent_after_refusal), (0, 0), "{stats:?}");
     }
@@ -131,10 +135,12 @@ async fn who_refuses_is_asked_again_before_the_silent_one_has_given_up() {
         for node in 1..=3 {
             client.inner.cluster.connection(NodeId(node)).await.unwrap();
         }
+
         world.silence(silent);
         world.with(|state| state.unready.extend([1, 2, 3].map(NodeId)));
         let begun = Instant::now();
         let asked = tokio::spawn(async move { client.inner.cluster.any(InitProducer {}).await.map(drop) });
+
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         world.with(|state| state.unready.clear());
         asked.await.unwrap().unwrap();
@@ -151,13 +157,15 @@ async fn news_of_others_do_not_end_a_dial() {
     let client = world.client().await;
     world.with(|state| state.dial = Duration::from_millis(100));
     let producer = client.producer().build();
-    // Metadata look-ups dial too, so the test waits until they are over.
+
+    // Metadata lookups dial too, so the test waits until they are over.
     producer.send(Record::new(topic.clone(), "first").partition(1)).await.unwrap().await.unwrap();
     tokio::time::sleep(3 * SOON).await;
+
     let other = TopicPartition { topic: client.topic(&topic).await.unwrap().id, partition: 0 };
     let moving = {
         let cluster = client.inner.cluster.clone();
-        cluster.connection(NodeId(2)).await.unwrap().break_off("it is dialled again");
+        cluster.connection(NodeId(2)).await.unwrap().break_off("closed by the test to force a new dial");
         tokio::spawn(async move {
             for epoch in 100.. {
                 let hint =
@@ -167,8 +175,9 @@ async fn news_of_others_do_not_end_a_dial() {
             }
         })
     };
+
     let receipt = producer.send(Record::new(topic, "x").partition(1)).await.unwrap();
-    timeout(SOON / 2, receipt).await.expect("the node is dialled").unwrap();
+    timeout(SOON / 2, receipt).await.expect("the dial should complete").unwrap();
     moving.abort();
 }
 
@@ -184,7 +193,9 @@ async fn a_topic_that_is_made_while_another_gives_up_on_it_is_found() {
             client.topic(&name).await.map(drop)
         })
     };
-    let (first, second) = (look_up(0), look_up(400));
+
+    let first = look_up(0);
+    let second = look_up(400);
     assert_eq!(first.await.unwrap(), Err(LookupError::UnknownTopic { topic: name.clone() }));
     world.topic("late", 1);
     second.await.unwrap().unwrap();
@@ -195,21 +206,25 @@ async fn a_topic_that_is_made_while_another_gives_up_on_it_is_found() {
 #[tokio::test(start_paused = true)]
 async fn who_waits_for_a_leader_is_not_told_of_each_other_one() {
     let world = World::new(3);
-    let (topic, others) = (world.topic("t", 1), world.topic("others", 1));
+    let topic = world.topic("t", 1);
+    let others = world.topic("others", 1);
     let client = world.client().await;
     client.topic(&others).await.unwrap();
     let producer = client.producer().build();
     producer.send(Record::new(topic.clone(), "x")).await.unwrap().await.unwrap();
+
     world.silence(1);
     let receipt = producer.send(Record::new(topic.clone(), "x")).await.unwrap();
     tokio::time::sleep(SOON).await;
+
     let before = client.stats().metadata_answers;
     for turn in 0..200 {
         world.with(|state| state.lead(&others, 0, turn % 2 + 2));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let asked = client.stats().metadata_answers - before;
-    assert!(asked <= 20, "{asked} answers in a second");
+    assert!(asked <= 20, "{asked} metadata responses in one second");
+
     world.with(|state| state.lead(&topic, 0, 2));
     receipt.await.unwrap();
 }
@@ -224,7 +239,7 @@ async fn a_node_of_another_cluster_is_refused() {
     assert!(error.to_string().contains("another cluster"), "{error}");
 }
 
-/// `Duration::MAX` works as a time-out or linger time without overflow, since applications use it to mean "never".
+/// `Duration::MAX` works as a timeout or linger time without overflow, since applications use it to mean "never".
 #[tokio::test(start_paused = true)]
 async fn the_longest_duration_is_a_setting_like_others() {
     let world = World::new(1);
@@ -233,9 +248,11 @@ async fn the_longest_duration_is_a_setting_like_others() {
     let builder = builder.bootstrap("node-1").request_timeout(Duration::MAX).dial_timeout(Duration::MAX);
     let client = timeout(SOON, builder.connect()).await.unwrap().unwrap();
     assert_eq!(timeout(SOON, client.nodes()).await.unwrap().unwrap().len(), 1);
+
     let producer = client.producer().delivery_timeout(Duration::MAX).build();
     let receipt = timeout(SOON, producer.send(Record::new(topic.clone(), "x"))).await.unwrap().unwrap();
     timeout(SOON, receipt).await.unwrap().unwrap();
+
     let producer = client.producer().linger(Duration::MAX).build();
     let receipt = producer.send(Record::new(topic, "x")).await.unwrap();
     tokio::time::sleep(SOON).await;
@@ -267,7 +284,7 @@ async fn silent_nodes_are_waited_for_together() {
         world.silence(node);
     }
     let begun = Instant::now();
-    // Node 1 answers, but the fake cluster does not support `ListGroups`, so the call fails.
+    // Node 1 responds, but the fake cluster does not support `ListGroups`, so the call fails.
     client.admin().groups().await.unwrap_err();
     assert!(begun.elapsed() < Duration::from_secs(11), "{:?}", begun.elapsed());
 }

@@ -1,5 +1,5 @@
-//! Tests of a client's request routing, and of its reaction to a node that shuts down. An interceptor, the tap, sits
-//! between the client and the fake cluster (`World`).
+//! Tests of a client's request routing, and of its reaction to a node that shuts down. An interceptor sits between the
+//! client and the fake cluster.
 
 use crate::{
     api::{Code, Kind, Message, Refused, TopicCreated},
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 
-/// Interceptor that logs requests, refuses fetches at nodes marked as shutting down, and confirms new topics without
+/// Interceptor that logs requests, rejects fetches at nodes marked as shutting down, and confirms new topics without
 /// creating them. Clones share state.
 #[derive(Clone, Default)]
 struct Tap {
@@ -40,15 +40,15 @@ impl Tap {
         self.sent.lock().iter().filter(|(_, sent)| *sent == kind).count()
     }
 
-    /// Logs a request, and returns the tap's own answer to it; `None` lets the request go on to the node.
+    /// Logs a request, and returns the interceptor's own response to it; `None` forwards the request to the node.
     fn answer(&self, node: NodeId, frame: &Frame) -> Option<Message> {
         self.sent.lock().push((node, frame.message.kind()));
         match frame.message {
             _ if *self.denied.lock() == Some(frame.message.kind()) => {
-                Some(Refused::new(Code::Denied, "the tap denies it").into())
+                Some(Refused::new(Code::Denied, "denied by the interceptor").into())
             }
             Message::Fetch(_) if self.closing.lock().contains(&node) => {
-                Some(Refused::new(Code::ShuttingDown, "this node shuts down").into())
+                Some(Refused::new(Code::ShuttingDown, "this node is shutting down").into())
             }
             Message::CreateTopic(_) => {
                 Some(TopicCreated { id: TopicId::from_random([1; 16]), partitions: 1, replication_factor: 1 }.into())
@@ -66,7 +66,8 @@ struct TappedDialer {
 impl Dialer for TappedDialer {
     fn dial(&self, node: Option<NodeId>, address: &str) -> BoxFuture<'static, Result<Arc<dyn Connection>, LinkClosed>> {
         let to = NodeId(address.trim_start_matches("node-").parse().unwrap());
-        let (dialled, tap) = (self.world.dial(node, address), self.tap.clone());
+        let dialled = self.world.dial(node, address);
+        let tap = self.tap.clone();
         Box::pin(async move {
             let inner = dialled.await?;
             Ok(Arc::new(TappedConnection { inner, node: to, tap }) as Arc<dyn Connection>)
@@ -84,7 +85,7 @@ impl Connection for TappedConnection {
     fn open(&self) -> BoxFuture<'_, Result<Link, LinkClosed>> {
         Box::pin(async move {
             let Link { sender, receiver } = self.inner.open().await?;
-            // Unbounded: one answer per request.
+            // Unbounded: one response per request.
             let (answers, answered) = mpsc::unbounded_channel();
             Ok(Link {
                 sender: Box::new(TappedSender { inner: sender, node: self.node, tap: self.tap.clone(), answers }),
@@ -114,7 +115,7 @@ impl LinkSender for TappedSender {
         let mut admitted = Vec::new();
         for frame in frames {
             match self.tap.answer(self.node, &frame) {
-                // A receiver that is gone needs no answer.
+                // A dropped receiver needs no response.
                 Some(answer) => drop(self.answers.send(Frame::new(frame.correlation, answer))),
                 None => admitted.push(frame),
             }
@@ -148,7 +149,7 @@ fn group() -> GroupName {
     "g".parse().unwrap()
 }
 
-/// Starts a consumer as the group's only member, and assigns partition 0 to that member.
+/// Starts a consumer as the consumer group's only member, and assigns partition 0 to that member.
 async fn member(world: &World, client: &Client, topic: &TopicName) -> Consumer {
     let builder = client.consumer().start(Position::Earliest);
     let consumer = builder.subscribe(group(), [topic.clone()]).await.unwrap();
@@ -182,7 +183,7 @@ async fn a_member_whose_heartbeats_are_denied_tells_its_program() {
     let mut consumer = member(&world, &client, &topic).await;
     *tap.denied.lock() = Some(Kind::Heartbeat);
     let error = consumer.poll(Duration::from_secs(5)).await.unwrap_err();
-    assert!(error.to_string().contains("the tap denies it"), "{error}");
+    assert!(error.to_string().contains("denied by the interceptor"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,18 +193,20 @@ async fn a_member_whose_coordinator_is_late_asks_others_before_it_gives_up() {
     let tap = Tap::default();
     let client = tap.client(&world).await;
     let mut consumer = member(&world, &client, &topic).await;
+
     assert_eq!(consumer.poll(Duration::from_secs(5)).await.unwrap(), []);
     let heartbeats = tap.count(Kind::Heartbeat);
     while tap.count(Kind::Heartbeat) == heartbeats {
         assert_eq!(consumer.poll(Duration::from_millis(10)).await.unwrap(), []);
     }
+
     // A heartbeat has just been parked, for a fifth of a session. Another node is the coordinator from now on.
     world.silence(1);
     world.with(|state| state.coordinator = NodeId(2));
     assert_eq!(consumer.poll(Duration::from_millis(2_100)).await.unwrap(), []);
-    assert_eq!(tap.count(Kind::FindGroup), 1, "it is not late yet");
+    assert_eq!(tap.count(Kind::FindGroup), 1, "the heartbeat should not be overdue yet");
     assert_eq!(consumer.poll(Duration::from_millis(500)).await.unwrap(), []);
-    assert!(tap.count(Kind::FindGroup) > 1, "an answer may take a second more before it is given up");
+    assert!(tap.count(Kind::FindGroup) > 1, "the lookup should start before the heartbeat times out");
 }
 
 #[tokio::test(start_paused = true)]
@@ -231,11 +234,13 @@ async fn a_consumer_leaves_a_node_that_shuts_down_at_once() {
     let mut consumer = client.consumer().assign([(topic.clone(), 0, Position::Earliest)]).await.unwrap();
     world.with(|state| state.append(&topic, 0, &["a"]));
     assert_eq!(consumer.poll(Duration::from_secs(20)).await.unwrap().len(), 1);
+
     tap.close(1);
     let before = tap.count(Kind::Fetch);
     assert_eq!(consumer.poll(Duration::from_millis(2_500)).await.unwrap(), []);
     let fetches = tap.count(Kind::Fetch) - before;
-    assert_eq!(fetches, 1, "the one behind the fetch that was parked there");
+    assert_eq!(fetches, 1, "expected only one fetch after the parked one");
+
     world.with(|state| {
         state.lead(&topic, 0, 2);
         state.append(&topic, 0, &["b"]);

@@ -71,7 +71,7 @@ trait Fuzzed: Machine<Reply: PartialEq + Debug, Effect: PartialEq + Debug> + Def
     const VERSION: u8;
     /// Returns set-up commands, which lead to a state that most other commands can act on.
     fn usual() -> Vec<Command>;
-    /// Returns the state after the `usual` commands.
+    /// Returns the state after the `setup_commands`.
     fn begun() -> Self;
     /// Builds a well-formed command for this state, with its type and fields chosen by bytes of the fuzz input.
     fn command(&self, input: &mut Input<'_>) -> Command;
@@ -87,6 +87,7 @@ fn apply<M: Fuzzed>(data: &[u8]) {
         machine = M::begun();
     }
     let mut other = machine.clone();
+
     for _ in 0..COMMANDS_MAX {
         if input.is_empty() {
             break;
@@ -98,18 +99,22 @@ fn apply<M: Fuzzed>(data: &[u8]) {
             stamp_ms: at.stamp_ms.saturating_add(if choice & 8 == 0 { 0 } else { input.u64() }),
         };
         let command = if choice & 16 == 0 { machine.command(&mut input) } else { raw(&mut input) };
+
         let before = (choice & 64 != 0).then(|| machine.clone());
-        let (mut effects, mut others) = (Vec::new(), Vec::new());
+        let mut effects = Vec::new();
+        let mut others = Vec::new();
         let reply = machine.apply(at, &command, &mut effects);
         if let Some(before) = before {
             M::check(&before, &machine, &reply);
         }
+
         if choice & 32 != 0 {
             other = restored(&other);
         }
         assert_eq!(other.apply(at, &command, &mut others), reply);
         assert_eq!(others, effects);
     }
+
     assert_eq!(other.checkpoint(), machine.checkpoint());
     assert_eq!(restored(&other).on_promoted(), machine.on_promoted());
 }
@@ -123,30 +128,34 @@ fn after<M: Fuzzed>(commands: Vec<Command>) -> M {
     machine
 }
 
-/// Implements `begun` with a cache, since half of all fuzz inputs start from that state.
-macro_rules! begun {
+/// Implements `after_setup` with a cache, since half of all fuzz inputs start from that state.
+macro_rules! impl_after_setup {
     () => {
         fn begun() -> Self {
             thread_local! {
-                static BEGUN: OnceCell<Box<dyn Any>> = const { OnceCell::new() };
+                static CACHE: OnceCell<Box<dyn Any>> = const { OnceCell::new() };
             }
-            BEGUN.with(|begun| {
-                let begun = begun.get_or_init(|| Box::new(after::<Self>(Self::usual())));
-                begun.downcast_ref::<Self>().expect("one static for each machine").clone()
+            CACHE.with(|cache| {
+                let machine = cache.get_or_init(|| {
+                    let machine: Self = after(Self::usual());
+                    Box::new(machine)
+                });
+                machine.downcast_ref::<Self>().expect("each machine type should have its own cache").clone()
             })
         }
     };
 }
 
 fn raw(input: &mut Input<'_>) -> Command {
-    let (kind, len) = (input.u8(), usize::from(input.u8()));
+    let kind = input.u8();
+    let len = usize::from(input.u8());
     Command { kind, body: Bytes::copy_from_slice(input.bytes(len)) }
 }
 
 fn restored<M: Fuzzed>(machine: &M) -> M {
     let stored = machine.checkpoint();
     let mut read = M::default();
-    read.restore(&stored).expect("what was written is read");
+    read.restore(&stored).expect("the checkpoint should restore");
     assert_eq!(&read, machine);
     assert_eq!(read.checkpoint(), stored);
     read
@@ -158,26 +167,29 @@ fn checkpoint<M: Fuzzed>(data: &[u8]) {
     let rest = input.rest();
     let bytes = if choice & 1 == 0 { [&[M::VERSION], rest].concat() } else { rest.to_vec() };
     if let Ok((sequence, behind)) = ProposalSequence::unwrap(Bytes::copy_from_slice(rest)) {
-        assert_eq!(sequence.wrap(&behind), rest, "one sequence, two encodings");
+        assert_eq!(sequence.wrap(&behind), rest, "the proposal sequence should round-trip");
     }
+
     let mut machine = M::default();
     if machine.restore(&bytes.into()).is_err() {
-        assert_eq!(machine, M::default(), "what was refused changed something");
+        assert_eq!(machine, M::default(), "a rejected checkpoint changed the state");
         return;
     }
     restored(&machine);
+
     let at = At { index: 1, term: 1, stamp_ms: 5 };
     let choices = [choice, choice / 2, 0, 1, choice / 3, 2, 0, 3, 1, choice];
     for n in 0..24 {
         let command = machine.command(&mut Input::new(&[&[n], &choices[..]].concat()));
         machine.apply(at, &command, &mut Vec::new());
     }
+
     M::usual().iter().for_each(|command| drop(machine.apply(at, command, &mut Vec::new())));
     machine.on_promoted();
     restored(&machine);
 }
 
-/// Returns the initial corpus: each `usual` command as raw bytes, all of them in sequence, and two byte runs that
+/// Returns the initial corpus: each setup command as raw bytes, all of them in sequence, and two byte runs that
 /// select generated commands.
 fn programs<M: Fuzzed>() -> Vec<Vec<u8>> {
     let raw = |command: &Command| {
@@ -204,7 +216,7 @@ fn checkpoints<M: Fuzzed>() -> Vec<Vec<u8>> {
 
 impl Fuzzed for PartitionMachine {
     const VERSION: u8 = partition::CHECKPOINT_VERSION;
-    begun!();
+    impl_after_setup!();
 
     fn usual() -> Vec<Command> {
         vec![
@@ -225,7 +237,8 @@ impl Fuzzed for PartitionMachine {
             1 => partition::ExpireProducers { before_ms: input.u64() }.command(),
             2 => partition::produce(header_only(None, i32::from(input.u8()))),
             _ => {
-                let (id, epoch) = (i64::from(choice >> 6), i16::from(input.u8() % 3));
+                let id = i64::from(choice >> 6);
+                let epoch = i16::from(input.u8() % 3);
                 let near = i32::from(input.u8());
                 let sequence = if near < 192 { near / 8 } else { i32::MAX - (near - 192) / 4 };
                 let records = [1, 2, 3, i32::MAX][input.below(4)];
@@ -275,15 +288,16 @@ fn header_only(producer: Option<(i64, i16, i32)>, records: i32) -> Bytes {
 const TOPICS: [&str; 3] = ["orders", "logs", "x"];
 
 fn topic_name(n: usize) -> TopicName {
-    TOPICS[n % TOPICS.len()].parse().expect("a name")
+    TOPICS[n % TOPICS.len()].parse().expect("valid topic name")
 }
 
 impl Fuzzed for ControllerMachine {
     const VERSION: u8 = controller::CHECKPOINT_VERSION;
-    begun!();
+    impl_after_setup!();
 
     fn usual() -> Vec<Command> {
         use controller::Command as C;
+
         let seed = |node| controller::Seed {
             node: NodeId(node),
             directory: Some(DirectoryId(node.into())),
@@ -298,6 +312,7 @@ impl Fuzzed for ControllerMachine {
             avoid: [NodeId(3)].into(),
         };
         let group = GroupId(1_024);
+
         let commands = [
             C::Bootstrap(controller::Bootstrap {
                 cluster_id: 0x1234,
@@ -328,6 +343,7 @@ impl Fuzzed for ControllerMachine {
 
     fn command(&self, input: &mut Input<'_>) -> Command {
         use controller::Command as C;
+
         let choice = input.u8();
         let metadata = self.metadata();
         let name = topic_name(usize::from(choice >> 4));
@@ -337,10 +353,12 @@ impl Fuzzed for ControllerMachine {
         let replicas = metadata.groups.get(&group).map(|group| group.replicas.clone()).unwrap_or_default();
         let replica = replicas.get(input.below(replicas.len())).map(|replica| replica.id).unwrap_or_default();
         let avoid = BTreeSet::from([NodeId(u32::from(choice % 4))]);
+
         let command = match choice % 10 {
             0 | 1 => {
                 let id = TopicId([choice >> 4; 16]);
-                let (many, replication_factor) = (u32::from(input.u8()), u32::from(input.u8() % 9));
+                let many = u32::from(input.u8());
+                let replication_factor = u32::from(input.u8() % 9);
                 let partitions = if many < 252 { many % 12 } else { many + 747 };
                 let settings = Vec::new();
                 C::CreateTopic(controller::CreateTopic { name, id, partitions, replication_factor, settings, avoid })
@@ -348,12 +366,14 @@ impl Fuzzed for ControllerMachine {
             2 => {
                 let value = std::str::from_utf8(input.bytes(4)).ok().map(str::to_owned);
                 let setting = controller::NAMES[input.below(controller::NAMES.len())].to_owned();
-                let (settings, partitions) = (vec![(setting, value)], u32::from(input.u8() % 16));
+                let settings = vec![(setting, value)];
+                let partitions = u32::from(input.u8() % 16);
                 C::AlterTopic(controller::AlterTopic { name, settings, partitions, avoid })
             }
             3 => C::DeleteTopic(controller::DeleteTopic { name, id: None }),
             4 => {
-                let (directory, addresses) = (DirectoryId(input.u64()), controller::Addresses::default());
+                let directory = DirectoryId(input.u64());
+                let addresses = controller::Addresses::default();
                 C::RegisterNode(controller::RegisterNode { node, directory, addresses })
             }
             5 => C::ReplicaFaulty(controller::ReplicaFaulty { group, replica }),
@@ -378,12 +398,17 @@ impl Fuzzed for ControllerMachine {
     }
 
     fn check(before: &Self, after: &Self, _: &controller::Reply) {
-        let (before, after) = (before.metadata(), after.metadata());
+        let before = before.metadata();
+        let after = after.metadata();
         assert!(before.version <= after.version);
-        assert_eq!(before.version == after.version, before == after, "equal versions are equal metadata");
+        assert_eq!(
+            before.version == after.version,
+            before == after,
+            "the version should change exactly when the metadata does"
+        );
         let mut ids = BTreeSet::new();
         for replica in after.groups.values().flat_map(|group| &group.replicas) {
-            assert!(ids.insert(replica.id), "{} is the id of two replicas", replica.id);
+            assert!(ids.insert(replica.id), "duplicate replica id {}", replica.id);
         }
         for topic in after.topics.values() {
             assert!(topic.partitions.iter().all(|group| after.groups.contains_key(group)));
@@ -393,10 +418,11 @@ impl Fuzzed for ControllerMachine {
 
 impl Fuzzed for CoordinatorMachine {
     const VERSION: u8 = group::CHECKPOINT_VERSION;
-    begun!();
+    impl_after_setup!();
 
     fn usual() -> Vec<Command> {
         use group::Command as C;
+
         let topics = |version, partitions| {
             let facts = |n| (TopicId([u8::try_from(n).unwrap_or(0); 16]), fact(n, partitions));
             C::TopicsChanged(group::TopicsChanged { version, set: vec![facts(0), facts(1)], gone: Vec::new() })
@@ -413,7 +439,9 @@ impl Fuzzed for CoordinatorMachine {
         };
         let at = |partition| TopicPartition { topic: TopicId([0; 16]), partition };
         let offset = group::CommitOffset { partition: at(0), offset: 7, leader_epoch: 1, metadata: "m".into() };
-        let (g, m) = (group_name(0), member(0));
+        let g = group_name(0);
+        let m = member(0);
+
         let commands = [
             topics(1, 2),
             join(Some(0)),
@@ -449,10 +477,12 @@ impl Fuzzed for CoordinatorMachine {
 
     fn command(&self, input: &mut Input<'_>) -> Command {
         use group::Command as C;
+
         let choice = input.u8();
         let name = group_name(usize::from(choice >> 7));
         let who = member(input.below(4));
         let now = self.group(&name).map(group::Group::generation).unwrap_or_default();
+
         let command = match choice % 12 {
             0 | 1 => {
                 let wants = input.u8();
@@ -478,7 +508,8 @@ impl Fuzzed for CoordinatorMachine {
                 C::Reconciled(group::Reconciled { group: name, member: who, generation, owned })
             }
             7 | 8 => {
-                let (generation, n) = (Generation(now.0.saturating_sub(u64::from(input.u8() % 3))), input.u64());
+                let generation = Generation(now.0.saturating_sub(u64::from(input.u8() % 3)));
+                let n = input.u64();
                 let member = (choice & 64 == 0).then_some(who);
                 C::Commit(group::Commit { group: name, member, generation, n, offsets: vec![commit(input)] })
             }
@@ -502,14 +533,15 @@ impl Fuzzed for CoordinatorMachine {
     fn check(before: &Self, after: &Self, reply: &group::Reply) {
         assert!(before.topics_version() <= after.topics_version());
         if matches!(reply, group::Reply::Refused(refusal) if !matches!(refusal, group::Refusal::NotEmpty { .. })) {
-            assert_eq!(before.groups(), after.groups(), "{reply:?} changed something");
+            assert_eq!(before.groups(), after.groups(), "{reply:?} changed the state");
         }
+
         for (name, group) in after.groups() {
             if let Some(earlier) = before.group(name) {
                 assert!(earlier.generation() <= group.generation());
             }
             for member in group.members().keys() {
-                let assigned = group.assigned(member).expect("it is a member");
+                let assigned = group.assigned(member).expect("a member should have an assignment");
                 assert!(assigned.iter().all(|place| group.owner(place.partition) == Some(member)));
                 assert!(assigned.iter().all(|place| place.granted <= group.generation()));
             }
@@ -518,11 +550,11 @@ impl Fuzzed for CoordinatorMachine {
 }
 
 fn group_name(n: usize) -> GroupName {
-    ["g", "h"][n % 2].parse().expect("a name")
+    ["g", "h"][n % 2].parse().expect("valid consumer group name")
 }
 
 fn member(n: usize) -> MemberId {
-    ["a", "b", "c", "member-1"][n % 4].parse().expect("a name")
+    ["a", "b", "c", "member-1"][n % 4].parse().expect("valid member id")
 }
 
 fn fact(n: usize, partitions: u32) -> group::TopicFacts {

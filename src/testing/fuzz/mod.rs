@@ -45,7 +45,7 @@ pub fn target(name: &str) -> Target {
 }
 
 /// Fuzzes a frame from a client or node. Checks that a decoded frame round-trips, that its body is the bytes after the
-/// head (the encoded message), and that a length above the limits is refused before any allocation.
+/// encoded message, and that a length above the limits is rejected before any allocation.
 pub fn wire_frame(data: &[u8]) {
     if let Ok(header) = Header::decode(data) {
         assert!(header.head_len <= limits::FRAME_HEAD_BYTES_MAX && header.body_len <= limits::FRAME_BODY_BYTES_MAX);
@@ -55,6 +55,7 @@ pub fn wire_frame(data: &[u8]) {
             assert_eq!(again(&frame), frame);
         }
     }
+
     // The input is also decoded as a bare message, so that wrong lengths in a header do not keep the fuzzer out.
     let mut input = Input::new(data);
     let kind = Kind::ALL[input.below(Kind::ALL.len())];
@@ -67,13 +68,13 @@ pub fn wire_frame(data: &[u8]) {
 
 fn again(frame: &Frame) -> Frame {
     let head = frame.encode_head();
-    let header = Header::decode(&head).expect("what was encoded decodes");
+    let header = Header::decode(&head).expect("an encoded header should decode");
     let rest = [&head[wire::HEADER_LEN..], &frame.body()].concat();
-    Frame::decode(header, rest.into()).expect("what was encoded decodes")
+    Frame::decode(header, rest.into()).expect("an encoded frame should decode")
 }
 
 fn wire_seeds() -> Vec<Vec<u8>> {
-    // These seeds are bare messages: the index of the kind, then the encoded head.
+    // These seeds are bare messages: the index of the kind, then the encoded message.
     let golden = |message: Message| {
         let mut head = BytesMut::new();
         message.encode(&mut head);
@@ -81,7 +82,7 @@ fn wire_seeds() -> Vec<Vec<u8>> {
         [&[u8::try_from(kind).unwrap_or_default()], &head[..]].concat()
     };
     let produce = api::Produce { topic: TopicId([7; 16]), partition: 3, ack: AckLevel::Leader, timeout_ms: 500 };
-    let group: GroupName = "billing".parse().expect("a name");
+    let group: GroupName = "billing".parse().expect("valid consumer group name");
     let refused = api::GroupFound { node: Some(NodeId(2)), address: "host:7420".into() };
     let whole = Frame::new(7, produce.clone()).with_body(vec![Bytes::from_static(b"body")]);
     let whole = [whole.encode_head(), whole.body()].concat();
@@ -99,23 +100,26 @@ pub fn record_batch(data: &[u8]) {
         // A valid header with a compression codec, followed by arbitrary bytes for the decompressor.
         choice => {
             let codec = [Compression::Lz4, Compression::Zstd][usize::from(choice) % 2];
-            let (count, last) = (u32::from(input.u16()).max(1), input.u8());
+            let count = u32::from(input.u16()).max(1);
+            let last = input.u8();
             let header = header(codec, count.cast_signed(), last);
             sealed([&header[..], input.rest()].concat())
         }
     };
+
     let mut left = bytes.len();
     for batch in batch::split(std::mem::take(&mut bytes).into()) {
         let Ok(batch) = batch else { return };
-        left = left.checked_sub(batch.bytes().len()).expect("batches lie in the input");
+        left = left.checked_sub(batch.bytes().len()).expect("batches should lie within the input");
         check_batch(&batch);
     }
-    assert_eq!(left, 0, "what is left is said to be no batch");
+    assert_eq!(left, 0, "trailing bytes should be reported as an invalid batch");
 }
 
 fn check_batch(batch: &Batch) {
     assert_eq!(Batch::trusted(batch.bytes().clone()).as_ref(), Ok(batch));
     let produced = batch.check_produced().is_ok();
+
     let mut records = Vec::new();
     let mut bytes = 0;
     for record in batch.records() {
@@ -128,19 +132,22 @@ fn check_batch(batch: &Batch) {
         records.push(record);
     }
     assert!(bytes <= limits::RECORDS_BYTES_MAX as usize && records.len() <= batch.count() as usize);
+
     let producer = Producer { id: ProducerId(9), epoch: 2, sequence: 77 };
     let other = batch.with_producer(producer);
     assert_eq!(other.producer(), Some(producer));
     assert_eq!(Batch::parse(other.bytes().clone()).as_ref(), Ok(&other));
+
     let (prefix, rest) = batch::place(batch.bytes(), 1 << 40, 5);
-    let placed = Batch::parse([prefix, rest].concat().into()).expect("the checksum does not cover the place");
+    let placed = Batch::parse([prefix, rest].concat().into()).expect("the checksum should not cover offset and epoch");
     assert_eq!((placed.header().base_offset, placed.header().partition_leader_epoch), (1 << 40, 5));
+
     if produced && !records.is_empty() && bytes < 64 * KIB {
         let base = batch.header().base_offset.max(0).unsigned_abs();
         let built = rebuilt(&records, batch);
-        let placed = built.records().map(|record| record.expect("what was built is read"));
+        let placed = built.records().map(|record| record.expect("a rebuilt record should decode"));
         let placed = placed.map(|record| Record { offset: record.offset + base, ..record });
-        assert!(placed.eq(records), "records that were read and written are others");
+        assert!(placed.eq(records), "records should round-trip");
     }
 }
 
@@ -148,9 +155,11 @@ fn rebuilt(records: &[Record], batch: &Batch) -> Batch {
     let mut builder = Builder::new(batch.header().compression().unwrap_or_default());
     builder.producer(batch.producer());
     for Record { timestamp, key, value, headers, .. } in records {
-        builder.push(*timestamp, key.as_deref(), value.as_deref(), headers).expect("below the limits");
+        builder
+            .push(*timestamp, key.as_deref(), value.as_deref(), headers)
+            .expect("the record should be within the limits");
     }
-    builder.build().expect("below the limits")
+    builder.build().expect("the batch should be within the limits")
 }
 
 fn header(codec: Compression, count: i32, last: u8) -> [u8; HEADER_LEN] {
@@ -192,13 +201,17 @@ fn batch_seeds() -> Vec<Vec<u8>> {
         let headers = [RecordHeader::new("trace", "a"), RecordHeader { name: "none".into(), value: None }];
         for (n, key) in [Some(&b"key"[..]), None, Some(b"")].into_iter().enumerate() {
             let value = format!("value value value value {n}");
-            builder.push(1_000, key, Some(value.as_bytes()), &headers[..n]).expect("below the limits");
+            builder
+                .push(1_000, key, Some(value.as_bytes()), &headers[..n])
+                .expect("the record should be within the limits");
         }
         builder.producer(Some(Producer { id: ProducerId(7), epoch: 0, sequence: 3 }));
-        let whole = builder.build().expect("below the limits").into_bytes();
+        let whole = builder.build().expect("the batch should be within the limits").into_bytes();
+
         seeds.push([&[0], &whole[..]].concat());
         seeds.push([&[0], &whole[..], &whole].concat());
         seeds.push([&[1], &whole[..]].concat());
+
         let mode = match codec {
             Compression::None => continue,
             Compression::Lz4 => 2,
@@ -219,7 +232,7 @@ pub fn config(data: &[u8]) {
             assert!(!problems.0.is_empty());
             let lines = 1..=1 + text.lines().count();
             for problem in &problems.0 {
-                let line = problem.line.expect("it was read");
+                let line = problem.line.expect("a problem in parsed text should have a line number");
                 assert!(lines.contains(&line), "{problem}");
                 assert!(!problem.message.is_empty() && !problem.message.contains('\n'), "{problem}");
             }

@@ -60,10 +60,10 @@ async fn worker(client: &Client, concurrency: usize) -> Jobs {
 }
 
 async fn next(jobs: &mut Jobs) -> Job {
-    timeout(BOUND, jobs.next()).await.expect("a job comes").unwrap().unwrap()
+    timeout(BOUND, jobs.next()).await.expect("a job should arrive").unwrap().unwrap()
 }
 
-/// Takes jobs (records leased to the worker) until none has come for a second, and returns them.
+/// Takes jobs (records leased to the worker) until none has arrived for a second, and returns them.
 async fn all_there(jobs: &mut Jobs) -> Vec<Job> {
     let mut all = Vec::new();
     while let Ok(batch) = timeout(Duration::from_secs(1), jobs.batch(usize::MAX)).await {
@@ -102,6 +102,7 @@ async fn dead_letters(client: &Client) -> Vec<Delivery> {
 fn every_record_is_done_though_some_fail_and_leaders_die() {
     TestCluster::builder().seed(21).run(|cluster| async move {
         let client = begin(&cluster, 3, "backoff=100ms attempts=10", 300).await;
+
         let done: Arc<Mutex<BTreeMap<u32, Vec<u32>>>> = Arc::default();
         let seen = done.clone();
         let work = move |record: Delivery| {
@@ -111,18 +112,20 @@ fn every_record_is_done_though_some_fail_and_leaders_die() {
                 let n = number(&record);
                 seen.lock().entry(n).or_default().push(record.attempt);
                 if n.is_multiple_of(10) && record.attempt == 1 {
-                    Err("not the first time")?
+                    Err("first attempt fails")?
                 }
                 Ok(())
             }
         };
         let worker = client.worker(workers()).concurrency(8).run(work);
+
         let count = |of: fn(&[u32]) -> bool| done.lock().values().filter(|attempts| of(attempts)).count();
         let until = async |good: &dyn Fn() -> bool| {
             while !good() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
+
         let all = async {
             until(&|| count(|_| true) >= 50).await;
             let leader = cluster.leader(&jobs(), 0).await;
@@ -131,6 +134,7 @@ fn every_record_is_done_though_some_fail_and_leaders_die() {
             cluster.start(leader).await;
             until(&|| count(|_| true) == 300 && count(|attempts| attempts.iter().any(|n| *n > 1)) >= 30).await;
         };
+
         tokio::select! {
             ended = worker => panic!("{ended:?}"),
             all = timeout(BOUND, all) => all.unwrap_or_else(|_| panic!("{:?}", done.lock())),
@@ -151,14 +155,16 @@ fn facts(record: &Delivery, names: &[&str]) -> Vec<String> {
 fn what_always_fails_is_a_dead_letter_once_though_its_leaders_die() {
     TestCluster::builder().seed(24).run(|cluster| async move {
         let client = begin(&cluster, 2, "backoff=20ms attempts=2", 40).await;
+
         let work = |record: Delivery| async move {
             match number(&record) {
-                n if n.is_multiple_of(10) => Err(Failure::dead("hopeless")),
-                n if n.is_multiple_of(5) => Err("it never works".into()),
+                n if n.is_multiple_of(10) => Err(Failure::dead("permanent failure")),
+                n if n.is_multiple_of(5) => Err("retryable failure".into()),
                 _ => Ok(()),
             }
         };
         let worker = client.worker(workers()).concurrency(4).run(work);
+
         let settled = async {
             for partition in [0, 1, 0] {
                 let leader = cluster.leader(&jobs(), partition).await;
@@ -166,6 +172,7 @@ fn what_always_fails_is_a_dead_letter_once_though_its_leaders_die() {
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 cluster.start(leader).await;
             }
+
             loop {
                 let states = client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap();
                 let left: u64 = states.iter().map(|it| it.state.unsettled).sum();
@@ -178,21 +185,24 @@ fn what_always_fails_is_a_dead_letter_once_though_its_leaders_die() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
+
         let counts = tokio::select! {
             ended = worker => panic!("{ended:?}"),
-            counts = timeout(BOUND, settled) => counts.expect("all are settled"),
+            counts = timeout(BOUND, settled) => counts.expect("all records should be settled"),
         };
-        assert_eq!(counts, (32, 8), "each left in one way");
+        assert_eq!(counts, (32, 8), "each record should be either accepted or dead-lettered");
+
         let letters = dead_letters(&client).await;
         let mut found: Vec<_> = letters.iter().map(number).collect();
         found.sort_unstable();
-        assert_eq!(found, [0, 5, 10, 15, 20, 25, 30, 35], "each once");
+        assert_eq!(found, [0, 5, 10, 15, 20, 25, 30, 35], "each record should be dead-lettered once");
+
         let letter = |n| letters.iter().find(|letter| number(letter) == n).unwrap();
         assert_eq!(
             facts(letter(5), &["topic", "group", "attempts", "reason"]),
-            ["jobs", "workers", "2", "it never works"]
+            ["jobs", "workers", "2", "retryable failure"]
         );
-        assert_eq!(facts(letter(10), &["reason"]), ["hopeless"]);
+        assert_eq!(facts(letter(10), &["reason"]), ["permanent failure"]);
         assert_eq!(letter(5).key.as_deref(), Some(&b"5"[..]));
     });
 }
@@ -213,23 +223,27 @@ fn no_more_records_are_out_than_the_worker_may_have_and_what_is_dropped_comes_ag
     TestCluster::builder().seed(23).run(|cluster| async move {
         let client = begin(&cluster, 12, "backoff=0 attempts=3", 100).await;
         let mut jobs = client.worker(workers()).concurrency(10).jobs().await.unwrap();
+
         let mut out = Vec::new();
         while let Ok(job) = timeout(Duration::from_secs(2), jobs.next()).await {
             out.push(job.unwrap().unwrap());
         }
         assert_eq!(out.len(), 10);
         assert!(out.iter().all(|job| job.record.attempt == 1 && !job.record.redelivered));
+
         let first = number(&out.remove(0).record);
         let again = loop {
-            let job = timeout(BOUND, jobs.next()).await.expect("there is room").unwrap().unwrap();
+            let job = timeout(BOUND, jobs.next()).await.expect("the worker should have capacity").unwrap().unwrap();
             if number(&job.record) == first {
                 break job;
             }
             job.done().await.unwrap();
         };
         assert_eq!((again.record.attempt, again.record.redelivered), (2, true));
+
         again.fail(Failure::again("no").after(Duration::from_secs(3_600))).await.unwrap();
         drop(out);
+
         let mut done = 0;
         while let Ok(job) = timeout(Duration::from_secs(2), jobs.next()).await {
             job.unwrap().unwrap().done().await.unwrap();
@@ -244,8 +258,8 @@ fn no_more_records_are_out_than_the_worker_may_have_and_what_is_dropped_comes_ag
 /// its end.
 type Diary = Arc<Mutex<Vec<(u32, u32, bool)>>>;
 
-/// Processes all records (keyed by `n % 7`) while a leader dies, and returns the `Diary` of the workers' actions.
-/// Records whose number `n` is a multiple of `failures` fail their first attempt.
+/// Processes all records (keyed by `n % 7`) while a leader dies, and returns the `WorkLog` of the workers' actions.
+/// Records whose number `n` is a multiple of `fail_every` fail their first attempt.
 async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures: u32) -> Vec<(u32, u32, bool)> {
     let diary = Diary::default();
     let written = diary.clone();
@@ -257,19 +271,22 @@ async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures
             tokio::time::sleep(Duration::from_millis(15)).await;
             diary.lock().push((n % 7, n, true));
             if n.is_multiple_of(failures) && record.attempt == 1 {
-                Err("not the first time")?
+                Err("first attempt fails")?
             }
             Ok(())
         }
     };
+
     let first = client.worker(workers()).concurrency(4).run(work.clone());
     let second = client.worker(workers()).concurrency(4).run(work);
+
     let settled = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let leader = cluster.leader(&jobs(), 0).await;
         cluster.kill(leader);
         tokio::time::sleep(Duration::from_secs(3)).await;
         cluster.start(leader).await;
+
         loop {
             let states = client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap();
             let done: u64 = states.iter().map(|it| it.state.accepted).sum();
@@ -279,6 +296,7 @@ async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
+
     tokio::select! {
         ended = first => panic!("{ended:?}"),
         ended = second => panic!("{ended:?}"),
@@ -290,7 +308,8 @@ async fn in_order(cluster: &TestCluster, client: &Client, records: u32, failures
 /// Asserts that records are processed one at a time and in order.
 fn assert_one_by_one(diary: &[(u32, u32, bool)]) {
     for pair in diary.windows(2) {
-        let ((_, before, is_done), (_, n, ends)) = (pair[0], pair[1]);
+        let (_, before, is_done) = pair[0];
+        let (_, n, ends) = pair[1];
         assert!(if is_done { !ends && n >= before } else { ends && n == before }, "{diary:?}");
     }
 }
@@ -305,7 +324,7 @@ fn records_of_a_key_are_done_one_by_one_and_in_order() {
             assert_one_by_one(&of_key);
         }
         let at_once = diary.windows(2).filter(|pair| !pair[0].2 && !pair[1].2).count();
-        assert!(at_once > 20, "keys hold up themselves alone: {at_once}");
+        assert!(at_once > 20, "different keys should run concurrently: {at_once} overlaps");
     });
 }
 
@@ -319,7 +338,7 @@ fn an_exclusive_queue_is_done_in_the_order_of_its_partition() {
 
 async fn ask(link: &mut Link, message: impl Into<Message>) -> Message {
     link.sender.send(vec![Frame::new(1, message)]).await.unwrap();
-    timeout(BOUND, link.receiver.receive()).await.expect("all is answered").unwrap().message
+    timeout(BOUND, link.receiver.receive()).await.expect("every request should get a response").unwrap().message
 }
 
 #[test]
@@ -330,12 +349,18 @@ fn records_that_somebody_deletes_leave_the_queue() {
         let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
         let mut link = connection.open().await.unwrap();
         ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
+
         let below = |offset| DeleteRecords { topic, partition: 0, offset };
-        let Message::Refused(refused) = ask(&mut link, below(9)).await else { panic!("nothing is there") };
+        let Message::Refused(refused) = ask(&mut link, below(9)).await else {
+            panic!("deleting past the log end should fail")
+        };
         assert_eq!(refused.code, Code::OffsetOutOfRange);
-        let Message::Done(_) = ask(&mut link, below(3)).await else { panic!("they are there") };
+        let Message::Done(_) = ask(&mut link, below(3)).await else {
+            panic!("deleting existing records should succeed")
+        };
+
         let begins = client.admin().list_offsets(&jobs(), Position::Earliest).await.unwrap();
-        assert_eq!(begins[&0], 3, "when it is said, it is done");
+        assert_eq!(begins[&0], 3, "the records should be deleted before the response");
         assert_eq!(take(&client, 2).await, [3, 4]);
     });
 }
@@ -351,7 +376,7 @@ fn a_worker_that_is_closed_at_any_moment_keeps_no_record() {
                 tokio::task::yield_now().await;
             }
             jobs.close().await;
-            assert_eq!(state(&client).await.leased, 0, "after {ms} ms and {turns} turns");
+            assert_eq!(state(&client).await.leased, 0, "after {ms} ms and {turns} yields");
         }
     });
 }
@@ -362,7 +387,7 @@ async fn take(client: &Client, records: usize) -> Vec<u32> {
     let mut taken = Vec::new();
     while taken.len() < records {
         let job = timeout(BOUND, jobs.next()).await;
-        let job = job.unwrap_or_else(|_| panic!("of {records} only {taken:?} came")).unwrap().unwrap();
+        let job = job.unwrap_or_else(|_| panic!("expected {records} jobs, got only {taken:?}")).unwrap().unwrap();
         taken.push(number(&job.record));
         job.done().await.unwrap();
     }
@@ -383,6 +408,7 @@ fn partitions_that_are_added_belong_to_the_queue_and_one_that_is_made_again_begi
             let states = admin.describe_queue(&workers(), &[jobs()], None).await.unwrap();
             states.iter().map(|it| it.state.unsettled).sum()
         };
+
         assert_eq!(take(&client, 10).await, (0..10).collect::<Vec<_>>());
         admin.alter_topic(&jobs(), Vec::new(), 4).await.unwrap();
         replace_leader(&cluster).await;
@@ -390,22 +416,25 @@ fn partitions_that_are_added_belong_to_the_queue_and_one_that_is_made_again_begi
         let client = cluster.client().await;
         produce(&client, 10..60).await;
         assert_eq!(take(&client, 50).await, (10..60).collect::<Vec<_>>());
+
         // Changing the queue's limits keeps its progress.
         queue(Some("attempts=2 lease=5s")).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(unsettled().await, 0);
+
         queue(None).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         queue(Some("attempts=2")).await;
         replace_leader(&cluster).await;
-        assert_eq!(take(&client, 60).await, (0..60).collect::<Vec<_>>(), "another queue of the same name");
+        assert_eq!(take(&client, 60).await, (0..60).collect::<Vec<_>>(), "a recreated queue should start over");
+
         queue(None).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         queue(Some("start=latest")).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         produce(&client, 60..65).await;
         replace_leader(&cluster).await;
-        assert_eq!(take(&client, 5).await, (60..65).collect::<Vec<_>>(), "what was there before is not its own");
+        assert_eq!(take(&client, 5).await, (60..65).collect::<Vec<_>>(), "start=latest should skip older records");
     });
 }
 
@@ -419,15 +448,18 @@ fn a_queue_holds_its_records_against_retention_until_they_expire() {
         };
         let state = async || admin.describe_queue(&workers(), &[jobs()], None).await.unwrap()[0].state.clone();
         let start = async || admin.list_offsets(&jobs(), crate::types::Position::Earliest).await.unwrap()[&0];
+
         take(&client, 5).await;
         let settled = state().await.start;
         set("retention.ms", "1000").await;
         replace_leader(&cluster).await;
         tokio::time::sleep(Duration::from_secs(65)).await;
-        assert_eq!((start().await, state().await.unsettled), (settled, 15), "what is settled went, the others stay");
+        assert_eq!((start().await, state().await.unsettled), (settled, 15), "only settled records should be deleted");
+
         tokio::time::sleep(Duration::from_secs(65)).await;
         let after = state().await;
         assert_eq!((after.unsettled, after.accepted, after.expired), (0, 5, 15));
+
         produce(&client, 20..30).await;
         set("retention.hold", "none").await;
         tokio::time::sleep(Duration::from_secs(65)).await;
@@ -443,6 +475,7 @@ fn what_is_scheduled_comes_once_when_it_is_due_though_leaders_die() {
         let admin = client.admin();
         let schedule = admin.ensure_schedule(&jobs()).await.unwrap();
         let begun = cluster.now_ms();
+
         let producer = client.producer().build();
         let mut receipts = Vec::new();
         for n in 0..30_u32 {
@@ -450,24 +483,28 @@ fn what_is_scheduled_comes_once_when_it_is_due_though_leaders_die() {
             let record = record.deliver_at(&schedule, begun + 10_000 + u64::from(n % 10) * 500);
             receipts.push(producer.send(record).await.unwrap().await.unwrap());
         }
+
         let ended =
             async || admin.list_offsets(&jobs(), crate::types::Position::Latest).await.unwrap().values().sum::<u64>();
         let first = &receipts[0];
         assert!(admin.cancel(&schedule, first.partition, first.offset.unwrap()).await.unwrap());
-        assert!(!admin.cancel(&schedule, first.partition, first.offset.unwrap()).await.unwrap(), "once");
+        assert!(!admin.cancel(&schedule, first.partition, first.offset.unwrap()).await.unwrap(), "already cancelled");
+
         tokio::time::sleep(Duration::from_secs(8)).await;
-        assert_eq!(ended().await, 0, "nobody sees them before");
+        assert_eq!(ended().await, 0, "no record should be delivered before it is due");
         for partition in [0, 1] {
             let leader = cluster.leader(&schedule, partition).await;
             cluster.kill(leader);
             tokio::time::sleep(Duration::from_secs(2)).await;
             cluster.start(leader).await;
         }
+
         assert_eq!(take(&client, 29).await, (1..30).collect::<Vec<_>>());
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert_eq!(ended().await, 29, "each once");
+        assert_eq!(ended().await, 29, "each record should be delivered once");
+
         let late = &receipts[9];
-        assert!(!admin.cancel(&schedule, late.partition, late.offset.unwrap()).await.unwrap(), "too late");
+        assert!(!admin.cancel(&schedule, late.partition, late.offset.unwrap()).await.unwrap(), "already delivered");
         assert!(admin.cancel(&schedule, 0, 9_999).await.is_err());
     });
 }
@@ -480,9 +517,10 @@ fn a_schedule_goes_with_its_topic_and_a_plain_topic_of_that_name_stays() {
         let names = async || admin.topics().await.unwrap().into_iter().map(|topic| topic.name).collect::<Vec<_>>();
         let schedule = admin.ensure_schedule(&jobs()).await.unwrap();
         admin.delete_topic(&jobs()).await.unwrap();
-        assert_eq!(names().await, [], "a new topic of that name would get its records");
+        assert_eq!(names().await, [], "the schedule should be deleted with its topic");
+
         admin.create_topic(NewTopic::new(jobs())).await.unwrap();
-        admin.ensure_schedule(&jobs()).await.expect("it is made again");
+        admin.ensure_schedule(&jobs()).await.expect("the schedule should be recreated");
         admin.delete_topic(&schedule).await.unwrap();
         admin.create_topic(NewTopic::new(schedule.clone()).setting("queue.w", "dead=jobs")).await.unwrap();
         admin.delete_topic(&jobs()).await.unwrap();
@@ -494,6 +532,7 @@ fn a_schedule_goes_with_its_topic_and_a_plain_topic_of_that_name_stays() {
 fn long_work_is_done_once_though_its_leader_dies() {
     TestCluster::builder().seed(31).run(|cluster| async move {
         let client = begin(&cluster, 1, "lease=3s", 1).await;
+
         let begun: Arc<Mutex<Vec<u32>>> = Arc::default();
         let seen = begun.clone();
         let work = move |record: Delivery| {
@@ -504,16 +543,18 @@ fn long_work_is_done_once_though_its_leader_dies() {
             }
         };
         let worker = client.worker(workers()).run(work);
+
         let state = async || client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap()[0].state.clone();
         let settled = async {
             tokio::time::sleep(Duration::from_secs(5)).await;
-            assert_eq!(state().await.failed, 0, "its lease is renewed in time");
+            assert_eq!(state().await.failed, 0, "the lease should be renewed in time");
             let leader = cluster.leader(&jobs(), 0).await;
             cluster.kill(leader);
             while state().await.accepted == 0 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
+
         tokio::select! {
             ended = worker => panic!("{ended:?}"),
             settled = timeout(BOUND, settled) => settled.unwrap_or_else(|_| panic!("{:?}", begun.lock())),
@@ -529,9 +570,10 @@ fn the_dead_wait_for_a_majority() {
         let mut jobs_of = client.worker(workers()).concurrency(50).jobs().await.unwrap();
         let mut told = Vec::new();
         for _ in 0..50 {
-            told.push(jobs_of.next().await.unwrap().unwrap().fail(Failure::dead("hopeless")));
+            told.push(jobs_of.next().await.unwrap().unwrap().fail(Failure::dead("permanent failure")));
         }
         futures_util::future::join_all(told).await;
+
         let leader = cluster.leader(&jobs(), 0).await;
         let others: Vec<_> = (1..=3).map(crate::types::NodeId).filter(|node| *node != leader).collect();
         others.iter().for_each(|node| cluster.kill(*node));
@@ -539,11 +581,12 @@ fn the_dead_wait_for_a_majority() {
         for node in others {
             cluster.start(node).await;
         }
+
         let dead = async {
             while client.admin().describe_queue(&workers(), &[jobs()], None).await.unwrap()[0].state.dead < 50 {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        timeout(BOUND, dead).await.expect("all are buried");
+        timeout(BOUND, dead).await.expect("all records should be dead-lettered");
     });
 }

@@ -27,17 +27,21 @@ fn a_batch_is_accepted_together_by_the_next_leader_and_browsing_leases_nothing()
         let oldest = next(&mut taken).await;
         let batch = taken.batch(3).await.unwrap().unwrap();
         assert_eq!(numbers(&batch), [1, 2, 3]);
+
         let closed = taken.close();
         replace_leader(cluster).await;
         Job::done_all(batch).await.unwrap();
         oldest.give_back().await.unwrap();
         closed.await;
-        let (mut browse, mut left) = (client.browse(&workers(), &jobs()).await.unwrap(), Vec::new());
+
+        let mut browse = client.browse(&workers(), &jobs()).await.unwrap();
+        let mut left = Vec::new();
         replace_leader(cluster).await;
         while let Some(records) = browse.next().await.unwrap() {
             left.extend(records.iter().map(number));
         }
         assert_eq!(left, [0, 4, 5, 6]);
+
         let state = state(client).await;
         assert_eq!((state.accepted, state.leased, state.attempts), (3, 0, 0));
         assert_eq!(take(client, 4).await, left);
@@ -48,37 +52,43 @@ fn a_batch_is_accepted_together_by_the_next_leader_and_browsing_leases_nothing()
 fn a_release_keeps_its_delay_and_its_attempts_and_a_reject_its_reason() {
     in_both_modes("attempts=2", 2, async |cluster, client| {
         let mut jobs = worker(client, 2).await;
-        let (released, rejected, begun) = (next(&mut jobs).await, next(&mut jobs).await, cluster.now_ms());
+        let released = next(&mut jobs).await;
+        let rejected = next(&mut jobs).await;
+        let begun = cluster.now_ms();
         released.fail(Failure::again("later").after(Duration::from_secs(8))).await.unwrap();
-        rejected.fail(Failure::dead("hopeless")).await.unwrap();
+        rejected.fail(Failure::dead("permanent failure")).await.unwrap();
+
         replace_leader(cluster).await;
         let again = next(&mut jobs).await;
         assert_eq!((number(&again.record), again.record.attempt, again.record.redelivered), (0, 2, true));
         assert!((8_000..10_000).contains(&(cluster.now_ms() - begun)), "{} ms", cluster.now_ms() - begun);
-        again.fail(Failure::again("still not")).await.unwrap();
+        again.fail(Failure::again("failed again")).await.unwrap();
+
         replace_leader(cluster).await;
         state_when(client, |state| state.dead == 2).await;
         let letters = dead_letters(client).await;
         let said: Vec<_> = letters.iter().map(|letter| facts(letter, &["offset", "attempts", "reason"])).collect();
-        assert_eq!(said, [["1", "1", "hopeless"], ["0", "2", "still not"]]);
+        assert_eq!(said, [["1", "1", "permanent failure"], ["0", "2", "failed again"]]);
     });
 }
 
 #[test]
 fn a_record_past_its_own_time_to_live_reaches_no_worker() {
     in_both_modes("", 0, async |cluster, client| {
-        let (producer, now) = (client.producer().build(), cluster.now_ms());
+        let producer = client.producer().build();
+        let now = cluster.now_ms();
         for (n, ttl_ms) in [300, 60_000, 300, 300, 60_000].into_iter().enumerate() {
             drop(producer.send(Record::new(jobs(), n.to_string()).key("k").expires_at(now + ttl_ms)).await.unwrap());
         }
         producer.close().await.unwrap();
+
         replace_leader(cluster).await;
         assert_eq!(take(client, 1).await, [1]);
-        next(&mut worker(client, 1).await).await.fail(Failure::dead("hopeless")).await.unwrap();
+        next(&mut worker(client, 1).await).await.fail(Failure::dead("permanent failure")).await.unwrap();
         let state = state_when(client, |state| state.unsettled == 0).await;
         assert_eq!((state.accepted, state.expired, state.dead), (1, 3, 1));
         let headers = dead_letters(client).await.remove(0).headers;
-        assert!(headers.iter().all(|header| header.name != EXPIRY_HEADER), "a replay reaches a worker");
+        assert!(headers.iter().all(|header| header.name != EXPIRY_HEADER), "a dead letter should not keep its expiry");
     });
 }
 
@@ -89,11 +99,13 @@ fn an_exclusive_lease_is_extended_while_its_worker_lives_and_handed_over_when_it
         let first = cluster.client().await;
         let mut held = next(&mut worker(&first, 1).await).await;
         let mut second = worker(&client, 5).await;
+
         replace_leader(&cluster).await;
-        assert!(timeout(Duration::from_secs(9), held.lost()).await.is_err(), "it is renewed");
+        assert!(timeout(Duration::from_secs(9), held.lost()).await.is_err(), "the lease should be renewed");
+
         first.close();
         replace_leader(&cluster).await;
-        assert!(all_there(&mut second).await.is_empty(), "the next leader honours the lease");
+        assert!(all_there(&mut second).await.is_empty(), "the new leader should honour the lease");
         for expected in [(0, 2), (1, 1)] {
             let job = next(&mut second).await;
             assert_eq!((number(&job.record), job.record.attempt), expected);
@@ -108,7 +120,7 @@ fn a_worker_that_is_cut_off_ends_its_job_before_the_key_goes_to_another() {
         let client = begin(&cluster, 1, "mode=keyed lease=3s backoff=0", 1).await;
         let mut job = next(&mut worker(&client, 1).await).await;
         cluster.deafen_clients(BOUND);
-        timeout(Duration::from_millis(3_002), job.lost()).await.expect("it ends with its lease");
+        timeout(Duration::from_millis(3_002), job.lost()).await.expect("the job should be lost when its lease expires");
         // A second call resolves too.
         job.lost().await;
     });
@@ -127,7 +139,7 @@ fn a_job_that_came_late_ends_with_its_lease() {
         cluster.lag_clients(leader, Duration::from_millis(2_800));
         let mut late = next(&mut worker).await;
         cluster.deafen_clients(BOUND);
-        timeout(Duration::from_millis(202), late.lost()).await.expect("it ends with its lease");
+        timeout(Duration::from_millis(202), late.lost()).await.expect("the job should be lost when its lease expires");
     });
 }
 
@@ -143,7 +155,7 @@ fn a_job_ends_with_its_lease_though_its_client_knows_an_earlier_mode() {
         first.done().await.unwrap();
         let mut job = next(&mut worker).await;
         cluster.deafen_clients(BOUND);
-        timeout(Duration::from_millis(3_002), job.lost()).await.expect("it ends with its lease");
+        timeout(Duration::from_millis(3_002), job.lost()).await.expect("the job should be lost when its lease expires");
     });
 }
 
@@ -201,6 +213,7 @@ fn in_mode_failover_one_worker_gets_all_until_it_goes_away_or_takes_no_more() {
         let mut active = worker(&first, 1).await;
         let mut job = next(&mut active).await;
         let mut standby = worker(&client, 5).await;
+
         replace_leader(&cluster).await;
         for n in 1..10 {
             job.done().await.unwrap();
@@ -208,15 +221,17 @@ fn in_mode_failover_one_worker_gets_all_until_it_goes_away_or_takes_no_more() {
             assert_eq!(number(&job.record), n);
         }
         job.done().await.unwrap();
+
         first.close();
         produce(&client, 10..12).await;
         let taken = all_there(&mut standby).await;
-        assert_eq!(numbers(&taken), [10], "at once when the connection ends");
+        assert_eq!(numbers(&taken), [10], "the standby should take over when the active worker disconnects");
         drop(standby);
         Job::done_all(taken).await.unwrap();
+
         let third = cluster.client().await;
         let mut last = worker(&third, 1).await;
-        assert!(all_there(&mut last).await.is_empty(), "the active one is still connected");
+        assert!(all_there(&mut last).await.is_empty(), "the active worker is still connected");
         assert_eq!(number(&next(&mut last).await.record), 11);
     });
 }
@@ -229,11 +244,13 @@ fn a_queue_that_starts_at_the_end_gets_the_first_records_of_new_partitions() {
         let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
         let mut link = connection.open().await.unwrap();
         ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
+
         let mut batch = crate::batch::Builder::new(crate::batch::Compression::None);
         batch.push(0, None, Some(b"7"), &[]).unwrap();
         let produce = crate::api::Produce { topic, partition: 1, ack: crate::types::AckLevel::Quorum, timeout_ms: 0 };
         let produce = Frame::new(2, produce).with_body(vec![batch.build().unwrap().into_bytes()]);
-        // The record comes as soon as its partition has a leader.
+
+        // The record is produced as soon as its partition has a leader.
         let early = timeout(BOUND, async {
             loop {
                 link.sender.send(vec![produce.clone()]).await.unwrap();
@@ -243,7 +260,9 @@ fn a_queue_that_starts_at_the_end_gets_the_first_records_of_new_partitions() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         });
-        let (admin, name) = (client.admin(), jobs());
+
+        let admin = client.admin();
+        let name = jobs();
         let (produced, altered) = tokio::join!(early, admin.alter_topic(&name, Vec::new(), 2));
         assert!(produced.is_ok() && altered.is_ok());
         assert_eq!(take(&cluster.client().await, 1).await, [7]);
@@ -268,7 +287,9 @@ fn a_key_that_fails_without_a_pause_is_shown_as_blocked_and_others_go_on() {
     TestCluster::builder().seed(45).run(|cluster| async move {
         let client = begin(&cluster, 1, "mode=keyed backoff=0 attempts=1000", 1).await;
         let mut taken = worker(&client, 1).await;
-        let (mut job, mut done) = (next(&mut taken).await, 0);
+        let mut job = next(&mut taken).await;
+        let mut done = 0;
+
         for end in [15, 29] {
             produce(&client, end - 14..end).await;
             for _ in 0..30 {
@@ -280,6 +301,7 @@ fn a_key_that_fails_without_a_pause_is_shown_as_blocked_and_others_go_on() {
                 }
                 job = next(&mut taken).await;
             }
+
             let mut states = client.admin().describe_queue(&workers(), &[jobs()], Some(7)).await.unwrap();
             let QueuePartition { blocked, record, .. } = states.remove(0).state;
             assert_eq!(done, end / 7 * 6);
@@ -298,9 +320,11 @@ fn dead_records_wait_with_the_reason_while_their_topic_is_away() {
         client.admin().create_topic(NewTopic::new(dead.clone()).replication_factor(1)).await.unwrap();
         let only = cluster.leader(&dead, 0).await;
         cluster.kill(only);
-        next(&mut worker(&client, 1).await).await.fail(Failure::dead("hopeless")).await.unwrap();
+
+        next(&mut worker(&client, 1).await).await.fail(Failure::dead("permanent failure")).await.unwrap();
         let state = state_when(&client, |state| state.stuck.starts_with("jobs.workers.dead takes no record")).await;
         assert_eq!((state.dying, state.dead), (1, 0));
+
         cluster.start(only).await;
         replace_leader(&cluster).await;
         state_when(&client, |state| state.dead == 1).await;
@@ -318,8 +342,8 @@ fn a_worker_without_room_for_more_jobs_finds_the_next_leader() {
             let mut job = taken.next().await.unwrap().unwrap();
             tokio::time::sleep(Duration::from_secs(3)).await;
             cluster.kill(cluster.leader(&jobs(), 0).await);
-            assert!(timeout(Duration::from_secs(works_s), job.lost()).await.is_err(), "its lease is renewed");
-            timeout(Duration::from_secs(5), job.done()).await.expect("the next leader is told").unwrap();
+            assert!(timeout(Duration::from_secs(works_s), job.lost()).await.is_err(), "the lease should be renewed");
+            timeout(Duration::from_secs(5), job.done()).await.expect("the ack should reach the new leader").unwrap();
         });
     }
 }
@@ -328,10 +352,13 @@ fn a_worker_without_room_for_more_jobs_finds_the_next_leader() {
 fn a_job_that_crosses_a_purge_is_done_or_purged_and_its_worker_hears_which() {
     TestCluster::builder().seed(56).run(|cluster| async move {
         let client = begin(&cluster, 1, "", 12).await;
-        let (admin, group, topic) = (client.admin(), workers(), jobs());
+        let admin = client.admin();
+        let group = workers();
+        let topic = jobs();
         let mut taken = worker(&client, 12).await;
         for head_start_ms in 0..6 {
-            let (job, beside) = (next(&mut taken).await, next(&mut taken).await);
+            let job = next(&mut taken).await;
+            let beside = next(&mut taken).await;
             let purge = admin.purge_queue(&group, &topic, 0, vec![(job.record.offset, job.record.offset + 1)]);
             let (purged, (done, beside)) = tokio::join!(purge, async {
                 tokio::time::sleep(Duration::from_millis(head_start_ms)).await;
@@ -351,11 +378,13 @@ fn a_cumulative_accept_outlives_its_leader() {
         let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
         let mut link = connection.open().await.unwrap();
         ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
+
         let partitions = vec![(topic, 0)];
         ask(&mut link, Acquire { group: workers(), partitions, records_max: 5, bytes_max: 0, wait_ms: 9_000 }).await;
         let settled = vec![(Lease { first: 0, end: 3, lease: 0, attempt: 0 }, Verdict::Accept)];
         let partitions = vec![SettlePartition { topic, partition: 0, settled }];
         ask(&mut link, Settle { group: workers(), partitions }).await;
+
         replace_leader(cluster).await;
         assert_eq!(state(client).await.accepted, 3);
         assert_eq!(take(client, 2).await, [3, 4]);
@@ -365,6 +394,7 @@ fn a_cumulative_accept_outlives_its_leader() {
 #[test]
 fn an_actor_gets_a_job_again_when_its_handler_fails() {
     use crate::embed::{Work, work_for};
+
     struct Hesitant;
     impl actix::Actor for Hesitant {
         type Context = actix::Context<Self>;
@@ -375,6 +405,7 @@ fn an_actor_gets_a_job_again_when_its_handler_fails() {
             if record.attempt > number(&record) { Ok(()) } else { Err(Failure::again("not yet")) }
         }
     }
+
     in_both_modes("attempts=2", 3, async |cluster, client| {
         let settled = async {
             state_when(client, |state| state.accepted > 0).await;
@@ -397,11 +428,13 @@ fn a_queue_holds_no_more_than_its_cap_against_retention() {
         for _ in 0..40 {
             producer.send(Record::new(jobs(), vec![b'0'; 20_000])).await.unwrap().await.unwrap();
         }
+
         let settings = [("retention.ms", "1000"), ("retention.hold.bytes", "200000")];
         let settings = settings.map(|(name, value)| (name.into(), Some(value.into())));
         client.admin().alter_topic(&jobs(), settings.into(), 0).await.unwrap();
         replace_leader(&cluster).await;
         tokio::time::sleep(Duration::from_secs(65)).await;
+
         let state = state(&client).await;
         // Retention removes whole segments, so somewhat more than the cap stays.
         assert!((10..20).contains(&state.unsettled) && state.expired == 40 - state.unsettled, "{state:?}");

@@ -1,4 +1,4 @@
-//! Tests of bad input to work queues, and of the errors with which it is refused.
+//! Tests of bad input to work queues, and of the errors with which it is rejected.
 
 use super::*;
 use crate::{
@@ -20,12 +20,14 @@ fn what_makes_no_sense_is_answered_in_words() {
             other => panic!("{other:?}"),
         }
     }
+
     TestCluster::builder().nodes(1).seed(27).run(|cluster| async move {
         let client = begin(&cluster, 1, "lease=2s backoff=0", 5).await;
         let topic = client.topic(&jobs()).await.unwrap().id;
         let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
         let mut link = connection.open().await.unwrap();
         ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
+
         let acquire = |group: &str, records_max| Acquire {
             group: group.parse().unwrap(),
             partitions: vec![(topic, 0), (topic, 7)],
@@ -56,11 +58,21 @@ fn what_makes_no_sense_is_answered_in_words() {
             let told = settle(&mut link, topic, said, Verdict::Accept).await;
             assert_eq!(told.map_err(|refused| refused.code), stands, "{said:?}");
         }
+
         // Lease 0 with the full range means all records that this connection holds.
         let all = Lease { first: 0, end: u64::MAX, lease: 0, attempt: 0 };
         assert_eq!(settle(&mut link, topic, all, Verdict::Return).await, Ok(Standing::Done));
-        assert_eq!(settle(&mut link, topic, all, Verdict::Accept).await, Ok(Standing::Lost), "it has none");
-        assert_eq!(settle(&mut link, topic, one(1), Verdict::Accept).await, Ok(Standing::Lost), "it was given back");
+        assert_eq!(
+            settle(&mut link, topic, all, Verdict::Accept).await,
+            Ok(Standing::Lost),
+            "the connection holds no records"
+        );
+        assert_eq!(
+            settle(&mut link, topic, one(1), Verdict::Accept).await,
+            Ok(Standing::Lost),
+            "the record was returned"
+        );
+
         // A worker stays silent until its lease expires.
         let Message::Acquired(Acquired { partitions }) = ask(&mut link, acquire("workers", 1)).await else { panic!() };
         let held = partitions.iter().find(|it| it.refused.is_none()).unwrap().leased[0];
@@ -71,15 +83,17 @@ fn what_makes_no_sense_is_answered_in_words() {
         let again = &partitions.iter().find(|it| it.refused.is_none()).unwrap().leased;
         let again: Vec<_> = again.iter().map(|it| (it.first, it.end, it.attempt)).collect();
         assert_eq!(again, [(1, 2, 2), (2, 5, 1)]);
+
         // Cumulative: all that was delivered up to an offset.
         let below = Lease { end: 4, ..all };
         assert_eq!(settle(&mut link, topic, below, Verdict::Accept).await, Ok(Standing::Done));
         assert_eq!(settle(&mut link, topic, below, Verdict::Accept).await, Ok(Standing::Before));
         assert_eq!(state(&client).await.accepted, 4);
+
         // When the connection ends, its records go to other workers.
         drop((link, connection));
         let mut jobs = client.worker(workers()).concurrency(9).jobs().await.unwrap();
-        let job = timeout(BOUND, jobs.next()).await.expect("it is given again").unwrap().unwrap();
+        let job = timeout(BOUND, jobs.next()).await.expect("the record should be redelivered").unwrap().unwrap();
         assert!(job.record.redelivered);
     });
 }
@@ -105,7 +119,7 @@ fn a_release_for_longer_than_clocks_count_holds_up_nothing() {
     });
 }
 
-/// Makes a batch of 128 KiB that decompresses to 4 GiB: a zstd frame of run-length blocks, each 128 KiB of zeros.
+/// Builds a batch of 128 KiB that decompresses to 4 GiB: a zstd frame of run-length blocks, each 128 KiB of zeros.
 fn bomb() -> bytes::Bytes {
     let frame = [&[0x28, 0xb5, 0x2f, 0xfd, 0, 7 << 3][..], &[2, 0, 0x10, 0].repeat(32 << 10), &[1, 0, 0]].concat();
     let mut builder = batch::Builder::new(Compression::None);
@@ -127,10 +141,12 @@ fn a_batch_that_decompresses_to_gigabytes_is_a_dead_letter_that_says_so() {
         let connection = cluster.node(cluster.leader(&jobs(), 0).await).unwrap().local();
         let mut link = connection.open().await.unwrap();
         ask(&mut link, Hello { version_min: 1, version_max: 2, client: "test".into() }).await;
+
         let request = Produce { topic, partition: 0, ack: AckLevel::Quorum, timeout_ms: 0 };
         link.sender.send(vec![Frame::new(2, request).with_body(vec![bomb()])]).await.unwrap();
         let answer = link.receiver.receive().await.unwrap().message;
         assert!(matches!(answer, Message::Produced(_)), "{answer:?}");
+
         produce(&client, 1..2).await;
         assert_eq!(take(&client, 2).await, [0, 1]);
         state_when(&client, |state| state.dead == 1).await;
@@ -143,9 +159,11 @@ fn a_batch_that_decompresses_to_gigabytes_is_a_dead_letter_that_says_so() {
 fn a_schedule_takes_the_past_for_now_and_refuses_what_would_never_come() {
     TestCluster::builder().nodes(1).seed(54).run(|cluster| async move {
         let client = begin(&cluster, 1, "", 0).await;
-        let (schedule, producer) = (client.admin().ensure_schedule(&jobs()).await.unwrap(), client.producer().build());
+        let schedule = client.admin().ensure_schedule(&jobs()).await.unwrap();
+        let producer = client.producer().build();
         let send =
             async |at_ms| producer.send(Record::new(jobs(), "7").deliver_at(&schedule, at_ms)).await.unwrap().await;
+
         let said = send(1 << 60).await.unwrap_err().to_string();
         assert!(said.contains("deliver-at-ms is no time within ten years"), "{said}");
         send(1).await.unwrap();
